@@ -151,12 +151,13 @@ def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[Op
 
 
 def _row_of(error: ConfigError, rows: list[OptionStatus]) -> OptionStatus | None:
-    """Return the key that an error is about: by one of its options, or else as the only key at its place."""
+    """Return the key that an error is about: by one of its options, or else as the only key in its table or place."""
     for option in filter(None, (error.option, *error.related)):
         for row in rows:
             if option == row.old or is_within(option.partition("[")[0], row.new) or _is_in_wrong_table(row, error):
                 return row
-    here = [row for row in rows if row.where == error.where]
+    here = [row for row in rows if is_within(row.old, error.option)]
+    here = here or [row for row in rows if row.where == error.where]
     return here[0] if len(here) == 1 else None
 
 

@@ -24,6 +24,8 @@ SHOWN_REASONS = 4
 SHOWN_FOLDERS = 6
 SHOWN_KEYS = 12
 
+QUESTIONS = (*PAIRS.values(), "question")
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Inventory:
@@ -189,15 +191,18 @@ def _add(inventory: Inventory, source: Configured, listed: Listed, known: int) -
     inventory.lines.append(_describe(source, listed))
     if corpus.begins_with_chats():
         inventory.chats.append(corpus)
-    elif _has_unread_chats(source, listed.source):
-        remedy = f'to train their answers after their questions, set {options.beside("text_field")} = "{MESSAGES}"'
-        line = f'chats: {source.path}: only the field "{options.text_field}" is read, as plain text; {remedy}'
-        inventory.lines.append(line)
     elif unused := corpus.unused_keys():
         # The keys are always named, but most corpora have metadata beside "text", which needs no warning.
-        may_be_answer = options.text_field != "text" or any(question in unused for question in PAIRS.values())
+        may_be_answer = options.text_field != "text" or any(question in unused for question in QUESTIONS)
         lines = inventory.warnings if may_be_answer else inventory.lines
-        lines.append(_describe_unused(source, unused))
+        has_chats = _has_unread_chats(source, listed.source)
+        lines.append(_describe_unread_chats(source) if has_chats else _describe_unused(source, unused))
+
+
+def _describe_unread_chats(source: Configured) -> str:
+    options = source.options
+    remedy = f'to train their answers after their questions, set {options.beside("text_field")} = "{MESSAGES}"'
+    return f'chats: {source.path}: only the field "{options.text_field}" is read, as plain text; {remedy}'
 
 
 def _describe_unused(source: Configured, keys: list[str]) -> str:

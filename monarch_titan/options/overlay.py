@@ -178,7 +178,7 @@ def _items_of(given: SourcedValue, kind: Any, current: list[Any], option: str) -
 def _create(cls: type[T], given: SourcedValue, option: str) -> T:
     """Create a dataclass from a table, which must set every required field."""
     if missing := [name for name in _required(cls) if name not in given.value]:
-        raise ConfigError(f"{option} needs {' and '.join(missing)}.", where=given.where)
+        raise WrongKey(f"{option} needs {' and '.join(missing)}.", option=option, where=given.where)
     for name, item in given.value.items():
         if name not in _names(cls):
             raise unknown_option(name, option, list(paths(cls)), item.where)

@@ -53,5 +53,6 @@ def _converter_config(name: str, table: SourcedValue, defaults: Callable[[str], 
     if (enable := given.pop(ENABLE, None)) is not None and not isinstance(enable.value, bool):
         raise ConfigError.must(f"{path}.{ENABLE}", "be true or false", repr(enable.plain()), where=enable.where)
     if derived := given.get("model_compile_enabled"):
-        raise ConfigError(f"{path}.model_compile_enabled is derived from compile.enable.", where=derived.where)
+        option = f"{path}.model_compile_enabled"
+        raise WrongKey(f"{option} is derived from compile.enable.", option=option, where=derived.where)
     return apply(defaults(name), SourcedValue(value=given, source=table.source, line=table.line), path)

@@ -11,6 +11,10 @@ import threading
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
+from monarch_titan.upstream.linux import discard_signal
+
+TIMERS = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
+
 
 @contextlib.contextmanager
 def variables_read_through(read: Callable[[str, str | None, str], str | None]) -> Generator[None]:
@@ -49,7 +53,10 @@ def variables_read_through(read: Callable[[str, str | None, str], str | None]) -
 
 @contextlib.contextmanager
 def signal_handlers_skipped(on_skip: Callable[[int], None]) -> Generator[None]:
-    """Make ``signal.signal`` do nothing outside the main thread, where it would raise. Reports each signal once."""
+    """Make ``signal.signal`` skip a handler outside the main thread, where it would raise. Reports each signal once.
+
+    The caller believes in its handler, and may start a timer. So that timer's signal no longer ends the process.
+    """
     original = signal.signal
     skipped = set()
 
@@ -59,6 +66,8 @@ def signal_handlers_skipped(on_skip: Callable[[int], None]) -> Generator[None]:
         if number not in skipped:
             skipped.add(number)
             on_skip(number)
+        if number in TIMERS and signal.getsignal(number) == signal.SIG_DFL:
+            discard_signal(number)
         return signal.getsignal(number)
 
     signal.signal = install  # type: ignore[assignment]

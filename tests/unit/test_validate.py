@@ -195,6 +195,11 @@ def test_keys_of_the_tests_are_options():
     assert set(KEYS[NEW]) - {key for key in KEYS[NEW] if key.startswith("activation")} <= native_paths()
 
 
+def test_search_continues_after_an_error_that_names_only_a_table():
+    found = validate_options(find("llama3_debug", ["checkpoint.interval=-1", "validator.stepz=3"]))
+    assert len(found.errors) == 2
+
+
 def test_unknown_key_does_not_refuse_keys_that_are_valid_together(write):
     model = '[model]\nname = "deepseek_v3"\nflavor = "debugmodel"\nhf_assets_path = "byte_tokenizer"\nof_a_fork = 1\n'
     found = validate_options(
@@ -210,6 +215,7 @@ def test_unknown_key_does_not_refuse_keys_that_are_valid_together(write):
         "trainig.steps=3 metrics.log_frq=1 monarch.sparez=1",
         "parallelism.tensor_parallel_degre=2 parallelism.expert_parallel_degre=2 parallelism.context_parallel_degree=x",
         "checkpoint.enable=maybe compile.enable=maybe compile.components=[{a:1}]",
+        "optimizer.param_groups=[{pattern:a}] training.stepz=3 training.seq_len=a",
         "fault_tolerance.replica_id=1 torchtitan.converters.fp4.enable=true optimizer.param_groups.3.pattern=a",
     ],
 )

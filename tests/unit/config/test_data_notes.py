@@ -56,7 +56,7 @@ def test_answer_without_its_prompt_gets_a_warning(tmp_path, suffix):
     assert '"chosen" is read as plain text, without "prompt", "rejected"; if it answers' in warning
 
 
-@pytest.mark.parametrize(("key", "warns"), [("url", False), ("prompt", True)])
+@pytest.mark.parametrize(("key", "warns"), [("url", False), ("prompt", True), ("question", True)])
 def test_other_keys_beside_a_text_are_named(tmp_path, key, warns):
     path = write_rows(tmp_path / "rows.jsonl", [{"text": "Some words.", key: "here", "title": ""}])
     data = list_data(load("llama3_debug", f"dataloader.dataset_path={path}"))

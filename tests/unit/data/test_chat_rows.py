@@ -104,10 +104,10 @@ def test_unwanted_answer_is_skipped_without_counting_as_broken(tmp_path):
 
 
 @pytest.mark.parametrize("field", ["text", "output"])
-def test_chat_that_is_read_as_plain_text_gets_a_note(tmp_path, field):
+def test_chat_that_is_read_as_plain_text_gets_a_warning(tmp_path, field):
     for path in saved(tmp_path, [{"instruction": "Q", "output": "A", "text": "Q A"}]):
-        lines = take_inventory(configured(str(path), [], ReadOptions(text_field=field))).lines
-        assert f'only the field "{field}" is read' in lines[-1]
+        (warning,) = take_inventory(configured(str(path), [], ReadOptions(text_field=field))).warnings
+        assert f'only the field "{field}" is read' in warning
 
 
 def test_json_type_of_arrow_is_decoded_at_any_depth(tmp_path):

@@ -9,6 +9,7 @@ import pytest
 from torch.utils.data import DistributedSampler
 
 from monarch_titan import upstream
+from tests.support.interpreter import python
 
 
 def test_hook_makes_the_iterator_of_one_loader():
@@ -50,6 +51,26 @@ def test_python_refuses_a_signal_handler_outside_the_main_thread():
         with pytest.raises(ValueError, match="main thread"):
             thread.submit(install).result()
     assert skipped == [signal.SIGURG]
+
+
+TIME_LIMIT = """
+import signal, threading, time
+from monarch_titan import upstream
+
+def step():
+    signal.signal(signal.SIGALRM, lambda *_: None)
+    signal.setitimer(signal.ITIMER_REAL, 0.01)
+    time.sleep(0.1)
+    print("has outlasted it")
+
+with upstream.signal_handlers_skipped(lambda _: None):
+    (thread := threading.Thread(target=step)).start()
+    thread.join()
+"""
+
+
+def test_timer_of_a_skipped_handler_does_not_end_the_process():
+    assert "has outlasted it" in python(TIME_LIMIT)
 
 
 def test_python_lists_the_threads_that_it_joins_at_the_exit(monkeypatch):
