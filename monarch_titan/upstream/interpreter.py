@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures.thread
 import contextlib
+import ctypes
 import os
 import signal
 import sys
@@ -11,9 +12,7 @@ import threading
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from monarch_titan.upstream.linux import discard_signal
-
-TIMERS = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
+_TIMERS = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
 
 
 @contextlib.contextmanager
@@ -66,8 +65,9 @@ def signal_handlers_skipped(on_skip: Callable[[int], None]) -> Generator[None]:
         if number not in skipped:
             skipped.add(number)
             on_skip(number)
-        if number in TIMERS and signal.getsignal(number) == signal.SIG_DFL:
-            discard_signal(number)
+        if number in _TIMERS and signal.getsignal(number) == signal.SIG_DFL:
+            libc = ctypes.CDLL(None)
+            libc.signal(number, libc.getpid)  # a handler without an effect: other programs would inherit SIG_IGN
         return signal.getsignal(number)
 
     signal.signal = install  # type: ignore[assignment]

@@ -1,4 +1,4 @@
-"""Calls and constants of Linux that Python lacks, or has only if it was built against recent headers.
+"""Calls and constants of Linux that Python has only if it was built against recent headers.
 
 conda-forge's builds, and older ones of uv, are made for Linux 3.10. The C library of the host is always recent enough,
 because torch's wheels need glibc 2.28.
@@ -27,11 +27,6 @@ def pidfd_open(pid: int) -> int:
 def memfd_create(name: str) -> int:
     """Return the descriptor of a new file in memory, which other programs do not inherit. Raises OSError."""
     return _checked(_libc().memfd_create(name.encode(), _MFD_CLOEXEC))
-
-
-def discard_signal(number: int) -> None:
-    """Give a signal a handler that does nothing, from any thread. Other programs would inherit an ignored signal."""
-    _libc().signal(number, _libc().getpid)
 
 
 @functools.cache
