@@ -22,8 +22,9 @@ from setproctitle import setproctitle
 from monarch_titan import upstream
 from monarch_titan.actors.hangs import collect_flight_records, collect_stacks, hung_rank, silent_ranks
 from monarch_titan.actors.process_exit import DeadProcess, awaited
+from monarch_titan.actors.rank_runner import Cause
 from monarch_titan.actors.relay import Relay, guard, run_tls
-from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
+from monarch_titan.actors.trainer import Setup, TrainerActor, log_path
 from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, RankDied
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions

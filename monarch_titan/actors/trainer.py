@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import contextvars
 import logging
 import os
 import signal
 import sys
 import threading
-import traceback
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,17 +19,14 @@ from setproctitle import setproctitle
 
 from monarch_titan import upstream
 from monarch_titan.actors.hangs import save_flight_record
+from monarch_titan.actors.rank_runner import Cause, RankRunner
 from monarch_titan.actors.relay import through_guard
-from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order
-from monarch_titan.control.copies import StateFault
+from monarch_titan.control.contracts import Launch, Order
 from monarch_titan.control.data_interface import select_gloo_interface
-from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import CodeWarning, Event
-from monarch_titan.control.folder.checkpoint_files import damaged_file
 from monarch_titan.control.folder.event_backlog import EventBacklog
 from monarch_titan.control.folder.run_folder import RunFolder
-from monarch_titan.control.reports import Report, TrainerFinished
-from monarch_titan.errors import one_line
+from monarch_titan.control.reports import Report
 from monarch_titan.host.orphans import AGENT_SOCKET, follow_agent
 from monarch_titan.host.processes import pid_namespace
 from monarch_titan.host.rank_forks import allow_forks
@@ -73,18 +68,6 @@ class Setup:
         return run.spare(self.spare or 0) if launch is None else run.replica(launch.replica)
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Cause:
-    """The reason why a rank failed."""
-
-    text: str
-    """A one-line description."""
-    timed_out: bool = False
-    """Whether the error was a timeout, which another rank may have caused."""
-    state_fault: StateFault | None = None
-    damaged_file: str = ""
-
-
 def log_path(folder: Path, rank: int) -> Path:
     """Return the path of a rank's log."""
     return folder / f"rank_{rank}.log"
@@ -95,22 +78,16 @@ class TrainerActor(Actor):
 
     def __init__(self, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
         self.setup = setup
-        self.launch = launch
         self.port = port
         self.port_lock = threading.Lock()  # a port raises "Already borrowed" while another thread sends through it
         self.rank = current_rank().rank
-        self.lighthouse_attempt = 0 if launch is None else launch.lighthouse_attempt
-        self.assignment: Any = None  # an Assignment, once the libraries are loaded
+        self.runner = RankRunner(self.rank, launch, self._report, self._become_replica)
+        self.place: Any = None  # an Assignment, once the libraries are loaded
         self.loaded = threading.Event()
-        self.context: Any = None  # a ReplicaContext, once the replica is known
-        self.positions = KnownPositions({} if launch is None else of_rank(launch.positions, self.rank))
-        self.context_lock = threading.Lock()
         self.actor_context: contextvars.Context | None = None
         """The context variables of the endpoint that trains."""
         self.log: Log | None = None
         self.backlog = EventBacklog(setup.dump_folder, setup.controller_timeout_seconds + RETRANSMIT_SECONDS)
-        self.will_save = True
-        """False once this rank has finished or failed, and if checkpoints are off."""
         # build() and train() must share one thread: torch keeps modes of autograd and of device meshes per thread.
         self.thread = ThreadPoolExecutor(1, thread_name_prefix="trainer")
 
@@ -125,38 +102,21 @@ class TrainerActor(Actor):
         self.actor_context = contextvars.copy_context()
         if AGENT_SOCKET in os.environ:
             self.following = asyncio.create_task(follow_agent(os.environ[AGENT_SOCKET], self._end_as_orphan))
-        try:
-            with upstream.signal_handlers_skipped(self._warn_of_handler):
-                return await asyncio.get_running_loop().run_in_executor(self.thread, self._train)
-        finally:
-            self.will_save = False
+        with upstream.signal_handlers_skipped(self._warn_of_handler):
+            return await asyncio.get_running_loop().run_in_executor(self.thread, self._train)
 
     def _train(self) -> Cause | None:
         enable_dumps()
         select_gloo_interface()
-        folder = self.setup.folder(self.launch)
+        folder = self.setup.folder(self.runner.launch)
         self._redirect_output(folder)
-        try:
-            trainer = self._build(folder)
-        except BaseException as error:  # includes a user's sys.exit and torch's CheckpointException
-            return _cause(error)
-        try:
-            trainer.train()
-        except BaseException as error:
-            from monarch_titan.training.trainer import rank_of
-
-            rank_of(trainer).close()  # a failed replica must not look alive to the lighthouse
-            return _cause(error, rank_of(trainer).state_fault(error))
-        trainer.close()
-        return None
+        return self.runner.train(lambda: self._build(folder))
 
     def _build(self, folder: Path) -> Any:
         import monarch_titan.host.preload  # noqa: F401
         from monarch_titan.titan.observability import limit_structured_log, number_traces_by
         from monarch_titan.titan.user_code.calls import ELASTIC
         from monarch_titan.titan.user_code.unpacking import check_patches, unpack
-        from monarch_titan.training.context import Assignment
-        from monarch_titan.training.progress import Progress
         from monarch_titan.training.trainer import rank_of
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:
@@ -166,21 +126,19 @@ class TrainerActor(Actor):
             upstream.reach_managers(through_guard)
         allow_forks()
         os.environ.update(ELASTIC, TORCHELASTIC_RUN_ID=self.setup.dump_folder.name)
-        os.environ["TORCHELASTIC_RESTART_COUNT"] = str(0 if self.launch is None else self.launch.attempt)
+        launch = self.runner.launch
+        os.environ["TORCHELASTIC_RESTART_COUNT"] = str(0 if launch is None else launch.attempt)
         installed.compat().start_logging()
         limit_structured_log(self.setup.log_bytes)
         config = unpack(self.setup.config, self._warn)
         config.dump_folder = str(folder)
-        options = installed.titan_options(config)
-        self.will_save = self.will_save and options.checkpoints
         compat.start_structured_log(config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
         if self.setup.spare is not None:
             setproctitle(f"monarch-titan: spare {self.setup.spare} rank {self.rank}")
-        self.assignment = Assignment(Progress(config.monarch.recovery, options.first_collective_timeout))
+        self.place = self.runner.place_for(config)
         self.loaded.set()
-        self._deliver_context()
-        trainer = config.build(place=self.assignment)
+        trainer = config.build(place=self.place)
         check_patches(self.setup.config, self._warn)
         number_traces_by(lambda: rank_of(trainer).step, config)
         return trainer
@@ -195,30 +153,17 @@ class TrainerActor(Actor):
         remedy = "the run itself saves on SIGTERM and SIGUSR1, and a callback can call save_all() or end_all()"
         self._warn(f'ranks do not install your handler of "{signal.strsignal(number)}": {remedy}')
 
-    def _deliver_context(self) -> None:
-        """Create the context once the libraries are loaded and the replica is known. Called after either event."""
-        with self.context_lock:
-            if self.assignment is None or self.launch is None or self.context is not None:
-                return
-            from monarch_titan.training.context import ReplicaContext
-
-            launch = self.launch
-            folder = self.setup.folder(self.launch)
-            setproctitle(f"monarch-titan: replica {launch.replica} rank {self.rank}")
-            self._redirect_output(folder)
-            self.context = ReplicaContext.of(
-                launch,
-                self.rank,
-                lighthouse=self.setup.lighthouse,
-                lighthouse_attempt=self.lighthouse_attempt,
-                hostname=os.environ[ADDRESS],
-                dump_folder=str(folder),
-                report=self._report,
-                actor=self.actor_context,
-                positions=self.positions,
-                progress=self.assignment.progress,
-            )
-            self.assignment.give(self.context)
+    def _become_replica(self, launch: Launch) -> dict[str, Any]:
+        """Give this process the title and the log of its replica, and return its fields of the context."""
+        folder = self.setup.folder(launch)
+        setproctitle(f"monarch-titan: replica {launch.replica} rank {self.rank}")
+        self._redirect_output(folder)
+        return {
+            "lighthouse": self.setup.lighthouse,
+            "hostname": os.environ[ADDRESS],
+            "dump_folder": str(folder),
+            "actor": self.actor_context,
+        }
 
     def _redirect_output(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -235,12 +180,9 @@ class TrainerActor(Actor):
             self.port.send(message)
         if isinstance(message, Event):
             self.backlog.add(message)
-        elif isinstance(message, TrainerFinished):
-            self.will_save = False
 
     async def _end_as_orphan(self) -> bool:
-        """Request a final checkpoint in place of the controller. Return whether it is still worth waiting for."""
-        busy = self.context is not None and self.will_save and self.context.end_as_orphan()
+        busy = self.runner.end_as_orphan()
         await asyncio.to_thread(self.backlog.write)
         return busy
 
@@ -251,28 +193,17 @@ class TrainerActor(Actor):
 
     def _wait_until_built(self) -> None:
         self.loaded.wait()
-        self.assignment.awaited.wait()  # until the trainer needs its assignment
+        self.place.awaited.wait()  # until the trainer needs its assignment
 
     @concurrent_endpoint
     async def assign(self, launch: Launch) -> None:
-        """Assign this spare to a replica. This takes effect once the libraries are loaded."""
-        self.launch = launch
-        self.positions.learn(of_rank(launch.positions, self.rank))
-        self.lighthouse_attempt = max(self.lighthouse_attempt, launch.lighthouse_attempt)
-        self._deliver_context()
+        """Assign this spare to a replica."""
+        self.runner.assign(launch)
 
     @concurrent_endpoint
     async def tell(self, order: Order) -> None:
-        """Execute an order of the controller. Orders that need a context are ignored until there is one."""
-        match order:
-            case LighthouseRestarts(attempt):
-                self.lighthouse_attempt = attempt
-                if self.context is not None:
-                    self.context.lighthouse_attempt = attempt
-            case DataPositions(positions):
-                self.positions.learn(of_rank(positions, self.rank))
-            case _ if self.context is not None:
-                await self.context.obey(order)
+        """Execute an order of the controller."""
+        await self.runner.tell(order)
 
     @concurrent_endpoint
     async def send_heartbeats(self, port: Any, interval: float) -> None:
@@ -282,7 +213,7 @@ class TrainerActor(Actor):
         """
         port.return_undeliverable = False  # a heartbeat that came back from a closed port would fail this actor
         await asyncio.to_thread(self.loaded.wait)
-        progress = self.assignment.progress
+        progress = self.place.progress
         lock = threading.Lock()
 
         def send() -> None:
@@ -298,25 +229,10 @@ class TrainerActor(Actor):
 
     @concurrent_endpoint
     async def leave_quorum(self) -> None:
-        """Stop the heartbeats to the lighthouse, so that a failed replica does not look alive while it shuts down."""
-        self.will_save = False
-        if self.context is not None:
-            await asyncio.to_thread(self.context.on_failure.close)
+        """Stop the heartbeats to the lighthouse."""
+        await self.runner.leave_quorum()
 
     @concurrent_endpoint
     async def save_flight_record(self, folder: Path) -> None:
         """Save this rank's recent collectives. This runs on a thread, because a hung GPU can block it."""
         await run_in_thread(lambda: save_flight_record(folder / f"rank_{self.rank}"))
-
-
-def _cause(error: BaseException, state_fault: StateFault | None = None) -> Cause:
-    """Log the traceback and return a one-line cause for the user."""
-    with contextlib.suppress(OSError):  # a full disk must not mask the original error
-        traceback.print_exception(error)
-    cause = upstream.root_cause(error)
-    return Cause(
-        text=one_line(cause),
-        timed_out=isinstance(cause, TimeoutError),
-        state_fault=state_fault,
-        damaged_file=damaged_file(error),
-    )

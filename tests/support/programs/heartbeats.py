@@ -39,9 +39,9 @@ class IdleTrainer(TrainerActor):
 
     @concurrent_endpoint
     async def begin(self) -> None:
-        self.assignment = SimpleNamespace(progress=Progress(RecoveryPolicy()))
+        self.place = SimpleNamespace(progress=Progress(RecoveryPolicy()))
         for _ in range(2):
-            with self.assignment.progress.step():
+            with self.place.progress.step():
                 await asyncio.sleep(0.01)
         self.log = Log(self.setup.dump_folder / "rank.log", max_bytes=1)
         os.write(1, b"full")

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.distributed.checkpoint.api import CheckpointException
 
-from monarch_titan.actors.trainer import TrainerActor, _cause
+from monarch_titan.actors.rank_runner import RankRunner, cause_of
 from monarch_titan.control.events import Event, Step, WriteFailed
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
@@ -144,15 +144,12 @@ def test_what_went_wrong_in_a_trainer_is_told_where_its_log_takes_no_more(monkey
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(sys, "stderr", SimpleNamespace(write=write))
-    assert _cause(ValueError("this batch cannot be read")).text == "ValueError: this batch cannot be read"
+    assert cause_of(ValueError("this batch cannot be read")).text == "ValueError: this batch cannot be read"
 
 
 def test_what_is_no_exception_to_its_library_is_told_all_the_same():
     damaged = CheckpointException("read", {1: (FileNotFoundError("no __0_0.distcp"), None)})
-    assert _cause(damaged).text == "FileNotFoundError: no __0_0.distcp"
+    assert cause_of(damaged).text == "FileNotFoundError: no __0_0.distcp"
 
-    actor: Any = SimpleNamespace(
-        setup=SimpleNamespace(folder=lambda _: None), launch=None, _redirect_output=lambda _: None
-    )
-    actor._build = lambda _: sys.exit("no such data")
-    assert TrainerActor._train(actor).text == "SystemExit: no such data"
+    runner = RankRunner(0, None, print, dict)
+    assert runner.train(lambda: sys.exit("no such data")).text == "SystemExit: no such data"
