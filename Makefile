@@ -48,7 +48,7 @@ DEMO_READY := $(READY:%=%-demo)
 	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean test-nccl \
 	test-nccl-titan3 test-nccl-titan4 soak-nccl types-titan3 types-titan4 test-skypilot test-next test-pip-lines \
 	test-kernels test-titan3 test-recipes test-recipes-titan3 test-recipes-titan4 environments programs constraints python \
-	soak-histories
+	soak-histories test-histories
 
 demo: $(DEMO_READY)
 	$(BIN)/monarch-titan demo
@@ -72,6 +72,10 @@ test-rest: test-slow test-kernels test-titan3
 
 test-slow: $(READY)
 	$(PYTEST) $(PARALLEL) -m slow tests/unit
+
+test-histories: $(READY) $(VENV4)/.ready
+	$(BIN)/python -m tests.simulation --first 0 --count 50
+	$(VENV4)/bin/python -m tests.simulation --first 50 --count 25
 
 test-kernels: $(READY)
 	$(PYTEST) $(PARALLEL) tests/kernels
@@ -142,7 +146,7 @@ soak-nccl: $(VENV_CUDA)/.ready $(VENV4)/.ready
 	$(VENV4)/bin/python -m tests.cuda.failures $(ARGUMENTS)
 
 soak-simulation: $(READY)
-	$(BIN)/python -m tests.simulation --minutes $(MINUTES)
+	$(BIN)/python -m tests.simulation --minutes $(MINUTES) $(ARGUMENTS)
 
 soak-histories: $(READY)
 	MONARCH_TITAN_HISTORIES=1000 $(PYTEST) --numprocesses logical --maxprocesses 8 tests/unit/saved/test_histories.py

@@ -36,6 +36,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *unused,
         *(f"{option} has no effect here: {reason}" for option, reason in titan.unmet_choices(config).items()),
         *no_checkpoint_notes(config),
+        *sync_delay_notes(config),
         *loss_notes(config),
         *checkpoint_delay_notes(config),
         *installed.rules().notes(config),
@@ -50,6 +51,17 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *scheduler_notes(config),
         *trace_protocol_notes(config),
         *contradictions(config),
+    ]
+
+
+def sync_delay_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if the delay is not applied."""
+    section = config.fault_tolerance
+    if section.applied_delay == section.fragment_sync_delay:
+        return []
+    return [
+        f"fault_tolerance.fragment_sync_delay = {section.fragment_sync_delay} is not applied, because the batches of "
+        "those steps would be discarded; to overlap communication, set num_fragments = 2"
     ]
 
 

@@ -397,7 +397,8 @@ class Controller:
     def _may_be_host_fault(self, kind: Kind) -> bool:
         """Return whether a faulty host may have caused a failure, so that other hosts could help."""
         is_cluster = self._hosted_lighthouse
-        return is_cluster and self.patience.has_trained and kind is not Kind.MISTAKE
+        has_ever_trained = self._resumes or self.patience.has_trained
+        return is_cluster and has_ever_trained and kind is not Kind.MISTAKE
 
     def _is_excused(self, kind: Kind, *, fails_alone: bool) -> bool:
         """Return whether a failure is excused: it does not count towards ``max_failures``."""

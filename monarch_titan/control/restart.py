@@ -226,6 +226,7 @@ class Restart:
                 owners = self._holders_of(saved)
                 newer = saved.outer_step > checked[0] and not any(record.has_state for record in owners)
                 if owners and newer and self._setback() == checked:
+                    self._use_disk = True  # this return gets the run further, whatever has failed
                     return
 
     def _setback(self) -> tuple[int, int] | None:
@@ -234,7 +235,7 @@ class Restart:
         Returns the survivors' newest outer step and the run's newest outer step in that case, otherwise None.
         """
         live = [record for record in self._records if record.has_state]
-        if not (live and self._use_disk and all(record.attempt.missed_commit for record in live)):
+        if not (live and all(record.attempt.missed_commit for record in live)):
             return None
         kept, reached = (max(record.outer_step for record in each) for each in (live, self._records))
         return (kept, reached) if kept < reached else None

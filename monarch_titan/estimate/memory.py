@@ -118,7 +118,7 @@ def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> M
         host = sharded | {"exchange between replicas": exchange}
         return replace(lasting, state=kept, training=training, host=host)
     exchanged = {"exchange between replicas": exchange}
-    if config.fault_tolerance.fragment_sync_delay:  # the exchange overlaps with training
+    if config.fault_tolerance.applied_delay:  # the exchange overlaps with training
         return replace(lasting, state=sharded | kept, training=training | exchanged)
     return replace(lasting, state=sharded | kept, training=training, exchange=exchanged)
 

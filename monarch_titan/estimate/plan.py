@@ -319,7 +319,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
 def _exposed_seconds(seconds: float, section: FaultTolerance, step_seconds: float) -> float:
     """Return the seconds of an exchange that do not overlap with training."""
     fragments = section.num_fragments
-    return fragments * max(0.0, seconds / fragments - section.fragment_sync_delay * step_seconds)
+    return fragments * max(0.0, seconds / fragments - section.applied_delay * step_seconds)
 
 
 def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:

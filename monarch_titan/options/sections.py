@@ -203,7 +203,7 @@ class FaultTolerance(Watched):
     fragment_sync_delay: int = 0
     """Inner steps between sending a fragment's pseudo-gradient and its outer step of ``diloco``, to overlap
     communication with training. The fragment's updates in these steps are discarded, except for the share
-    ``fragment_update_alpha``."""
+    ``fragment_update_alpha``. Without that share, it has no effect on a single fragment."""
 
     align_windows: bool | None = None
     """After a window that ended early, shorten the next one, so that outer steps stay at multiples of ``sync_steps /
@@ -234,6 +234,11 @@ class FaultTolerance(Watched):
 
     process_group_timeout_ms: int = 30_000
     """Timeout of collectives and state transfers between replicas. A commit vote may take three times as long."""
+
+    @property
+    def applied_delay(self) -> int:
+        """``fragment_sync_delay``, or 0 if its steps would be discarded entirely."""
+        return self.fragment_sync_delay if self.num_fragments > 1 or self.fragment_update_alpha else 0
 
     @property
     def interval(self) -> int:

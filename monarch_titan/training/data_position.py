@@ -245,6 +245,11 @@ class Batches:
     def position(self) -> Position:
         return Position(shard=self.shard, drawn=self.drawn, state=self._state(), ended=self.ended)
 
+    def return_to(self, position: Position) -> None:
+        """Continue at an earlier result of ``position``."""
+        self.learn({position.drawn: position.state})
+        self.seek(position.drawn)
+
     def rewind_and_end(self, position: Position) -> None:
         """Return to the start of a step that ran out of data. An exhausted dataloader's state would start an epoch."""
         self._dataloader.load_state_dict(copy.deepcopy(position.state))
@@ -370,18 +375,16 @@ class Shards:
 
         The weights no longer include the batches after these positions, which a sync delay leaves uncommitted.
         """
-        self.present.learn({position.drawn: position.state})
-        self.present.seek(position.drawn)
+        self.present.return_to(position)
         self._ahead = {}
         self._needs_seek = {self.own.shard, *self._others} - {self.present.shard}
 
-    def begin_window(self, shard: int | None = None) -> None:
-        """Choose the shard of the next window: ``shard`` if this replica may read it, or else the least-read one."""
+    def begin_window(self, among: Collection[int] = ()) -> None:
+        """Choose the least-read of this replica's shards for the window, or of those that are ``among`` the given."""
         counts = self._consumed.counts
         own = self.own.shard
         owned = [shard for shard in self._consumed.owners.of(own) if not self._consumed.ended[shard]] or [own]
-        if shard is None or shard not in owned:
-            shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
+        shard = min(owned, key=lambda shard: (shard not in among, counts[shard], shard != own, shard))
         self._positions.learn(
             {other: each.loader_states for other, each in self._others.items() if self._consumed.ended[other]}
         )
@@ -397,20 +400,21 @@ class Shards:
         self._needs_seek.discard(shard)
 
     def resume(
-        self, loader_states: Mapping[int, dict[int, Any]], trained: Sequence[int] = (), shard: int | None = None
+        self, loader_states: Mapping[int, dict[int, Any]], trained: Sequence[int] = (), *, within_window: bool = False
     ) -> None:
         """Return to the window of a checkpoint, whose other state must already be loaded.
 
         Args:
             loader_states: as saved. If ``trained`` was not saved, the last of them gives the position.
             trained: the saved result of ``trained``.
-            shard: the window's shard, if it was saved. After ``rejoin``, it need not be the least-read one.
+            within_window: whether the weights have batches of the window. It continues in their shard, which before
+                0.5.0 was not the least-read one after healing.
         """
         if trained:
             self._ahead = dict(enumerate(trained))
             self._needs_seek = {self.own.shard}
-        has_uncommitted_batches = shard is not None and trained[shard] > self._consumed.counts[shard]
-        self.begin_window(shard if has_uncommitted_batches else None)
+        begun = [shard for shard, count in enumerate(trained) if count > self._consumed.counts[shard]]
+        self.begin_window(among=begun if within_window else ())
         if not trained:
             self.present.seek(max(loader_states.get(self.present.shard, [self.present.drawn])))
         self.present.began = self._consumed.counts[self.present.shard]

@@ -77,10 +77,10 @@ class FiniteData(SharedData):
         if saved != self._fingerprint():  # shards that had ended may have new data
             self.consumed.reopen_shards()
 
-    def resume(self, checkpoint: Path, outer_step: int) -> None:
+    def resume(self, checkpoint: Path, outer_step: int, *, within_window: bool) -> None:
         if self.ended:
             self._clock.end_here(interrupted=False)
-        super().resume(checkpoint, outer_step)
+        super().resume(checkpoint, outer_step, within_window=within_window)
 
     def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
         """Take one inner step, and set ``context.idle`` if it had no data."""

@@ -20,7 +20,7 @@ class Use(Flag):
     QUORUM = auto()
     """From a peer, which sends its whole state in a quorum."""
     WINDOW = auto()
-    """From a peer's snapshot, within a window. The replica then starts from the global parameters."""
+    """From a peer's snapshot, within a window."""
     OWN_COPY = auto()
     """From the replica's own copy in host memory."""
     CHECKPOINT = auto()

@@ -41,7 +41,7 @@ class ReplicaData:
     def take_over_checkpoint(self, *, within_window: bool) -> None:
         """Prepare to ``resume`` from the checkpoint of another replica, which no peer loads."""
 
-    def resume(self, checkpoint: Path, outer_step: int) -> None:
+    def resume(self, checkpoint: Path, outer_step: int, *, within_window: bool) -> None:
         """Return to the window of a checkpoint whose parts have been loaded."""
 
     def skip(self, batches: int) -> None:
@@ -120,8 +120,6 @@ class SharedData(ReplicaData):
         self.batches = Shards(own, consumed, self._take_over, context.positions)
         self._trained: list[int] = []
         """``Shards.trained`` of the loaded checkpoint. Only those of 0.2.0 and later have it."""
-        self._window_shard: int | None = None
-        """The shard of the loaded checkpoint's window. Only those of 0.4.0 and later have it."""
 
     def _take_over(self, shard: int) -> Batches:
         if self._context.rank == 0:
@@ -132,36 +130,25 @@ class SharedData(ReplicaData):
         return [
             Part("batches", Use.ALL, self.consumed.state_dict, self.consumed.load_state_dict, is_data_position=True),
             Part("trained", Use.CHECKPOINT, self.batches.trained, self._load_trained, is_data_position=True),
-            Part(
-                "window_shard",
-                Use.CHECKPOINT,
-                lambda: self.batches.present.shard,
-                self._load_window_shard,
-                is_data_position=True,
-            ),
             pickled("data", Use.OWN_COPY, self.batches.state_dict, self.batches.load_state_dict),
         ]
 
     def _load_trained(self, trained: list[int]) -> None:
         self._trained = trained
 
-    def _load_window_shard(self, shard: int) -> None:
-        self._window_shard = shard
-
     def take_over_checkpoint(self, *, within_window: bool) -> None:
         self.consumed.owners.give_back(self._context.replica)
-        self._window_shard = None
         if within_window:
             self._trained = self.committed_batches
 
-    def resume(self, checkpoint: Path, outer_step: int) -> None:
+    def resume(self, checkpoint: Path, outer_step: int, *, within_window: bool) -> None:
         # A replica that fails before its next outer step resumes from here.
         self.report_position(outer_step, self.batches.own.position())
         loader_states = read_positions(checkpoint, dist.get_rank())
         known = self._context.positions
         for shard, positions in loader_states.items():
             known.learn({shard: {**known.of(shard), **positions}})
-        self.batches.resume(loader_states, self._trained, self._window_shard)
+        self.batches.resume(loader_states, self._trained, within_window=within_window)
 
     def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
         deque(self._skip_ahead(self.batches), maxlen=0)

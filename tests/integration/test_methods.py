@@ -38,7 +38,7 @@ def test_fragments_heal_too(tmp_path: Path) -> None:
         assert run.committed()[0] == list(range(1, 15)), "the last two are for the one step that remains"
         assert len(set(run.last_models())) == 1
         silent = [event for event in run.events(OuterStep) if event.replica == VICTIM and not event.contributed]
-        assert len(silent) == 2, "each fragment's first turn after healing gives nothing"
+        assert len(silent) == 1, "only the outer step in which it heals gets nothing from it"
 
 
 @pytest.mark.main_path

@@ -1,8 +1,15 @@
-"""A cluster in virtual time, to play thousands of fault schedules against the real controller.
+"""The real controller, trainers, stores and checkpoints in one process, in virtual time. A seed replays exactly.
 
-:class:`~tests.simulation.schedule.Schedule` says who dies and at which moment of its life,
-:func:`~tests.simulation.cluster.play` runs the controller, the recovery policy and the data ledger against it, and
-:func:`~tests.simulation.invariants.broken` names what must never happen and did. ``python -m tests.simulation`` plays
-many thousands. Its replicas heal only in quorums: copies and healing within a window are tested on the real trainer, in
-``tests.soak``.
+What is played:
+    ``history`` describes a run and its faults, ``generate`` draws one from a seed, and ``play`` runs it. ``faults``
+    carries out each kind of fault. ``search`` plays many histories, and ``shrink`` shortens one that fails.
+What is judged:
+    ``tally`` is a model whose weights tell which forward passes have reached them. ``oracle`` and ``samples`` read
+    those weights, and check the guarantees of docs/failures.md.
+What is simulated:
+    ``scheduler`` has the time, and runs one thread at a time. ``cluster``, ``network``, ``gloo`` and ``lighthouse``
+    stand in for Monarch, sockets, collectives and TorchFT's servers. ``seams`` puts them in place.
+
+Each replica has one rank: ``tests.soak`` has several, in real processes. ``month`` replays months of failures against
+the controller alone, on the event loop of ``clock``.
 """

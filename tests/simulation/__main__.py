@@ -1,40 +1,64 @@
-"""Play random fault schedules until the time is up: ``python -m tests.simulation --minutes 10``.
+"""Plays the histories of a range of seeds, and prints a short form of each that breaks a guarantee.
 
-Ends with exit code 1 and the failing schedules, each with its seed and the faults that matter.
+python -m tests.simulation --minutes 10          from a random seed on
+python -m tests.simulation 17 --trace            all that happens in one history
+python -m tests.simulation --history "History(faults=[Fault('kill', 22)])" --trace
 """
-
-from __future__ import annotations
 
 import argparse
 import itertools
+import math
+import os
 import random
 import sys
 import time
 
-from tests.simulation.invariants import broken, told
-from tests.simulation.schedule import Schedule
+import monarch_titan.host.preload  # noqa: F401 (it installs the CPU as TorchTitan's device)
+from tests.simulation import history as histories
+from tests.simulation.generate import draw
+from tests.simulation.search import search
 
-ENOUGH = 10
-"""Failing schedules after which it is no use to go on."""
+
+def arguments():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("seeds", type=int, nargs="*", metavar="SEED", help="play these seeds")
+    parser.add_argument("--first", type=int, default=random.randrange(10**9), help="or else those from this one on")
+    parser.add_argument("--count", type=int, help="end after this many seeds")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="end after this time")
+    parser.add_argument("--faults", type=float, default=math.inf, help="end after this many faults")
+    parser.add_argument("--history", help="play this expression instead")
+    parser.add_argument("--trace", action="store_true", help="print all that happens, and do not shrink")
+    parser.add_argument("--no-shrink", action="store_true", help="print only the seeds and their violations")
+    given = parser.parse_args()
+    if not (given.seeds or given.history or given.count or min(given.minutes, given.faults) < math.inf):
+        parser.error("give seeds, --history, --count, --minutes or --faults")
+    return given
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--first", type=int, help="the first seed; without it, one that nobody has tried")
-    parser.add_argument("--count", type=int, help="how many seeds, if time allows")
-    options = parser.parse_args()
-    first = random.randrange(10**12) if options.first is None else options.first
-    until, failing, played = time.monotonic() + 60 * options.minutes, 0, 0
-    for seed in range(first, first + options.count) if options.count else itertools.count(first):
-        if time.monotonic() > until or failing == ENOUGH:
-            break
+def main():
+    given = arguments()
+    seeds = given.seeds or itertools.islice(itertools.count(given.first), given.count)
+    chosen = [eval(given.history, vars(histories))] if given.history else map(draw, seeds)
+    cores = sorted(os.sched_getaffinity(0))
+    deadline = time.monotonic() + 60 * given.minutes
+    played = faults = broken = 0
+    seconds = 0.0
+    for history, result, cpu_seconds, short in search(chosen, cores, shrinks=not (given.trace or given.no_shrink)):
+        seconds += cpu_seconds
         played += 1
-        if broken(schedule := Schedule.draw(seed)):
-            failing += 1
-            print(told(seed, schedule), end="\n\n", flush=True)
-    print(f"{played} schedules from seed {first}, {failing} failing")
-    return 1 if failing else 0
+        faults += len(result.struck)
+        broken += bool(result.broken)
+        if given.trace:
+            print(history, *result.trace, sep="\n")
+        print(f"seed {history.seed}: {len(result.struck)} faults, trace {result.digest}", flush=True)
+        for kind, description in result.broken.items():
+            print(f"  BROKEN {kind}: {description}", flush=True)
+        if short is not None:
+            print(f"  {short}", flush=True)
+        if faults >= given.faults or time.monotonic() > deadline:
+            break
+    print(f"{broken} of {played} histories break a guarantee; {faults} faults, {faults / seconds:.1f} per CPU second")
+    return 1 if broken else 0
 
 
 if __name__ == "__main__":

@@ -107,7 +107,7 @@ class Audit(mt.Callback):
         self._before = {"parent": seen.lineage, "before": list(seen.counts), "skipped_before": seen.skipped}
         self._owned = seen.owners.of(seen.replica)
         # With a sync delay, the last samples of another shard count when the replica returns to that shard.
-        delay = self.trainer.config.fault_tolerance.fragment_sync_delay
+        delay = self.trainer.config.fault_tolerance.applied_delay
         sent = {self._data.batches.present.shard} & {*self._owned} if delay else self._owned
         self._offered = [sample for sample in self.samples if sample[0] in [-1, *sent]]
         self.note("offer", parent=seen.lineage, samples=self._offered)

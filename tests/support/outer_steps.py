@@ -26,6 +26,9 @@ DESCRIPTION = 3 * 4
 TAIL = ROWS + 4 + 3 * DESCRIPTION
 """Bytes of a buffer beside one block of values and their weight. It has one more term."""
 
+TINY_ALPHA = 1e-12
+"""A ``fragment_update_alpha`` with which a single fragment has its delay, and which changes no value."""
+
 
 class Differ(Exception):
     """The members of an exchange differ. The argument has their fingerprints."""

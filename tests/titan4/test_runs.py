@@ -107,6 +107,7 @@ def test_killed_run_continues_bit_for_bit(tmp_path):
         *("monarch.procs_per_host=2", "training.steps=20", "checkpoint.interval=10", "checkpoint.async_mode=async"),
         *(f"float8_comm.{path}=true" for path in ("between_replicas", "all_gather", "reduce_scatter")),
         *("float8_comm.min_numel=0", "fault_tolerance.fragment_sync_delay=2"),
+        "fault_tolerance.fragment_update_alpha=0.5",
     )
 
     def second_half():

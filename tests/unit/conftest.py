@@ -31,13 +31,13 @@ def expert_mesh(one_rank):
 
 
 @pytest.fixture
-def run(tmp_path, one_rank, new_store):  # noqa: F811
+def run(tmp_path, one_rank):
     """A run whose replicas are threads."""
     if upstream.accelerator() is not None:
         pytest.skip("replicas as threads train on the CPU")
     from tests.support.threads.run import ThreadedRun  # it loads TorchTitan
 
-    return ThreadedRun(tmp_path / "run", lambda: new_store(shared=True))
+    return ThreadedRun(tmp_path / "run")
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import upstream
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
-from monarch_titan.control.folder.checkpoint_files import RankManifest
+from monarch_titan.control.folder.checkpoint_files import RankManifest, manifest_path
 from monarch_titan.control.reports import SaveStarted
 from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch
@@ -35,6 +35,7 @@ from monarch_titan.store.snapshot import Snapshot, identity, is_plain
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.checkpoints.files import Activity, Saver, Shares, discard
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
+from monarch_titan.training.checkpoints.replacement import beside, is_beside, replace_original
 from monarch_titan.training.checkpoints.save import CapturedState, Sharing, Tensors
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
@@ -43,7 +44,7 @@ from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.sync.base import Sync
 from monarch_titan.training.sync.diloco import SYNC
 from monarch_titan.training.sync.fragments import RESIDUAL
-from monarch_titan.training.tensors import local
+from monarch_titan.training.tensors import from_rank_0, local
 
 MIN_FREE_BYTES = 2**16
 """A disk with fewer free bytes counts as full. File systems rarely report exactly zero."""
@@ -95,6 +96,14 @@ class BackgroundSaves:
         self._paused = 0.0
         """Seconds for which training has waited for the running save, before ``_paused_since``."""
         self._paused_since: float | None = None
+
+    def free_folder(self, folder: Path) -> Path:
+        """Return the folder to save a step to, once the save before has ended. It is never a complete checkpoint.
+
+        A step is saved again if its state has changed without an inner step, as in an outer step after a resume.
+        """
+        self.wait()
+        return from_rank_0(lambda: beside(folder) if os.path.exists(manifest_path(folder, 0)) else folder)
 
     def start(self, step: int, folder: Path) -> None:
         """Start to save, after the save before has ended. A failure is reported, and its files are removed."""
@@ -163,7 +172,8 @@ class BackgroundSaves:
         """Return this rank's shares among the members of the last quorum."""
         context = self._context
         quorum, members = self._sync.savers()
-        members = members or {context.replica: context.attempt}
+        if not members or is_beside(folder):
+            members = {context.replica: context.attempt}
         savers = [
             Saver(
                 folder=context.folder_of(replica, folder),
@@ -211,13 +221,15 @@ class BackgroundSaves:
                 files = save.write(captured, folder, shares, offered, group)
             except CheckpointException as failure:
                 return failure
+            stages = [lambda: self._manifest_writer.write(folder, rest, files, shares.offered_positions())]
+            if is_beside(folder):
+                stages.append(lambda: replace_original(folder) if dist.get_rank() == 0 else None)
             outcomes: list[Any] = [None] * dist.get_world_size()
-            error = _error_of(
-                lambda: self._manifest_writer.write(folder, rest, files, shares.offered_positions()), activity
-            )
-            dist.all_gather_object(outcomes, (error, activity.bytes), group)
-            if errors := {rank: (each, traceback.StackSummary()) for rank, (each, _) in enumerate(outcomes) if each}:
-                return CheckpointException("seal", errors)  # type: ignore[arg-type]
+            for stage in stages:
+                dist.all_gather_object(outcomes, (_error_of(stage, activity), activity.bytes), group)
+                errors = {rank: (error, traceback.StackSummary()) for rank, (error, _) in enumerate(outcomes) if error}
+                if errors:
+                    return CheckpointException("seal", errors)  # type: ignore[arg-type]
             if dist.get_rank() == 0:
                 with activity.on_disk():
                     self._retire(step)

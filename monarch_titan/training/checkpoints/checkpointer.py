@@ -162,7 +162,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if self.__loads_positions:
             if not self.__has_own_batches(folder):
                 self.__saved.data.take_over_checkpoint(within_window=manifest.within_window)
-            self.__saved.data.resume(folder, manifest.outer_step)
+            self.__saved.data.resume(folder, manifest.outer_step, within_window=manifest.within_window)
 
     def __has_own_batches(self, folder: Path) -> bool:
         """Return whether this replica wrote a checkpoint, and the data has not been resharded since."""
@@ -263,8 +263,8 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if is_repeated or not self._should_save(curr_step, last_step):
             return False
         self.__last_saved = curr_step if last_step else 0
-        folder = step_folder(Path(self.folder), curr_step)
         with self.__context.progress.spending(TimeCategory.SAVING):
+            folder = self.__saves.free_folder(step_folder(Path(self.folder), curr_step))
             if last_step:
                 self.__sync.before_last_save()
                 self.__write_last(curr_step, functools.partial(self.__saves.write_now, curr_step, folder), folder)

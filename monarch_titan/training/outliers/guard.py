@@ -240,7 +240,7 @@ class OutlierGuard(Guard):
         """Add the trained windows to the baseline, so that a lasting rise gives one alarm."""
         trained = self._trained
         config = self._config
-        began_after = self._clock.step - config.interval - config.fragment_sync_delay
+        began_after = self._clock.step - config.interval - config.applied_delay
         self._spikes.note_windows(trained.values(), self._baseline, began_after)
         if trained.keys() & self._verdict.outliers.keys():
             self._spikes.note_alarm()

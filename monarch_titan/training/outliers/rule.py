@@ -204,7 +204,7 @@ def limits(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_
             # Only a peer that has run the same steps shows what the user's code does to the weights.
             witnesses = [each for each in peers if each.whole_steps >= max(own.whole_steps, 1)]
             if witnesses:
-                # A witness may have healed from this replica, and so share its damage. It excuses at most USER_CHANGE.
+                # A witness may have the same damage. It excuses at most USER_CHANGE.
                 of_peers = min(_lowest_value(witnesses, own, name), of_peers + USER_CHANGE / factor)
             else:
                 margin += USER_CHANGE

@@ -168,8 +168,8 @@ class Rejoin:
         self._board.end_window()
         self.server.writer.finish()
         self._table.load(Use.WINDOW, parts)
-        self._sync.restart_from_globals()
         self._batches.rejoin()
+        self._batches.begin_window()
 
     def enter(self) -> None:
         """Join the peers' window with the state that was just loaded."""

@@ -8,9 +8,8 @@ i after its inner steps, each replica contributes the pseudo-gradient d_i = g - 
     p_i <- (1 - alpha) g + alpha p_i       alpha is 0 by default
 
 w_i is the number of tokens in the replica's loss, divided by that of full steps since its last outer step: 1 unless
-labels are masked, or it has rejoined within the window (``training.state.rejoin``), or it is slow
-(``training.sync.pace``). It is 0 after healing in a quorum, which copies a peer's parameters: they would count twice.
-Frozen parameters take no part.
+labels are masked, or it has skipped steps because it is slow (``training.sync.pace``) or has healed. Every healing
+starts from p_i = g, with the steps so far skipped. Frozen parameters take no part.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
@@ -115,7 +114,7 @@ class OuterSync(PeerSync):
         self._config = config
         self._saves_residuals = saves_residuals
         self._alpha = config.fragment_update_alpha
-        self._delay = config.fragment_sync_delay
+        self._delay = config.applied_delay
         self.interval = self.window = config.interval
         # named_parameters() gives a tied parameter once; pipeline stages on one rank never share any.
         parameters: list[tuple[str, torch.Tensor]] = [
@@ -178,9 +177,7 @@ class OuterSync(PeerSync):
     def restart_from_globals(self) -> None:
         """Set the parameters to the global ones, and count each fragment's steps since its outer step as skipped."""
         for fragment in self.fragments:
-            steps = fragment.steps
-            fragment.restore()
-            fragment.steps = fragment.skipped = steps
+            fragment.restart()
 
     @property
     def steps_to_quorum(self) -> int:
@@ -319,7 +316,7 @@ class OuterSync(PeerSync):
         self._pending = None
         result = self._decide(pending.attempt, min(fragment.steps for fragment in self.fragments))
         if result.outcome is Outcome.COMMITTED:
-            self._apply(pending.fragment, pending.attempt.buffer, result.agreed)
+            self._apply(pending.fragment, pending.attempt, result.agreed)
         elif result.outcome is Outcome.DROPPED:
             self._drop_window()
         self._retries = result.outcome is Outcome.RETRY
@@ -330,8 +327,9 @@ class OuterSync(PeerSync):
         seconds = pending.seconds + time.monotonic() - begin
         return replace(result, weight=pending.share, update_norm=pending.norm, seconds=seconds)
 
-    def _apply(self, fragment: Fragment, total: SumBuffer, agreed: GlobalRequest) -> None:
+    def _apply(self, fragment: Fragment, attempt: Attempt, agreed: GlobalRequest) -> None:
         """Take the outer optimizer's step. Raises StateDamaged if its result is wrong."""
+        total = attempt.buffer
         (weight,) = total["weight"]
         self._buffers.read(total["float buffers"], weight)
         may_lack_data = self._consumed.finite or agreed.ends
@@ -342,7 +340,10 @@ class OuterSync(PeerSync):
             fragment.step(total.values.div_(divisor), momentum)
             check.verify()
         fragment.note_checksums()
-        fragment.restore(0.0 if agreed.ends or self._clock.at_end else self._alpha)
+        is_last = agreed.ends or self._clock.at_end
+        fragment.restore(0.0 if is_last else self._alpha)
+        if is_last and self._delay and len(self.fragments) == 1:
+            self._batches.present.return_to(attempt.position)  # no weight has kept the batches of the delay
         self._synced_fragments += 1
 
     def _drop_window(self) -> None:
@@ -394,7 +395,8 @@ class OuterSync(PeerSync):
     def parts(self) -> list[Part]:
         parts = super().parts()
         for index, fragment in enumerate(self.fragments):
-            parts.append(Part(f"outer_{index}", Use.SHARED, fragment.state_dict, fragment.load_state_dict))
+            name = f"outer_{index}"
+            parts.append(Part(name, Use.SHARED, fragment.state_dict, fragment.load_state_dict, heal=fragment.heal))
             parts.append(Part(f"own_outer_{index}", Use.OWN_COPY, fragment.own_state, fragment.load_own_state))
             parts.append(Part(f"residual_{index}", Use.OWN_COPY, fragment.residual_state, fragment.load_residual))
         return [
@@ -417,7 +419,6 @@ class OuterSync(PeerSync):
     def _whole_state(self) -> dict[str, Any]:
         state: dict[str, Any] = {
             "steps": self._steps,
-            "contributes": [fragment.contributes for fragment in self.fragments],
             "fragment_steps": [fragment.steps for fragment in self.fragments],
             "skipped_steps": [fragment.skipped for fragment in self.fragments],
             "masked_steps": [fragment.masked for fragment in self.fragments],
@@ -439,24 +440,20 @@ class OuterSync(PeerSync):
         """Resume from a checkpoint. Its tensors have already been loaded in place."""
         self._steps = state.get("steps", 0)
         count = len(self.fragments)
-        contributes = state.get("contributes", [True])
-        if len(contributes) != count:  # num_fragments has changed
-            contributes = [all(contributes)] * count
         steps = state.get("fragment_steps", [])
         counts = list(
             zip(steps, state.get("skipped_steps", []), state.get("masked_steps", [0.0] * len(steps)), strict=True)
         )
         if len(counts) != count:
             counts = [(min([self._steps, *steps]), 0, 0.0)] * count
-        for fragment, flag, own in zip(self.fragments, contributes, counts, strict=True):
-            fragment.load_own_state((flag, *own))
+        for fragment, own in zip(self.fragments, counts, strict=True):
+            fragment.load_own_state(own)
             fragment.note_checksums()
         self._synced_fragments = sum(not fragment.steps for fragment in self.fragments)
 
     def _stand_ins(self) -> dict[Hashable, torch.Tensor]:
-        if self._alpha or self._delay or len(self.fragments) > 1:
-            return {}
-        return {identity(shard): globals_ for shard, globals_ in self.fragments[0].float32_parameters()}
+        pairs = (pair for fragment in self.fragments for pair in fragment.float32_parameters())
+        return {identity(shard): globals_ for shard, globals_ in pairs}
 
     def peers_have_same_model(self, *, last: bool) -> bool:
         return not self.has_local_steps and (last or not self._alpha)

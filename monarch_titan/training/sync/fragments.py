@@ -60,8 +60,6 @@ class Fragment:
         self.globals = [local(parameter).to(torch.float32, copy=True) for parameter in self._parameters]
         self.optimizer = outer(self.globals) if self.globals else None
         self.numel = sum(shard.numel() for shard in self.globals)
-        self.contributes = True
-        """False from healing in a quorum until this fragment's next outer step, because a peer trained this window."""
         self.steps = 0
         """Inner steps since this fragment's last outer step."""
         self.skipped = 0
@@ -102,13 +100,7 @@ class Fragment:
         return self._share_without(self.skipped + self.masked)
 
     def _share_without(self, steps: float) -> float:
-        if not self.contributes:
-            return 0.0
         return max(0, self.steps - steps) / self.steps if steps else 1.0
-
-    def _begin_window(self, *, contributes: bool, steps: int) -> None:
-        self.load_own_state((contributes, steps, 0, 0.0))
-        self.version += 1
 
     def write_pseudo_gradient(self, values: torch.Tensor) -> None:
         """Fill float32 (numel,) with the pseudo-gradient times its weight."""
@@ -196,7 +188,14 @@ class Fragment:
         for parameter, globals_ in zip(self._parameters, self.globals, strict=True):
             shard = local(parameter)
             shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
-        self._begin_window(contributes=True, steps=0)
+        self.load_own_state((0, 0, 0.0))
+        self.version += 1
+
+    def restart(self) -> None:
+        """Set the parameters to the global ones, and count the steps since their outer step as skipped."""
+        steps = self.steps
+        self.restore()
+        self.steps = self.skipped = steps
 
     def equal_parameters(self) -> list[tuple[torch.Tensor, torch.Tensor]] | None:
         """Return each parameter's shard with its global value if all are equal bit for bit, as after an outer step."""
@@ -215,7 +214,7 @@ class Fragment:
 
     def require_finite(self) -> None:
         """Raise FloatingPointError for the first parameter that would contribute a NaN or an infinity."""
-        if not self.contributes or has_finite_norm(self._parameters):
+        if has_finite_norm(self._parameters):
             return
         finite = torch.stack([local(parameter).isfinite().all() for parameter in self._parameters]).tolist()
         if not all(finite):
@@ -227,7 +226,7 @@ class Fragment:
         return tensors | {"steps": self.steps, "checksum": self.committed_checksum, VERSION: self.version}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a peer's global parameters and optimizer state, and stop contributing for the current window."""
+        """Load the global parameters and the outer optimizer's state. The parameters stay."""
         for globals_, saved, moments in zip(self.globals, state["globals"], state["known"], strict=True):
             globals_.copy_(saved)
             if self.optimizer is not None:
@@ -240,14 +239,20 @@ class Fragment:
             self.residual.zero_()  # it belonged to the replaced state
             self._residual_checksum = quick_checksum([self.residual])
         self.committed_checksum = state["checksum"]
-        self._begin_window(contributes=False, steps=state["steps"])
+        self.steps = state["steps"]
+        self.version += 1
 
-    def own_state(self) -> tuple[bool, int, int, float]:
+    def heal(self, state: dict[str, Any]) -> None:
+        """Start from a peer's global parameters. Its inner steps are for that peer to contribute."""
+        self.load_state_dict(state)
+        self.restart()
+
+    def own_state(self) -> tuple[int, int, float]:
         """Return the numbers from which this replica's weight follows."""
-        return self.contributes, self.steps, self.skipped, self.masked
+        return self.steps, self.skipped, self.masked
 
-    def load_own_state(self, state: tuple[bool, int, int, float]) -> None:
-        self.contributes, self.steps, self.skipped, self._masked = state
+    def load_own_state(self, state: tuple[int, int, float]) -> None:
+        self.steps, self.skipped, self._masked = state
         self._tokens.clear()
 
     def residual_state(self) -> dict[str, Any]:

@@ -20,7 +20,7 @@ def rejoin_and_stop(folder: Path, **arguments: Any) -> None:
         *("monarch.num_replicas=2", "monarch.procs_per_host=2", NO_COPIES),
         *("training.steps=10000", "fault_tolerance.sync_steps=5000", "fault_tolerance.fragment_sync_delay=2"),
         *("float8_comm.between_replicas=true", "float8_comm.all_gather=true", "float8_comm.min_numel=0"),
-        "dataloader.batch_seconds=0.3",
+        *("fault_tolerance.fragment_update_alpha=0.5", "dataloader.batch_seconds=0.3"),
     )
     with TrainingRun(folder, *options, **arguments) as run:
         run.wait_for_step(0, 2)

@@ -2,20 +2,24 @@
 
 from monarch_titan.training.callbacks import Callback
 from monarch_titan.training.trainer import rank_of
-from tests.support.threads.network import Killed
 
 
 def fall_behind(replica):
     """Pause the replica until its copy and checkpoint are written, and its peers cannot continue without it."""
     rank_of(replica.trainer).loop.writer.finish()
     replica.trainer.checkpointer.maybe_wait_for_saving()
-    replica.network.wait_for_standstill(replica.number)
+    replica.cluster.watcher.wait_for_standstill(replica)
+
+
+def kill_at_once(replica):
+    replica.die()
+    replica.cluster.scheduler.sleep()
 
 
 def kill(replica):
     """End the replica after ``fall_behind``. The next quorum waits for its restart."""
     fall_behind(replica)
-    raise Killed
+    kill_at_once(replica)
 
 
 def kill_for(outer_steps):
@@ -23,21 +27,20 @@ def kill_for(outer_steps):
 
     def act(replica):
         fall_behind(replica)
-        with replica.network.changed:
-            replica.network.away[replica.number] = replica.trainer.manager.current_step() + outer_steps
-        raise Killed
+        replica.cluster.watcher.keep_away(replica, replica.trainer.manager.current_step() + outer_steps)
+        kill_at_once(replica)
 
     return act
 
 
 def lose_sum(replica):
     """Fail the next exchange in this replica alone. Its peers still get its part."""
-    replica.network.broken.add(replica.number)
+    replica.cluster.network.broken_links.add(replica.process)
 
 
 def wait_until(condition):
     """Pause the replica."""
-    return lambda replica: replica.network.wait(replica.number, condition)
+    return lambda replica: replica.cluster.watcher.wait(replica, condition)
 
 
 def request(method, *arguments):

@@ -1,9 +1,8 @@
-"""A whole run in the test's process, in a fraction of a second.
+"""A whole run in the test's process, in a fraction of a second, with actions at exact steps.
 
-Real: the configuration, ``prepare``, the controller, ``MonarchTrainer`` with all below it, TorchFT's ``Manager``, the
-host's store and the files. Replaced: processes by threads, and the lighthouse and collectives by ``network.py``.
-Each replica has one rank without FSDP, and all share the random number generators. With the fixture ``bucket``, a
-URL gets the last step of each start. ::
+It runs on the cluster of ``tests.simulation``, with one difference: a quorum waits for a replica that restarts. So the
+outcome follows from the script alone. Each replica has one rank without FSDP, and all share the random number
+generators. With the fixture ``bucket``, a URL gets the last step of each start. ::
 
     def test_killed_replica_heals(run):
         run.before(step=6, replica=1, do=kill)
@@ -11,26 +10,29 @@ URL gets the last step of each start. ::
         run.assert_weights(Reference().windows(1).windows(1, shards={0: 0}))
 """
 
-import asyncio
+import itertools
 import operator
 from collections import defaultdict
 from pathlib import Path
+from unittest import mock
 
 import torch
 
+from monarch_titan.actors import rank_runner
 from monarch_titan.bucket.transfers import Transfers
 from monarch_titan.bucket.upload import upload_missing
 from monarch_titan.config.loader import load
-from monarch_titan.config.run_checkpoints import RunCheckpoints
-from monarch_titan.control.events import OuterStep, ReplicaFinished, ReplicaLeft, ReplicaLost
+from monarch_titan.control.events import Event, OuterStep, Quorum, ReplicaFinished, ReplicaLeft, ReplicaLost
+from monarch_titan.control.folder.checkpoint_files import FileDamaged
 from monarch_titan.control.reports import Report
 from monarch_titan.prepare import prepare
-from monarch_titan.run import build_controller
-from monarch_titan.runtime.tasks import alongside, first_result
+from monarch_titan.runtime.tasks import alongside
 from monarch_titan.training.trainer import rank_of
+from tests.simulation import seams
+from tests.simulation.cluster import Cluster, Watcher
+from tests.simulation.history import Timing
+from tests.simulation.scheduler import Scheduler
 from tests.support.buckets import Host
-from tests.support.threads.cluster import Cluster
-from tests.support.threads.network import TIMEOUT_SECONDS
 
 CONFIG = Path(__file__).with_name("run.toml")
 CHECKPOINTS = "checkpoint.enable=true"
@@ -39,19 +41,35 @@ SYNCHRONOUS = "fault_tolerance.semi_sync_method=none"
 ALONE = "monarch.num_replicas=1"
 WITHOUT_PEERS = (ALONE, "fault_tolerance.enable=false")
 
+TIMING = Timing(step=0.002, start=0.5, exchange=0.0, transfer=0.0, copy=0.001)
 
-class ThreadedRun:
+STANDSTILL_SECONDS = 3.0
+"""Longer than a restart takes."""
+POLL_SECONDS = 0.05
+TIMEOUT_SECONDS = 600
+
+
+class _ClusterWithBucket(Cluster):
+    async def train(self, checkpoints):
+        saved = self.plan.saved
+        transfers = Transfers(saved.remote, lambda: [Host()], 0, self.log)
+        await alongside(self.controller.run(), checkpoints.download(transfers))
+        if saved.remote is not None and saved.saves:
+            await upload_missing(saved.remote, transfers, self.log, ended=True)
+
+
+class ThreadedRun(Watcher):
     """A run's folder, the script for its next start, and the results of its last start."""
 
-    def __init__(self, folder, new_host):
+    def __init__(self, folder):
         self.folder = folder
         self.replicas = {}
         """Number -> the last attempt of that replica."""
         self.inputs = []
         """The tokens of each forward pass, in all starts."""
-        self._new_host = new_host
         self._script = defaultdict(list)
         self._messages = []
+        self._starts = itertools.count()
 
     # The script. Each action happens once ----------------------------------------------------------------------------
 
@@ -69,9 +87,27 @@ class ThreadedRun:
 
     def stop(self, replica):
         """An action: stop the run as Ctrl-C does, once the other replicas are blocked or at this action too."""
-        replica.network.wait_for_standstill(replica.number)
-        self._cluster.loop.call_soon_threadsafe(self._controller.end, "the test")
-        replica.network.wait(replica.number, lambda: replica.context.save_now)
+        self.wait_for_standstill(replica)
+        self._cluster.in_controller(lambda: self._cluster.controller.end("the test"))
+        self.wait(replica, lambda: replica.context.save_now)
+
+    def wait(self, replica, condition):
+        """Pause a replica, on its thread. That does not count as a hang."""
+        with replica.runner.assignment.progress.waiting():
+            while not condition():
+                self._cluster.scheduler.sleep(POLL_SECONDS)
+
+    def wait_for_standstill(self, replica):
+        """Pause a replica until all others are blocked, or pause here too."""
+        scheduler = self._cluster.scheduler
+        self._active_at = scheduler.now
+        with replica.runner.assignment.progress.waiting():
+            while (left := self._active_at + STANDSTILL_SECONDS - scheduler.now) > 1e-6:
+                scheduler.sleep(left)
+
+    def keep_away(self, replica, outer_step):
+        """Delay the next start of a replica until its peers have committed an outer step. They do not wait for it."""
+        self._away[replica.number] = outer_step
 
     # A start ---------------------------------------------------------------------------------------------------------
 
@@ -81,24 +117,64 @@ class ThreadedRun:
         An error of a trainer is raised too, unless its class is among ``survives``: then the controller handles it.
         """
         self.replicas = {}
-        self._survives = survives
+        self._survives = survives, FileDamaged
+        self._error = None
+        self._away = {}
+        self._active_at = 0.0
         with prepare(load(config, f"dump_folder='{self.folder}'", *options), []) as plan:
             self._messages = list(plan.first_events)
-            asyncio.run(self._control(plan))
+            self._expected = set(range(plan.config.monarch.num_replicas))
+            self._play(plan)
+        if error := self._error or self._cluster.error:
+            raise error
         assert not self._script, f"these moments have not come: {list(self._script)}"
 
-    async def _control(self, plan):
-        self._unexpected = asyncio.Future()
-        store = self._new_host().store
-        self._cluster = Cluster(plan, store, on_built=self._add_script, on_message=self._receive, on_error=self._fail)
-        checkpoints = RunCheckpoints(plan.config, plan.saved, plan.checkpoint, self._log, self._cluster.update_config)
-        self._controller = build_controller(self._cluster, plan.config, checkpoints, self._log)
-        with self._cluster.installed():
-            training = first_result(self._controller.run(), asyncio.wait_for(self._unexpected, TIMEOUT_SECONDS))
-            transfers = Transfers(plan.saved.remote, lambda: [Host()], 0, self._log)
-            await alongside(training, checkpoints.download(transfers))
-        if plan.saved.remote is not None and plan.saved.saves:
-            await upload_missing(plan.saved.remote, transfers, self._log, ended=True)
+    def _play(self, plan):
+        cause_of = rank_runner.cause_of
+
+        def note_error(error, *fault):
+            if not (isinstance(error, self._survives) or self._cluster.is_over):
+                self._error = error
+                self._cluster.switch_off()
+            return cause_of(error, *fault)
+
+        with (
+            seams.shared_process(),
+            mock.patch.object(rank_runner, "cause_of", note_error),
+            Scheduler(seed=next(self._starts)).installed() as scheduler,
+        ):
+            self._cluster = cluster = _ClusterWithBucket(scheduler, plan, TIMING, self, is_local=True)
+            with seams.network_of(cluster):
+                has_ended = cluster.wait(TIMEOUT_SECONDS)
+            cluster.clean_up()
+        assert has_ended and not scheduler.errors, scheduler.errors
+
+    def at_moment(self, name, replica):
+        if name == "launched":
+            self._expected.add(replica.number)
+            while replica.number in self._away:
+                self._cluster.scheduler.sleep(POLL_SECONDS)
+        if name == "built":
+            self._add_script(replica)
+        if name in ("launched", "built"):
+            self._active_at = self._cluster.scheduler.now
+
+    def on_logged(self, event):
+        self._messages.append(event)
+
+    def on_message(self, message, replica):
+        if isinstance(message, Report):
+            self._messages.append(message)
+        if isinstance(message, Event) and not isinstance(message, Quorum):
+            self._active_at = self._cluster.scheduler.now
+        if isinstance(message, ReplicaLost | ReplicaLeft):
+            self._expected.discard(message.replica)
+
+    def may_form(self, requests):
+        outer_step = max(each.step for each in requests)
+        self._away = {replica: until for replica, until in self._away.items() if until > outer_step}
+        living = (each.manager.process for each in requests if each.manager.process.is_alive)
+        return {self._cluster.replicas[each].number for each in living} >= self._expected - self._away.keys()
 
     def _add_script(self, replica):
         trainer = replica.trainer
@@ -110,7 +186,6 @@ class ThreadedRun:
                 action(replica)
 
         def scripted_step(*arguments):
-            replica.network.require_running(replica.number)
             act("before")
             result = train_step(*arguments)
             act("after")
@@ -120,25 +195,14 @@ class ThreadedRun:
             act("after_backward")
             on_complete_gradients()
 
+        def forward(_, inputs):
+            self.inputs.extend(inputs[0].tolist())
+            self._cluster.scheduler.sleep(TIMING.step)
+
         trainer.train_step = scripted_step
         rank_of(trainer)._on_complete_gradients = scripted_gradients
-        replica.model.register_forward_pre_hook(lambda _, inputs: self.inputs.extend(inputs[0].tolist()))
+        replica.model.register_forward_pre_hook(forward)
         self.replicas[replica.number] = replica
-
-    def _receive(self, message):
-        if isinstance(message, Report):
-            self._messages.append(message)
-        self._controller.receive(message)
-
-    def _log(self, event):
-        self._messages.append(event)
-        if isinstance(event, ReplicaLost | ReplicaLeft):
-            with self._cluster.network.changed:
-                self._cluster.network.expected.discard(event.replica)
-
-    def _fail(self, error):
-        if not (isinstance(error, self._survives) or self._unexpected.done()):
-            self._unexpected.set_exception(error)
 
     # Results ---------------------------------------------------------------------------------------------------------
 

@@ -17,11 +17,13 @@ from monarch_titan.config.notes import (
     checkpoint_delay_notes,
     download_notes,
     no_checkpoint_notes,
+    notes,
     oversubscription_notes,
 )
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
+from monarch_titan.options.sections import Lighthouse, Monarch
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.common_rules import schedule_notes
 from monarch_titan.titan.v3 import compat
@@ -785,3 +787,19 @@ def test_dump_folder_that_exists_must_be_writable(tmp_path, resolve, monkeypatch
     monkeypatch.setattr("tempfile.TemporaryFile", refuse)  # root may write anywhere
     with pytest.raises(ConfigError, match=r"dump_folder must be a writable folder, .*: Permission denied\."):
         check_here(resolve())
+
+
+@pytest.mark.parametrize(("given", "expected"), [(None, 1_080_000), (60_000, 1_080_000), (90_000, 90_000)])
+def test_quorum_waits_for_a_window_unless_it_is_told_otherwise(given, expected):
+    """Every config.toml of the first release has 60 s."""
+    monarch = Monarch(quorum_timeout_seconds=1200, lighthouse=Lighthouse(join_timeout_ms=given))
+    assert monarch.join_timeout_ms == expected
+
+
+@pytest.mark.parametrize(
+    ("option", "applied"), [("sync_steps=20", 0), ("num_fragments=2", 2), ("fragment_update_alpha=0.1", 2)]
+)
+def test_delay_that_would_discard_its_steps_is_not_applied(resolve, option, applied):
+    config = resolve("fault_tolerance.fragment_sync_delay=2", f"fault_tolerance.{option}")
+    assert config.fault_tolerance.applied_delay == applied
+    assert any("fragment_sync_delay = 2 is not applied" in note for note in notes(config)) == (not applied)

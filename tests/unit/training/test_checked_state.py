@@ -32,6 +32,18 @@ def fragment_of(replica):
     return replica.trainer.membership.sync.fragments[0]
 
 
+def after_next_sum(manager, damage):
+    """Call ``damage`` with the result of a sum, once."""
+
+    def damaged(tensor, **options):
+        del manager.allreduce
+        (work := manager.allreduce(tensor, **options)).wait()
+        damage(tensor)
+        return work
+
+    manager.allreduce = damaged
+
+
 def after_next_call(owner, name, damage):
     """Call ``damage`` with the arguments of a method, once."""
     method = getattr(owner, name)
@@ -48,7 +60,7 @@ def after_next_call(owner, name, damage):
 @pytest.mark.parametrize("mode", [DILOCO, SYNCHRONOUS])
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_last_sum_that_is_wrong_in_one_member_is_repeated_by_all(run, mode, replicas):
-    run.before(step=4, replica=0, do=lambda replica: after_next_call(replica.trainer.manager, "allreduce", flip))
+    run.before(step=4, replica=0, do=lambda replica: after_next_sum(replica.trainer.manager, flip))
     run.train(mode, STEPS, f"monarch.num_replicas={replicas}")
     run.assert_weights(undisturbed(mode, replicas))
     assert [error.partition(";")[0] for error in run.events(OuterStep, "error", committed=False)] == [

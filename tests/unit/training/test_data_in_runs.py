@@ -12,11 +12,12 @@ from monarch_titan.control.reports import (
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training import data_position
-from tests.support.threads.actions import kill, kill_for
+from tests.support.threads.actions import fall_behind, kill, kill_for
 from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
+DELAY = "fault_tolerance.fragment_sync_delay=1", "fault_tolerance.fragment_update_alpha=0.5"
 FINITE = ("dataloader.infinite=false", "training.steps=90")
 SHORT_WINDOWS = "fault_tolerance.sync_steps=2"
 
@@ -54,13 +55,14 @@ def test_replica_with_several_shards_and_a_sync_delay_continues_each_after_its_l
             ALONE,
             CHECKPOINTS,
             "monarch.max_replicas=3",
-            "fault_tolerance.fragment_sync_delay=1",
+            *DELAY,
             f"training.steps={steps}",
         )
         assert set(run.commits("shard")) == {0, 1, 2}
     names = {tuple(batch(shard, number)[0][0].tolist()): (shard, number) for shard in range(3) for number in range(32)}
     trained = [names[tuple(tokens)] for tokens in run.inputs]
     assert len(trained) == 32
+    del trained[19]  # the last outer step of a start discards its delay, so the next start trains that batch
     for shard in range(3):
         numbers = [number for each, number in trained if each == shard]
         assert numbers == list(range(len(numbers)))
@@ -156,6 +158,10 @@ def test_step_folder_of_any_replica_is_enough_for_more_replicas(run, tmp_path):
 def test_resharding_repeats_no_batch_that_a_sync_delay_has_left_uncommitted(run, tmp_path):
     documents = write_documents(tmp_path / "a.jsonl", 30)
     options = "torchtitan.config=on_texts", f"dataloader.dataset_path='{tmp_path}/a.jsonl'", *FINITE, CHECKPOINTS
-    run.train(*options, "fault_tolerance.fragment_sync_delay=2", "checkpoint.interval=4", "training.steps=4")
+    for replica in range(2):
+        run.before(step=5, replica=replica, do=fall_behind)
+        run.before(step=5, replica=replica, do=lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        run.train(*options, *DELAY, "checkpoint.interval=4")
     run.train(*options, "monarch.num_replicas=3", "monarch.recovery.heal_within_window=false")
     assert trained_documents(run) == documents

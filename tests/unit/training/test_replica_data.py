@@ -80,8 +80,8 @@ def test_window_of_another_replicas_checkpoint_does_not_count_as_trained(
     part.load([2, 3])
     data.take_over_checkpoint(within_window=within_window)
     data.batches.resume = Mock()
-    data.resume(save(tmp_path, 5), outer_step=1)
-    data.batches.resume.assert_called_once_with({}, trained, None)
+    data.resume(save(tmp_path, 5), outer_step=1, within_window=within_window)
+    data.batches.resume.assert_called_once_with({}, trained, within_window=within_window)
 
 
 def reader_of_both_shards():
@@ -101,14 +101,14 @@ def test_resumed_window_commits_the_batches_in_the_weights(tmp_path, one_rank, h
     saved = reader_of_both_shards()
     saved.begin_window()
     if healed:
-        saved.batches.rejoin()
+        saved.batches.rejoin()  # before 0.5.0, it then read its own shard
     list(islice(saved.batches, batches))
 
     data = reader_of_both_shards()
     StateTable(data.parts()).load(Use.CHECKPOINT, StateTable(saved.parts()).save(Use.CHECKPOINT))
     if takes_over:
         data.take_over_checkpoint(within_window=True)
-    data.resume(save(tmp_path, 5, positions=saved.loader_states()), outer_step=1)
+    data.resume(save(tmp_path, 5, positions=saved.loader_states()), outer_step=1, within_window=True)
     next(data.batches)
     tail = torch.zeros(data.consumed.size)
     data.consumed.write(tail, data.batches.present.shard, data.batches.present.drawn)

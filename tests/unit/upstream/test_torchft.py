@@ -55,7 +55,7 @@ def first_quorum(wrap):
 
 
 def test_a_quorum_waits_for_others_from_the_moment_that_the_first_asked():
-    """Contract of tests/simulation/quorum.py. When this fails, Monarch.join_timeout_ms need not exceed a window."""
+    """When this fails, Monarch.join_timeout_ms need not exceed a window."""
     lighthouse = LighthouseServer(bind="[::]:0", min_replicas=2, join_timeout_ms=2000, quorum_tick_ms=10)
     servers = [replica(lighthouse, name) for name in ("healed", "quick", "slower")]
     healed, quick, _ = (ManagerClient(server.address(), connect_timeout=SECONDS) for server in servers)

@@ -14,12 +14,11 @@ from monarch_titan.control.events import CheckpointSaved, Resumed, Step, WriteFa
 from monarch_titan.control.folder.checkpoint_files import RankManifest, read_manifest, read_positions, verified
 from monarch_titan.control.reports import OuterStepCommitted, SaveStarted, TrainerFinished
 from monarch_titan.errors import ConfigError, RunFailed
-from monarch_titan.training import data_position, recovery
+from monarch_titan.training.checkpoints.manifest_writer import ManifestWriter
 from monarch_titan.training.checkpoints.save import _captured
-from monarch_titan.training.state import peer_status
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.runs.harness import load_checkpoint
-from tests.support.threads.actions import kill, request, scale_weights, wait_for_snapshot_order, wait_until
+from tests.support.threads.actions import kill, request, scale_weights, wait_until
 from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
@@ -238,29 +237,19 @@ def test_list_is_saved_as_it_was_when_the_save_began():
     assert torch.load(io.BytesIO(saved())) == [1.0]
 
 
-def test_window_in_which_a_replica_has_healed_resumes_in_its_shard(run, monkeypatch):
-    """After step 14, replica 1 reads shard 3. It dies, heals, and reads its own shard until the run fails."""
-    monkeypatch.setattr(data_position, "AWAY_STEPS", 1)
-    monkeypatch.setattr(data_position, "AWAY_OUTER_STEPS", 2)
-    monkeypatch.setattr(peer_status, "MIN_REMAINING_SECONDS", 0)
-    monkeypatch.setattr(recovery, "NOTICE_SECONDS", [0])
-    options = CHECKPOINTS, "monarch.max_replicas=4", "fault_tolerance.sync_steps=7", "training.steps=21"
-    orphans = []
-
-    def lose_controller(replica):
-        cut_off(replica)
-        orphans.append(replica)
-
-    run.before(step=16, replica=1, do=kill)
-    run.before(step=17, replica=0, do=wait_for_snapshot_order)
-    run.before(step=18, replica=0, do=wait_until(lambda: orphans))
-    run.after(step=19, replica=1, do=lose_controller)
-    run.before(step=19, replica=0, do=lose_controller)
+def test_step_that_is_saved_again_keeps_its_checkpoint_until_the_new_one_is_complete(run, monkeypatch):
+    """The replicas save alone at the end of their window. The next start takes its outer step, and saves again."""
+    options = CHECKPOINTS, "training.steps=4"
+    for replica in range(2):
+        run.before(step=4, replica=replica, do=cut_off)
     with pytest.raises(RunFailed):
         run.train(*options)
-    inputs = list(run.inputs)
+    (run.checkpoint(4) / "KEEP").touch()
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(ManifestWriter, "write", lambda *_: 1 / 0)
+        run.train(*options)
+    assert [verified(run.checkpoint(4, replica))[0].outer_step for replica in range(2)] == [0, 0]
     run.train(*options)
-    inputs += run.inputs
-    trained = [index for index in range(14, 21) if batch(1, index)[0][0].tolist() in inputs]
-    assert trained
-    assert run.commits("seen_batches")[-1] == [14, 14 + len(trained), 7, 0]
+    run.assert_weights(Reference().windows(1))
+    assert verified(run.checkpoint(4))[0].outer_step == 1 and (run.checkpoint(4) / "KEEP").exists()
+    assert [path.name for path in run.checkpoint(4).parent.iterdir()] == ["step-4"]

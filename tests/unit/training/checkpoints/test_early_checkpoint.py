@@ -38,7 +38,7 @@ def test_replicas_that_cut_a_window_learn_the_step_of_the_furthest(delay, furthe
             replica.progress = step, 0
             replica.end_step(cut=step >= min(steps, 11 - delay))  # no effect during a delayed exchange
 
-    pair = replicas(2, sync_steps=10, fragment_sync_delay=delay)
+    pair = replicas(2, sync_steps=10, fragment_sync_delay=delay, fragment_update_alpha=0.5)
     pair[0].manager.peers.together([partial(train, pair[0], 2), partial(train, pair[1], furthest)])
     for replica in pair:
         assert [outcome.committed for outcome in replica.outcomes] == [True]

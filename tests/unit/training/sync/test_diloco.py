@@ -23,6 +23,7 @@ from monarch_titan.training.sync.quorum import ReplicaManager
 from tests.support.outer_steps import (
     DESCRIPTION,
     TAIL,
+    TINY_ALPHA,
     Differ,
     Peers,
     Replica,
@@ -39,6 +40,11 @@ def outer_step(replicas, values):
     for replica, value in zip(replicas, values, strict=True):
         replica.train(value)
     return replicas[0].manager.peers.together([replica.join for replica in replicas])
+
+
+def skip_window(part):
+    """Give a fragment the weight 0, as after healing."""
+    part.steps = part.skipped = 1
 
 
 def fragment(value=1.0, size=2, **outer):
@@ -129,7 +135,7 @@ def torchfts(manager, net, inner, num_fragments, **options):
 
 
 @pytest.mark.parametrize("num_fragments", [1, 2])
-@pytest.mark.parametrize(("delay", "alpha"), [(0, 0.0), (0, 0.25), (1, 0.0), (1, 0.25)])
+@pytest.mark.parametrize(("delay", "alpha"), [(0, 0.0), (0, 0.25), (1, TINY_ALPHA), (1, 0.25)])
 def test_same_parameters_as_torchft(num_fragments, delay, alpha):
     options = {"fragment_sync_delay": delay, "fragment_update_alpha": alpha}
     for mine, reference in zip(
@@ -160,7 +166,7 @@ def test_replicas_end_with_one_model_whatever_the_number_of_steps(steps, num_fra
 
 def test_weight_0_neither_contributes_nor_dilutes():
     three = replicas(3)
-    three[2].sync.fragments[0].contributes = False
+    skip_window(three[2].sync.fragments[0])
     outcomes = outer_step(three, [0.8, 0.6, 1e6])
     assert [outcome.contributed for outcome in outcomes] == [True, True, False]
     without_it = replicas(2)
@@ -174,7 +180,7 @@ def test_weight_0_neither_contributes_nor_dilutes():
 
 def test_globals_stay_where_nobody_contributes():
     part, parameter = fragment(**outer_sgd(FaultTolerance(semi_sync_method="local_sgd")))
-    part.contributes = False
+    skip_window(part)
     parameter.detach().fill_(9.0)
     part.step(pseudo_gradient(part) / part.divisor(torch.tensor(part.weight)))
     assert part.globals[0].tolist() == [1.0, 1.0]
@@ -340,7 +346,7 @@ def test_what_was_learned_before_the_delay_is_given_and_of_what_is_learned_in_it
 
 
 def test_exchange_that_fails_while_it_trains_is_made_up_for_with_what_is_learned_by_then():
-    pair = replicas(2, sync_steps=2, fragment_sync_delay=1)
+    pair = replicas(2, sync_steps=2, fragment_sync_delay=1, fragment_update_alpha=TINY_ALPHA)
     for replica in pair:
         replica.manager.refusals = 1
     train_to(pair, [(9.0, 9.0), (0.8, 0.6)])
@@ -350,7 +356,7 @@ def test_exchange_that_fails_while_it_trains_is_made_up_for_with_what_is_learned
 
 
 def test_error_of_the_exchange_is_raised_where_the_outer_step_is_taken():
-    (replica,) = replicas(1, sync_steps=2, fragment_sync_delay=1)
+    (replica,) = replicas(1, sync_steps=2, fragment_sync_delay=1, fragment_update_alpha=TINY_ALPHA)
     replica.manager.allreduce = lambda *_, **__: 1 / 0
     replica.end_step()
     with pytest.raises(ZeroDivisionError):
@@ -358,7 +364,7 @@ def test_error_of_the_exchange_is_raised_where_the_outer_step_is_taken():
 
 
 def test_healed_replica_trains_while_its_peers_do():
-    healthy, healed = replicas(2, sync_steps=4, fragment_sync_delay=2)
+    healthy, healed = replicas(2, sync_steps=4, fragment_sync_delay=2, fragment_update_alpha=TINY_ALPHA)
     for _ in range(1):
         next(healthy.batches)
         healthy.end_step()
@@ -460,7 +466,7 @@ def test_an_empty_fragment_has_its_buffer_where_the_parameters_are():
 
 def test_ranks_that_healed_from_peers_at_different_steps_continue_at_the_furthest(monkeypatch):
     """Otherwise one rank would take another inner step during a delayed exchange, and wait for the other for ever."""
-    healthy, healed = replicas(2, sync_steps=4, fragment_sync_delay=1)
+    healthy, healed = replicas(2, sync_steps=4, fragment_sync_delay=1, fragment_update_alpha=TINY_ALPHA)
     healthy.sync.count_steps(1, trained=True)
     healed.sync._clock = clock = SimpleNamespace(step=1, last_step=8)
     clock.skip = lambda steps: setattr(clock, "step", clock.step + steps)
@@ -470,29 +476,25 @@ def test_ranks_that_healed_from_peers_at_different_steps_continue_at_the_furthes
     assert (clock.step, healed.sync.steps_to_quorum) == (3, 0)
 
 
-def test_healed_fragments_contribute_from_their_own_next_turn_on():
+def test_healed_replica_starts_all_fragments_from_their_global_values():
     pair = replicas(2, sizes=(1, 1), num_fragments=2, sync_steps=2, method="local_sgd")
     healthy, healed = pair
-    outer_step(pair, [0.0, 0.0])  # turn of fragment 0
+    train_to(pair, [(0.0, 0.0)])  # the turn of fragment 0
     healed.manager.heal_from = healthy.manager
-
-    def step(values):
-        return [outcome.contributed for outcome in outer_step(pair, values)]
-
-    assert step([2.0, 100.0]) == [True, False]  # fragment 1
-    assert healed.values()[1] == healthy.values()[1] == [2.0]
-    assert step([4.0, 100.0]) == [True, False]  # fragment 0: its window is still the peer's
-    assert healed.values()[0] == healthy.values()[0] == [4.0]
-    assert step([4.0, 6.0]) == [True, True]
-    assert healed.values()[1] == healthy.values()[1] == [5.0]
-    assert step([6.0, 8.0]) == [True, True]
-    assert healed.values()[0] == healthy.values()[0] == [7.0]
+    train_to(pair, [(2.0, 100.0)])
+    assert not healed.outcomes[-1].contributed
+    assert (healthy.values(), healed.values()) == ([[2.0], [2.0]], [[0.0], [2.0]])
+    train_to(pair, [(4.0, 10.0)])
+    assert healed.outcomes[-1].weight == 0.5
+    assert healed.values()[0] == healthy.values()[0] == [(4.0 + 0.5 * 10.0) / 1.5]
 
 
 def test_turn_is_taken_after_healing_has_moved_the_outer_step():
     pair = replicas(2, sizes=(1, 1), num_fragments=2, sync_steps=2, method="local_sgd")
     pair[0].manager.step = 1
     pair[1].manager.heal_from = pair[0].manager
+    for part in pair[0].sync.fragments:
+        part.steps = 1
     outer_step(pair, [2.0, 50.0])
     assert pair[1].values()[1] == [2.0]
 
@@ -509,7 +511,6 @@ def test_state_round_trip_is_exact(outer_steps):
     assert fresh.version != version, "or a snapshot would keep the tensors from before"
     torch.testing.assert_close(fresh.state_dict(), state | {"version": fresh.version}, rtol=0, atol=0)
     assert (fresh.momentum()[0] is None) == (outer_steps == 0)
-    assert not fresh.contributes
 
 
 def test_momentum_none_clears_what_the_healed_replica_had():
@@ -571,13 +572,13 @@ def test_checkpoint_brings_back_globals_momentum_and_window(tmp_path, outer_step
     for step in range(outer_steps):
         outer_step([replica, peer], [0.1 * step, 0.2 * step + 0.3])
     replica.end_step()  # in the middle of a window
-    replica.sync.fragments[-1].contributes = False
+    replica.sync.fragments[-1].skipped = 1
     dcp.save({"sync": replica.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     (resumed,) = replicas(1, **config)
     load(resumed, tmp_path)
     assert resumed.sync.digest() == replica.sync.digest()
     assert resumed.sync.optimizer_digest() == replica.sync.optimizer_digest()
-    assert [f.contributes for f in resumed.sync.fragments] == [True] * (fragments - 1) + [False]
+    assert [f.skipped for f in resumed.sync.fragments] == [0] * (fragments - 1) + [1]
     ends = [resumed.sync.state_dict()["steps"], replica.sync.state_dict()["steps"]]
     assert ends == [1, 1]
 
@@ -660,7 +661,7 @@ def test_buffers_of_a_checkpoint_become_their_mean():
 def test_replica_that_has_healed_takes_the_mean_and_gives_nothing():
     three = with_buffers(0.5, 1.5, 7.0)
     for fragment in three[2].sync.fragments:
-        fragment.contributes = False
+        skip_window(fragment)
     outer_step(three, [1.0, 0.5, 0.0])
     assert [replica.model.bias.unique().tolist() for replica in three] == [[1.0]] * 3
 
@@ -745,22 +746,19 @@ def test_each_fragment_restarts_from_its_own_last_outer_step(tmp_path):
 def test_buffers_stay_where_nobody_contributes():
     pair = with_buffers(2.0, 2.0)
     for replica in pair:
-        replica.sync.fragments[0].contributes = False
+        skip_window(replica.sync.fragments[0])
     outer_step(pair, [1.0, 1.0])
     assert [replica.model.bias.unique().tolist() for replica in pair] == [[2.0]] * 2
 
 
-@pytest.mark.parametrize(
-    ("options", "sent"),
-    [({}, 1), ({"fragment_update_alpha": 0.5}, 2), ({"fragment_sync_delay": 1}, 2), ({"num_fragments": 2}, 2)],
-)
-def test_healer_gets_the_local_parameters_only_if_it_trains_on_from_them(options, sent):
+@pytest.mark.parametrize("options", [{}, {"fragment_update_alpha": 0.5}, {"num_fragments": 2}])
+def test_healer_does_not_get_the_local_parameters(options):
     (replica,) = replicas(1, sizes=(3,), sync_steps=4, **options)
     fill(replica.model, 5.0)
     state = {"model": [each.detach() for each in replica.model.parameters()]}
     state["outer"] = [part.state_dict() for part in replica.sync.fragments]
     tensors = Snapshot(state, replica.sync._stand_ins()).tensors
-    assert sorted(tensor.max().item() for tensor in tensors) == [1.0, 5.0][:sent]
+    assert sorted(tensor.max().item() for tensor in tensors) == [1.0]
 
 
 def test_state_is_compared_as_of_the_last_outer_step():

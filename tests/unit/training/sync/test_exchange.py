@@ -168,7 +168,8 @@ def test_healing_leaves_none_and_a_healed_replica_gives_nothing():
     gives = pseudo_gradient(part)
     assert not gives.any()
     # As if it were the same in the other group, of which the last also has nothing to give.
-    healthy[2].sync.fragments[0].contributes = False
+    for each in (part, healthy[2].sync.fragments[0]):
+        each.steps = each.skipped = 1
     healthy[2].sync.fragments[0].residual.zero_()
     outcomes = windows(three, 1)
     windows(healthy, 1)

@@ -14,8 +14,7 @@ from monarch_titan.training.sync.gradients import GradientSync
 from monarch_titan.training.sync.overlap import FIRST_PAUSE_STEPS
 from tests.support.float8_exchange import FLOAT8, Peers
 from tests.support.numbers import shards
-from tests.support.threads.actions import lose_sum, scale_gradients
-from tests.support.threads.network import Killed
+from tests.support.threads.actions import kill_at_once, lose_sum, scale_gradients
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import SYNCHRONOUS
 
@@ -159,8 +158,8 @@ def in_the_middle(action):
 
 
 def die(replica):
-    replica.network.away[replica.number] = 4
-    raise Killed
+    replica.cluster.watcher.keep_away(replica, 4)
+    kill_at_once(replica)
 
 
 @pytest.mark.usefixtures("_bucket_for_each_matrix")

@@ -98,13 +98,14 @@ def test_outer_steps_return_to_multiples_of_the_interval(run, aligns, cut, steps
         ALONE,
         "training.steps=7",
         f"fault_tolerance.fragment_sync_delay={delay}",
+        "fault_tolerance.fragment_update_alpha=0.5",
         f"fault_tolerance.align_windows={aligns}",
     )
     assert run.commits("step") == steps
 
 
 def test_window_of_one_step_after_a_stop_has_no_second_outer_step_without_training(run):
-    options = ALONE, CHECKPOINTS, "fault_tolerance.fragment_sync_delay=2"
+    options = ALONE, CHECKPOINTS, "fault_tolerance.fragment_sync_delay=2", "fault_tolerance.fragment_update_alpha=0.5"
     run.train(*options, "training.steps=3")
     assert run.commits("step") == [3]
     run.train(*options, "training.steps=9")

@@ -1,0 +1,65 @@
+"""Plays many histories, on all cores."""
+
+import faulthandler
+import gc
+import multiprocessing
+import os
+import time
+from collections import deque
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
+
+import torch.distributed as dist
+
+from tests.simulation.history import Fault, History
+from tests.simulation.play import play
+from tests.simulation.shrink import shrink
+
+DEADLOCK_SECONDS = 30
+"""A history that takes this long has blocked outside of the simulation, or spins."""
+
+WARM_UP = History(options={"training.steps": 3}, faults=[Fault("kill", 2), Fault("stop", 2)])
+"""It imports all that a history needs."""
+
+
+def search(histories, cores, *, shrinks):
+    """Yield each history with its ``Result``, its CPU seconds and its short form, in order."""
+    context = multiprocessing.get_context("fork")
+    free = context.SimpleQueue()
+    for core in cores:
+        free.put(core)
+    workers = ProcessPoolExecutor(len(cores), context, _begin, (free,))
+    running = deque()
+    try:
+        for history in histories:
+            running.append(workers.submit(_examine, history, shrinks))
+            if len(running) >= 4 * len(cores):
+                yield running.popleft().result()
+        yield from (each.result() for each in running)
+    finally:
+        workers.shutdown(cancel_futures=True)
+
+
+def _begin(free):
+    os.sched_setaffinity(0, {free.get()})  # handing the turn to a thread on another core halves the speed
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    play(WARM_UP)
+    gc.collect()
+    gc.freeze()
+
+
+def _examine(history, shrinks):
+    began = time.process_time()
+    result = _play(history)
+    seconds = time.process_time() - began
+    short = shrink(history, next(iter(result.broken)), _play) if shrinks and result.broken else None
+    return history, result, seconds, short
+
+
+def _play(history):
+    faulthandler.dump_traceback_later(DEADLOCK_SECONDS, exit=True)
+    try:
+        return replace(play(history), events=[])
+    finally:
+        faulthandler.cancel_dump_traceback_later()
+        gc.collect()

@@ -1,0 +1,319 @@
+"""Written histories of ``tests.simulation``. Its oracle judges each by the weights.
+
+``python -m tests.simulation`` prints a history that breaks a guarantee in the form that these tests take.
+"""
+
+import dataclasses
+import os
+import subprocess
+import sys
+
+import pytest
+
+from monarch_titan.control.end_of_run import EndBarrier
+from monarch_titan.control.events import (
+    OuterStep,
+    ReplicaFailed,
+    ReplicaFinished,
+    ReplicaLeft,
+    ReplicaLost,
+    ReplicasDiffer,
+    Restarted,
+    SourceUsed,
+)
+from monarch_titan.control.restart import Restart
+from monarch_titan.options.sections import FaultTolerance
+from monarch_titan.training.data_position import Batches, ShardOwners, Shards
+from monarch_titan.training.sync.fragments import Fragment
+from tests.simulation.generate import draw
+from tests.simulation.history import ALL, Fault, History, Timing
+from tests.simulation.oracle import Oracle
+from tests.simulation.play import play
+from tests.simulation.shrink import shrink
+from tests.support import ROOT
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
+
+SHORT = {"fault_tolerance.sync_steps": 4, "training.steps": 16, "checkpoint.interval": 4}
+PAIR = {"monarch.num_replicas": 2}
+NO_COPIES = {"monarch.recovery.copy_interval": 0}
+FRAGMENTS = {"fault_tolerance.num_fragments": 2}
+DELAY = {"fault_tolerance.fragment_sync_delay": 2}
+ALPHA = {"fault_tolerance.fragment_update_alpha": 0.5}
+
+
+def holds(history):
+    """Assert that all faults strike and that no guarantee breaks. Return the result."""
+    result = play(history)
+    assert result.broken == {}, "\n".join(result.trace)
+    assert len(result.struck) == len(history.faults)
+    return result
+
+
+def short(*faults, options=(), **timing):
+    return History(options=SHORT | dict(options), faults=list(faults), timing=Timing(**{"start": 3.0} | timing))
+
+
+def counted(result):
+    return [event for event in result.of(OuterStep) if event.committed][-1].seen_batches
+
+
+# Histories that have broken a guarantee -------------------------------------------------------------------------------
+
+FOUND = {
+    "stop while a replica restarts": History(
+        options={"training.steps": 44}, faults=[Fault("kill", 22, of=1), Fault("stop", 23)]
+    ),
+    "kill in the save of a stop": History(
+        options={"training.steps": 44}, faults=[Fault("stop", 23), Fault("kill", 23, "disk", of=1)]
+    ),
+    "delay of a single fragment": History(options=PAIR | DELAY),
+    "stop during a delayed exchange": History(options=PAIR | DELAY | ALPHA, faults=[Fault("stop", 18, "quorum")]),
+    "one crash after resuming the checkpoint of one replica": History(
+        options=PAIR | {"training.steps": 44},
+        faults=[Fault("lose_host", 22, of=1, seconds=500), Fault("stop", 30), Fault("kill", 31, of=0)],
+    ),
+    "survivor behind a checkpoint": History(
+        faults=[
+            Fault("cut_link", 8, of=1, seconds=150),
+            Fault("stop", 50, of=0),
+            Fault("lose_host", 50, "quorum", hits=(0, 2), seconds=500),
+        ]
+    ),
+    "power cut while the resumed step is saved again": History(
+        options=PAIR | {"training.steps": 84},
+        faults=[
+            Fault("kill_controller", 75, seconds=600),
+            Fault("kill_lighthouse", 76),
+            Fault("cut_power", 80, "SaveStarted", after=2),
+        ],
+    ),
+    "replica that has healed saves within its window": History(
+        options=PAIR | NO_COPIES | {"monarch.max_replicas": 4, "training.steps": 84},
+        faults=[Fault("kill", 62, of=1), Fault("kill_controller", 74, seconds=30), Fault("kill_lighthouse", 75)],
+    ),
+    "requests of two dead attempts": History(
+        options={
+            "training.steps": 24,
+            "monarch.recovery.backoff_seconds": 0,
+            "monarch.lighthouse.heartbeat_timeout_ms": 5000,
+        },
+        faults=[
+            Fault("slow_down", 19, of=0, seconds=1),
+            Fault("kill", 20, "quorum", of=1),
+            Fault("kill", 20, "QuorumRequested", of=1, after=0.25),
+        ],
+        timing=Timing(start=0.2),
+    ),
+    "healing from a damaged replica": History(
+        options=NO_COPIES
+        | DELAY
+        | ALPHA
+        | {"monarch.num_replicas": 4, "training.steps": 44, "monarch.callbacks": ["tests.simulation.tally.Idle"]},
+        faults=[
+            Fault("kill", 22, of=2),
+            Fault("damage", 30, of=0),
+            Fault("kill", 33, of=1),
+            Fault("kill", 38, "sum", of=3),
+        ],
+    ),
+    "single replica that is scaled up between two attempts": short(
+        Fault("kill", 2),
+        Fault("kill", 2, "built"),
+        Fault("scale", 2, "ReplicaFailed", skip=1, replicas=2),
+        options={"monarch.num_replicas": 1, "monarch.max_replicas": 2, "monarch.recovery.backoff_seconds": 20},
+    ),
+}
+
+
+@pytest.mark.both_versions
+@pytest.mark.parametrize("name", FOUND)
+def test_history_that_has_broken_a_guarantee(name):
+    holds(FOUND[name])
+
+
+@pytest.mark.parametrize("fault", [Fault("kill", 22, of=1), Fault("scale", 12, replicas=1)], ids=["kill", "scale"])
+def test_fragments_lose_only_what_the_manual_says(monkeypatch, fault):
+    history = History(options=PAIR | FRAGMENTS, faults=[fault], timing=Timing(start=30))
+    holds(history)
+    monkeypatch.setattr(Oracle, "_excuse_ends_of_lines", lambda *_: None)
+    assert play(history).broken == {"in a part of the model": "10 samples as (shard, batch), from (1, 10) to (1, 19)"}
+
+
+# A fault at each moment -----------------------------------------------------------------------------------------------
+
+TRAINING = ("forward", "quorum", "sum", "confirm", "OuterStep", "SaveStarted", "disk")
+RETURNING = ("launched", "built", "heal", "QuorumFormed")
+
+
+def kill_at(moment):
+    """Return the faults that kill replica 1 at a moment, which may be one of its recovery."""
+    first = [Fault("kill", 5, of=1)] if moment in RETURNING else []
+    return *first, Fault("kill", 5, moment, of=1, after=0.0001)
+
+
+@pytest.mark.parametrize("moment", [*TRAINING, *RETURNING, "TrainerFinished"])
+@pytest.mark.parametrize("report", [0.00001, 0.1], ids=["last reports arrive", "last reports are lost"])
+def test_kill_at_any_moment(moment, report):
+    result = holds(short(*kill_at(moment), options=NO_COPIES, report=report, start=7.0))
+    assert {event.replica for event in result.of(ReplicaFinished)} == {0, 1, 2}
+
+
+@pytest.mark.parametrize("moment", TRAINING)
+def test_spare_takes_over_at_any_moment(moment):
+    result = holds(short(*kill_at(moment), options={"monarch.spares": 1}, start=8.0))
+    (failed,) = (line for line in result.trace if "ReplicaFailed" in line)
+    (back,) = (line for line in result.trace if "SourceUsed" in line)
+    assert float(back.split()[0]) - float(failed.split()[0]) < 8.0
+
+
+@pytest.mark.parametrize("moment", TRAINING)
+def test_scaling_during_a_recovery(moment):
+    scaling = Fault("scale", 5, "ReplicaFailed", replicas=2), Fault("scale", 10, replicas=4)
+    result = holds(short(*kill_at(moment), *scaling, options={"monarch.max_replicas": 4}))
+    assert {event.replica for event in result.of(ReplicaFinished)} == {0, 1, 2, 3}
+
+
+@pytest.mark.parametrize(("step", "moment"), [(0, "built"), (6, "forward"), (8, "sum")])
+@pytest.mark.parametrize("replicas", [1, 4])
+def test_scaling_at_any_time(replicas, step, moment):
+    result = holds(short(Fault("scale", step, moment, replicas=replicas), options={"monarch.max_replicas": 4}))
+    assert {event.replica for event in result.of(ReplicaLeft)} == set(range(replicas, 3))
+    assert {event.replica for event in result.of(ReplicaFinished)} == set(range(replicas))
+
+
+# Several faults -------------------------------------------------------------------------------------------------------
+
+TORN = Fault("break_sum", 6, hits=(1, 2))
+"""Replica 0 alone commits the second outer step."""
+
+IMPATIENT = {"monarch.lighthouse.max_join_wait_ms": 3000}
+
+SEVERAL = {
+    "two replicas and one spare": short(Fault("kill", 6, hits=(0, 2)), options={"monarch.spares": 1}),
+    "replica that leaves and returns": short(Fault("scale", 3, replicas=2), Fault("scale", 10, replicas=3)),
+    "all but one, and the lighthouse": short(Fault("kill", 6, hits=(0, 2)), Fault("kill_lighthouse", 6)),
+    "all hosts": short(Fault("lose_host", 6, hits=ALL, seconds=1)),
+    "two power cuts": short(Fault("cut_power", 7), Fault("cut_power", 12, "disk", skip=5)),
+    "sum that all lose": short(Fault("break_sum", 6, hits=ALL)),
+    "sum that one has alone": short(TORN),
+    "sum that one has alone, which then dies": short(TORN, Fault("kill", 9, of=0)),
+    "source dies after healing its only peer": short(
+        Fault("kill", 2, of=1), Fault("kill", 4, "sum", of=0, after=0.25), options=PAIR | NO_COPIES
+    ),
+    "stop while a dead spare takes over": short(
+        Fault("kill_spare", 6), Fault("kill", 6), Fault("stop", 6, "ReplicaFailed"), options={"monarch.spares": 1}
+    ),
+    "two states of an outer step, and a replica with neither": short(
+        Fault("break_sum", 6, hits=(1, 2, 3)),
+        Fault("break_sum", 8, "OuterStep", of=2, hits=(2, 3)),
+        Fault("kill", 8, "OuterStep", of=3, skip=1),
+        options=IMPATIENT | {"monarch.num_replicas": 4},
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SEVERAL)
+def test_several_faults(name):
+    holds(SEVERAL[name])
+
+
+def test_replica_whose_outer_step_the_others_have_repeated_without_it_is_restarted():
+    result = holds(short(TORN, options=IMPATIENT))
+    assert [(event.wrong, event.what) for event in result.of(ReplicasDiffer)] == [([0], "history")]
+
+
+def test_loss_of_all_states_fails_a_run_without_checkpoints():
+    result = play(short(Fault("kill", 6, hits=ALL), options=NO_COPIES | {"checkpoint.enable": False}))
+    assert "no other replica is left to heal from" in result.broken["run failed"]
+
+
+def test_survivor_gives_way_to_a_newer_checkpoint():
+    restarts = holds(FOUND["survivor behind a checkpoint"]).of(Restarted)
+    assert {(restart.source, restart.step) for restart in restarts} == {("checkpoint", 40)}
+
+
+def test_others_read_the_shards_of_a_replica_that_is_given_up_and_of_one_that_never_was():
+    options = {"training.steps": 100, "fault_tolerance.sync_steps": 10, "checkpoint.interval": 100}
+    options |= {"monarch.max_replicas": 4, "monarch.recovery.respawns": 1, "monarch.recovery.max_failures": 2}
+    result = holds(short(Fault("kill", 11, of=1), Fault("kill", 11, "built", of=1), options=options))
+    assert [event.replica for event in result.of(ReplicaLost)] == [1]
+    assert sum(counted(result)) == 210 and min(counted(result)) >= 30
+
+
+@pytest.mark.parametrize("step", [0.3, 3.0, 300.0])
+def test_healed_replica_has_its_full_weight_from_the_next_window_on(step):
+    result = holds(short(Fault("kill", 5, of=1), options=NO_COPIES, step=step, start=0.3))
+    assert result.of(SourceUsed) and len(result.of(ReplicaFailed)) == 1
+    assert {event.weight for event in result.of(OuterStep) if event.step > 12} == {1.0}
+
+
+# The simulator itself -------------------------------------------------------------------------------------------------
+
+
+def keep_local_weights_of_the_peer(monkeypatch):
+    monkeypatch.setattr(Fragment, "heal", Fragment.load_state_dict)
+    monkeypatch.setattr("monarch_titan.training.sync.diloco.OuterSync._stand_ins", lambda _: {})
+
+
+def apply_each_delay(monkeypatch):
+    monkeypatch.setattr(FaultTolerance, "applied_delay", property(lambda section: section.fragment_sync_delay))
+
+
+def never_go_back_in_the_data(monkeypatch):
+    monkeypatch.setattr(Batches, "return_to", lambda *_: None)
+
+
+def stay_at_the_start_of_the_shard(monkeypatch):
+    monkeypatch.setattr(Shards, "_seek", lambda *_: None)
+
+
+def read_the_shards_of_others(monkeypatch):
+    monkeypatch.setattr(ShardOwners, "of", lambda owners, _: list(range(len(owners.by_shard))))
+
+
+def ignore_newer_checkpoints(monkeypatch):
+    monkeypatch.setattr(Restart, "_setback", lambda _: None)
+
+
+def write_into_complete_checkpoints(monkeypatch):
+    monkeypatch.setattr("monarch_titan.training.checkpoints.background.beside", lambda folder: folder)
+
+
+def help_no_peer_at_the_end(monkeypatch):
+    monkeypatch.setattr(EndBarrier, "_quorum_wanted", lambda _: False)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "history", "kind"),
+    [
+        (keep_local_weights_of_the_peer, short(Fault("kill", 5, of=1), options=NO_COPIES | FRAGMENTS), "trains from"),
+        (apply_each_delay, FOUND["delay of a single fragment"], "lost"),
+        (never_go_back_in_the_data, FOUND["stop during a delayed exchange"], "lost"),
+        (stay_at_the_start_of_the_shard, short(Fault("kill", 5, of=1), start=9.0), "trained twice"),
+        (read_the_shards_of_others, short(Fault("kill", 5, of=1), start=9.0), "not counted"),
+        (ignore_newer_checkpoints, FOUND["survivor behind a checkpoint"], "older than a checkpoint"),
+        (write_into_complete_checkpoints, FOUND["power cut while the resumed step is saved again"], "older than"),
+        (help_no_peer_at_the_end, short(Fault("kill", 16, "OuterStep", of=1), options=NO_COPIES), "stuck"),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+def test_oracle_notices_a_mistake(monkeypatch, mistake, history, kind):
+    mistake(monkeypatch)
+    broken = play(history).broken
+    assert any(each.startswith(kind) for each in broken), broken
+
+
+def test_shrinking_leaves_the_fault_that_matters_as_code(monkeypatch):
+    stay_at_the_start_of_the_shard(monkeypatch)
+    needless = Fault("freeze", 2, seconds=2), Fault("kill_lighthouse", 3), Fault("kill", 99)
+    history = dataclasses.replace(short(*needless, Fault("kill", 5, after=0.1), start=9.0), seed=7)
+    shrunk = shrink(history, "trained twice", play)
+    assert shrunk.faults == [Fault("kill", 5)]
+    assert eval(repr(shrunk)) == shrunk
+
+
+def test_seed_replays_in_another_process():
+    command = [sys.executable, "-m", "tests.simulation", "1"]
+    printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "7"}, text=True)
+    assert f"trace {play(draw(1)).digest}" in printed
