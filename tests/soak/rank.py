@@ -12,7 +12,6 @@ import os
 import pickle
 import threading
 import time
-import traceback
 from multiprocessing.connection import Client
 from types import SimpleNamespace
 
@@ -23,23 +22,20 @@ import torch
 import torchtitan.trainer
 
 from monarch_titan import titan, upstream
-from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts, WindowLimit
-from monarch_titan.control.data_positions import KnownPositions, of_rank
+from monarch_titan.actors.rank_runner import RankRunner
+from monarch_titan.control.contracts import Failure, Launch, WindowLimit
 from monarch_titan.control.events import SpareReady
 from monarch_titan.control.folder.checkpoint_files import RankManifest
-from monarch_titan.errors import one_line
 from monarch_titan.store.memory import Memory
 from monarch_titan.training import recovery
 from monarch_titan.training.callbacks import Callbacks
 from monarch_titan.training.checkpoints import checkpointer, files
 from monarch_titan.training.checkpoints.background import BackgroundSaves
-from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.finite_data import FiniteData
 from monarch_titan.training.loop import Loop
 from monarch_titan.training.outliers.meter import Meter
 from monarch_titan.training.parts import StateTable, Use
-from monarch_titan.training.progress import Progress
 from monarch_titan.training.replica_data import SharedData
 from monarch_titan.training.state import peer_status, rejoin
 from monarch_titan.training.state.writer import SnapshotWriter
@@ -64,7 +60,7 @@ STEP_SECONDS = 0.04
 
 
 class Rank:
-    """Does for a trainer what its actor does in a run."""
+    """Connects a ``RankRunner`` with the cluster, in place of Monarch."""
 
     def __init__(self):
         self._rank, self._lock, self._asking = int(os.environ["RANK"]), threading.Lock(), threading.Lock()
@@ -73,8 +69,9 @@ class Rank:
         self._config = pickle.loads(self._config)
         self._run_folder = self._config.dump_folder
         self._config.dump_folder += f"/spare_{self._spare}"
-        self._place, self._positions = Assignment(Progress(self._config.monarch.recovery)), KnownPositions()
-        self._context = self._trainer = None
+        self._runner = RankRunner(self._rank, None, self.send, self._fields_of_context)
+        self._place = self._runner.place_for(self._config)
+        self._trainer = None
         self._saving = {}
         self._buckets_sent = 0
 
@@ -102,45 +99,29 @@ class Rank:
                 group.create_task(self._follow(*await asyncio.to_thread(self._orders.recv)))
 
     async def _follow(self, number, order):
-        match order:
-            case Launch():
-                self._assign(order)
-            case DataPositions(positions):
-                self._positions.learn(of_rank(positions, self._rank))
-            case LighthouseRestarts(attempt):
-                self._context.lighthouse_attempt = attempt
-            case _:
-                await self._context.obey(order)
+        if isinstance(order, Launch):
+            self._runner.assign(order)
+        else:
+            await self._runner.tell(order)
         self.send(number)
 
-    def _assign(self, launch):
-        self._positions.learn(of_rank(launch.positions, self._rank))
-        self._context = ReplicaContext.of(
-            launch,
-            self._rank,
-            lighthouse=self._lighthouse,
-            lighthouse_attempt=launch.lighthouse_attempt,
-            hostname=upstream.LOOPBACK,
-            dump_folder=f"{self._run_folder}/replica_{launch.replica}",
-            report=self.send,
-            positions=self._positions,
-            progress=self._place.progress,
-        )
-        self._place.give(self._context)
+    def _fields_of_context(self, launch):
+        return {
+            "lighthouse": self._lighthouse,
+            "hostname": upstream.LOOPBACK,
+            "dump_folder": f"{self._run_folder}/replica_{launch.replica}",
+        }
 
     def _train(self):
-        try:
-            titan.start_logging(self._config)
-            logging.getLogger("monarch_titan").setLevel(logging.INFO)
-            self._trainer = self._config.build(place=self._place)
-            self._at(Moment.START)
-            self._trainer.train()
-        except BaseException as error:  # noqa: BLE001 (as in the actor)
-            traceback.print_exc()
-            fault = self._trainer and self._trainer.state_fault(error)
-            self.send(Failure(cause=one_line(upstream.root_cause(error)), rank=self._rank, state_fault=fault))
-        else:
-            self.send(None)
+        cause = self._runner.train(self._build)
+        self.send(cause and Failure(cause=cause.text, rank=self._rank, state_fault=cause.state_fault))
+
+    def _build(self):
+        titan.start_logging(self._config)
+        logging.getLogger("monarch_titan").setLevel(logging.INFO)
+        self._trainer = self._config.build(place=self._place)
+        self._at(Moment.START)
+        return self._trainer
 
     # Moments
 
@@ -201,11 +182,11 @@ class Rank:
         if int(os.environ[SLOW]) and loop.pace.may_cut:
             time.sleep(SLOW_SECONDS)
             loop.pace._warm = True
-            self._context.window_limit = WindowLimit(self._trainer.manager.current_step(), 4 * SLOW_SECONDS)
+            self._runner.context.window_limit = WindowLimit(self._trainer.manager.current_step(), 4 * SLOW_SECONDS)
 
     def _step(self):
         time.sleep(STEP_SECONDS)
-        loop, context = self._trainer.membership, self._context
+        loop, context = self._trainer.membership, self._runner.context
         # Weights that diverge in the last step before an exchange or a checkpoint are beyond any recovery.
         ordinary = loop.sync.window and not (loop.clock.committed or context.idle or context.save_now)
         ordinary = ordinary and loop.sync.steps_to_quorum > 1 and not isinstance(loop.data, FiniteData)
