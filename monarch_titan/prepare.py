@@ -36,6 +36,7 @@ from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.checkpoint_files import CheckpointCorrupt
 from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
 from monarch_titan.control.folder.event_backlog import merge_backlogs
+from monarch_titan.control.folder.replacement import finish_replacements
 from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
@@ -106,6 +107,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
     with _lock_folder(unresolved, folder), contextlib.closing(saved), contextlib.ExitStack() as stack:
         with keeping_hosts(folder.path):
             _wait_for_previous_hosts(folder.path, say)
+            finish_replacements(folder.all_checkpoints())
             saved.open(say)
             checkpoint = choose(unresolved, saved)
 

@@ -94,12 +94,13 @@ class Oracle:
         return number
 
     def _check_origin(self, replica):
-        """Apart from its own passes, a replica's weights must have exactly those of a global state."""
+        """Apart from its own passes, a replica's weights must have exactly those of its global state."""
         of_others = ~self._passes_of[replica.number]
         of_others[0] = False
-        for row, weights in enumerate(own_weights(replica)):
-            found = (weights != 0) & of_others
-            if not any(numpy.array_equal(found, state[row] & of_others) for state in reversed(self._states)):
+        own, global_ = ((weights(replica) != 0) & of_others for weights in (own_weights, global_weights))
+        for row, found in enumerate(own):
+            has_existed = any(numpy.array_equal(found, state[row] & of_others) for state in reversed(self._states))
+            if not (has_existed and numpy.array_equal(found, global_[row])):
                 self._broken("trains from no global state", f"replica {replica.number} at step {replica.step}")
 
     def _check_optimizer(self, replica):
@@ -116,11 +117,7 @@ class Oracle:
     def note_commit(self, replica, event):
         """Check the global state after an outer step."""
         weights = global_weights(replica)
-        if self._fragments > 1 and replica.is_at_end:  # the last outer steps keep no share of the own weights
-            for number in numpy.flatnonzero(self._passes_of[replica.number])[::-1]:
-                if not self.passes[number].may_repeat:
-                    break
-                self.passes[number].may_miss = 1
+        self._excuse_last_delays(replica)
         name = replica.sync.savers()[0], replica.context.start, event.outer_step
         if (first := self._commits.setdefault(name, weights)) is not weights:
             if first.tobytes() != weights.tobytes():
@@ -133,6 +130,18 @@ class Oracle:
         # Several fragments have the same passes only at the end. Synchronous steps are too many to read each.
         if self._fragments == 1 and replica.sync.window:
             self._check_samples(weights, event.seen_batches)
+
+    def _excuse_last_delays(self, replica):
+        """The exception of ``fragment_update_alpha``: its share is lost if no pass follows before the next turn."""
+        if not self._history.option("fault_tolerance.fragment_update_alpha"):
+            return
+        is_last_turn = self._fragments > 1 and replica.is_at_end
+        turn = replica.step if is_last_turn else replica.step - replica.sync.window * self._fragments
+        for own in self._passes_of.values():
+            for each in (self.passes[number] for number in numpy.flatnonzero(own)[::-1]):
+                if each.step > turn or not each.may_repeat:
+                    break
+                each.may_miss = max(each.may_miss, len(PARAMETERS) // self._fragments)
 
     def note_saved(self, step):
         self.saved_step = max(self.saved_step, step)
@@ -189,5 +198,5 @@ class Oracle:
             if not (lengths := self._history.option("dataloader.lengths")):
                 self._broken("ended early", f"at step {replica.step}")
             else:
-                return lengths
+                return lengths[: replica.trainer.config.monarch.data_shards]
         return self._counted.get(weights.tobytes()) or [replica.step]

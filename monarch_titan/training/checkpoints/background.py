@@ -26,6 +26,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from monarch_titan import upstream
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.control.folder.checkpoint_files import RankManifest, manifest_path
+from monarch_titan.control.folder.replacement import beside, is_beside, replace_original
 from monarch_titan.control.reports import SaveStarted
 from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch
@@ -35,7 +36,6 @@ from monarch_titan.store.snapshot import Snapshot, identity, is_plain
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.checkpoints.files import Activity, Saver, Shares, discard
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
-from monarch_titan.training.checkpoints.replacement import beside, is_beside, replace_original
 from monarch_titan.training.checkpoints.save import CapturedState, Sharing, Tensors
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
@@ -103,7 +103,7 @@ class BackgroundSaves:
         A step is saved again if its state has changed without an inner step, as in an outer step after a resume.
         """
         self.wait()
-        return from_rank_0(lambda: beside(folder) if os.path.exists(manifest_path(folder, 0)) else folder)
+        return from_rank_0(lambda: beside(folder) if _is_complete(folder) else folder)
 
     def start(self, step: int, folder: Path) -> None:
         """Start to save, after the save before has ended. A failure is reported, and its files are removed."""
@@ -174,15 +174,15 @@ class BackgroundSaves:
         quorum, members = self._sync.savers()
         if not members or is_beside(folder):
             members = {context.replica: context.attempt}
-        savers = [
-            Saver(
-                folder=context.folder_of(replica, folder),
-                has_ended=functools.partial(context.members.has_ended, replica, attempt),
+
+        def saver(replica: int, attempt: int) -> Saver:
+            step_dir = context.folder_of(replica, folder)
+            return Saver(
+                folder=step_dir, has_ended=lambda: context.members.has_ended(replica, attempt) or _is_complete(step_dir)
             )
-            for replica, attempt in members.items()
-        ]
+
         return Shares(
-            savers=savers,
+            savers=[saver(replica, attempt) for replica, attempt in members.items()],
             own=list(members).index(context.replica),
             rank=dist.get_rank(),
             occasion=quorum and context.signed(quorum),
@@ -306,6 +306,11 @@ def _staged(snapshot: Snapshot, written: Future[Written], tensor: torch.Tensor) 
     dtype = tensor.dtype
     shape = tensor.shape
     return lambda: written.result().memory.tensor(written.result().blocks[index]).view(dtype).view(shape)
+
+
+def _is_complete(step_dir: Path) -> bool:
+    """Return whether a step's folder has a manifest. Nothing is written into it then."""
+    return os.path.exists(manifest_path(step_dir, 0))
 
 
 def _error_of(write: Callable[[], None], activity: Activity) -> OSError | None:

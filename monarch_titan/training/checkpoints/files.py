@@ -73,6 +73,7 @@ class Saver:
 
     folder: Path
     has_ended: Callable[[], bool]
+    """Returns whether it writes no further share into that folder."""
 
 
 class Activity:

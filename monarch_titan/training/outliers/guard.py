@@ -152,7 +152,7 @@ class OutlierGuard(Guard):
         consumed = self._consumed
         stats = self._meter.stats(drift)
         batches = position.drawn - consumed.counts[position.shard] if consumed.reads(position.shard) else 0
-        # After healing, a replica trains for a while before it contributes to each fragment again.
+        # The batches of a sync delay are in its weights, although they have no weight in this outer step.
         role = Role.TRAINED if contributes or (batches and self._meter.steps) else Role.IDLE
         row = Row(role, batches, Window(position.shard, stats), self._clock.at_end)
         if (earlier := self._row_as_outlier) is not None and earlier.batches:

@@ -140,6 +140,13 @@ def test_fragments_lose_only_what_the_manual_says(monkeypatch, fault):
     assert play(history).broken == {"in a part of the model": "10 samples as (shard, batch), from (1, 10) to (1, 19)"}
 
 
+def test_share_of_a_delay_is_lost_at_the_end_of_the_data_as_the_manual_says(monkeypatch):
+    history = History(options=PAIR | DELAY | ALPHA | {"monarch.max_replicas": 2, "dataloader.lengths": [19, 50]})
+    holds(history)
+    monkeypatch.setattr(Oracle, "_excuse_last_delays", lambda *_: None)
+    assert play(history).broken == {"lost": "1 samples as (shard, batch), from (0, 18) to (0, 18)"}
+
+
 # A fault at each moment -----------------------------------------------------------------------------------------------
 
 TRAINING = ("forward", "quorum", "sum", "confirm", "OuterStep", "SaveStarted", "disk")

@@ -4,6 +4,7 @@ import errno
 import io
 import os
 import shutil
+from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
@@ -237,19 +238,49 @@ def test_list_is_saved_as_it_was_when_the_save_began():
     assert torch.load(io.BytesIO(saved())) == [1.0]
 
 
-def test_step_that_is_saved_again_keeps_its_checkpoint_until_the_new_one_is_complete(run, monkeypatch):
-    """The replicas save alone at the end of their window. The next start takes its outer step, and saves again."""
-    options = CHECKPOINTS, "training.steps=4"
+SAVED_AGAIN = CHECKPOINTS, "training.steps=4"
+
+
+def save_before_the_outer_step(run):
+    """Let the replicas save alone at the end of their window. The next start takes its outer step, and saves again."""
     for replica in range(2):
         run.before(step=4, replica=replica, do=cut_off)
     with pytest.raises(RunFailed):
-        run.train(*options)
+        run.train(*SAVED_AGAIN)
     (run.checkpoint(4) / "KEEP").touch()
-    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
-        patch.setattr(ManifestWriter, "write", lambda *_: 1 / 0)
-        run.train(*options)
-    assert [verified(run.checkpoint(4, replica))[0].outer_step for replica in range(2)] == [0, 0]
-    run.train(*options)
-    run.assert_weights(Reference().windows(1))
+
+
+def assert_saved_again(run):
     assert verified(run.checkpoint(4))[0].outer_step == 1 and (run.checkpoint(4) / "KEEP").exists()
     assert [path.name for path in run.checkpoint(4).parent.iterdir()] == ["step-4"]
+
+
+def test_step_that_is_saved_again_keeps_its_checkpoint_until_the_new_one_is_complete(run, monkeypatch):
+    save_before_the_outer_step(run)
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(ManifestWriter, "write", lambda *_: 1 / 0)
+        run.train(*SAVED_AGAIN)
+    assert [verified(run.checkpoint(4, replica))[0].outer_step for replica in range(2)] == [0, 0]
+    run.train(*SAVED_AGAIN)
+    run.assert_weights(Reference().windows(1))
+    assert_saved_again(run)
+
+
+@pytest.mark.parametrize("renamed", ["step-4", "step-4.replacing", "KEEP"])
+def test_next_start_finishes_a_replacement_after_a_crash(run, monkeypatch, renamed):
+    save_before_the_outer_step(run)
+    shutil.rmtree(run.checkpoint(4, 1))
+    rename = Path.rename
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(Path, "rename", lambda path, target: 1 / 0 if path.name == renamed else rename(path, target))
+        run.train(*SAVED_AGAIN)
+    run.train(*SAVED_AGAIN)
+    assert run.events(Step) == []
+    assert_saved_again(run)
+
+
+def test_replica_waits_for_no_share_of_a_peer_that_saves_its_step_again(run):
+    save_before_the_outer_step(run)
+    shutil.rmtree(run.checkpoint(4, 1))
+    run.train(*SAVED_AGAIN)
+    assert max(run.events(CheckpointSaved, "seconds")) < 1

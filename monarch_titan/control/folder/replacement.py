@@ -1,0 +1,63 @@
+"""Saving a step again. Its checkpoint stays complete until a new folder beside it is complete too."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+from monarch_titan.runtime.files import sync_paths
+
+NEW = ".replacing"
+OLD = ".replaced"
+
+
+def beside(step_dir: Path) -> Path:
+    """Return the folder for the successor of a step's checkpoint."""
+    return step_dir.with_suffix(NEW)
+
+
+def is_beside(folder: Path) -> bool:
+    return folder.suffix == NEW
+
+
+def replace_original(new: Path) -> None:
+    """Give a complete folder from ``beside`` the name of its step, and delete the old checkpoint. Raises OSError."""
+    step_dir = new.with_suffix("")
+    old = new.with_suffix(OLD)
+    if old.exists():
+        _finish(old)
+    step_dir.rename(old)
+    try:
+        new.rename(step_dir)
+    except OSError:
+        old.rename(step_dir)
+        raise
+    _finish(old)
+
+
+def finish_replacements(folders: Iterable[Path]) -> None:
+    """Complete what a crash has interrupted in the replicas' checkpoint folders. No replica may be saving."""
+    for folder in folders:
+        with contextlib.suppress(OSError):  # a start refuses a folder that is not writable
+            for old in folder.glob(f"step-*{OLD}"):
+                _finish(old)
+            for unfinished in folder.glob(f"step-*{NEW}"):
+                shutil.rmtree(unfinished)
+
+
+def _finish(old: Path) -> None:
+    """Delete a replaced checkpoint. Its successor gets its marks, such as ``KEEP``, and a user's files."""
+    step_dir = old.with_suffix("")
+    if not step_dir.exists():
+        if not beside(step_dir).exists():  # the successor has been deleted since
+            shutil.rmtree(old)
+            return
+        beside(step_dir).rename(step_dir)
+    for path in list(old.iterdir()):
+        is_data = path.name.startswith("__")
+        if not (is_data or (step_dir / path.name).exists()):
+            path.rename(step_dir / path.name)
+    sync_paths(step_dir, step_dir.parent)
+    shutil.rmtree(old, ignore_errors=True)
