@@ -163,8 +163,12 @@ class Strikes:
         return victims
 
     def damage(self, fault, victims):
-        """A weight gets a wrong, finite value. Not before the first outer step, when the guard has no baseline."""
+        """A weight gets a wrong, finite value, once the guard has a baseline.
+
+        That takes one outer step, or two synchronous steps: before the first, all weights of the model are 0.
+        """
         victims = [each for each in victims if each.trainer and each.trainer.manager.current_step() > 0]
+        victims = [each for each in victims if each.sync.window or each.trainer.manager.current_step() > 1]
         for each in victims:
             each.model.second.detach()[0] += DAMAGE
         return victims

@@ -42,6 +42,7 @@ SLOW_FACTOR = 3
 SILENT_FAULTS = {"freeze", "kill_controller", "lose_host", "preempt", "cut_link", "break_sum"}
 """After these, a trainer may give up on a peer before the controller has told it why."""
 GIVING_UP = ("could not take the state of a peer", "outer steps in a row did not commit")
+TIMEOUTS = ("no connection within", "Timed out")
 
 UNTRACED = {"Step", "Metrics", "WindowTimed", "BatchRead", "StateServed", "QuorumRequested", "QuorumFormed"}
 UNTRACED_FIELDS = {"time", "rank", "bytes", "location", "data", "state", "training_seconds", "time_saved"}
@@ -199,6 +200,8 @@ class _Run(Watcher):
             case OuterStep(committed=True):
                 self._oracle.note_commit(replica, message)
                 self._note_progress(replica, message.step, has_trained=message.contributed)
+            case OuterStep() if self._is_needless_timeout(message.error or ""):
+                self._note_broken("needless timeout", f"replica {replica.number}: {message.error}")
             case CheckpointSaved():
                 self._oracle.note_saved(message.step)
                 self._note_progress(replica, message.step, has_trained=not replica.sync.has_peers)
@@ -241,6 +244,9 @@ class _Run(Watcher):
         if cause.text.startswith((StateIsWrong.__name__, StateDamaged.__name__)):
             return self._is_damaged
         return any(words in cause.text for words in GIVING_UP) and not SILENT_FAULTS.isdisjoint(self._kinds)
+
+    def _is_needless_timeout(self, error):
+        return any(words in error for words in TIMEOUTS) and SILENT_FAULTS.isdisjoint(self._kinds)
 
     def on_release(self, replica):
         self._finished.append(replica)

@@ -25,6 +25,7 @@ from monarch_titan.control.restart import Restart
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.data_position import Batches, ShardOwners, Shards
 from monarch_titan.training.sync.fragments import Fragment
+from monarch_titan.training.sync.process_groups import QuorumPeers, member_numbers
 from tests.simulation.generate import draw
 from tests.simulation.history import ALL, Fault, History, Timing
 from tests.simulation.oracle import Oracle
@@ -291,6 +292,13 @@ def help_no_peer_at_the_end(monkeypatch):
     monkeypatch.setattr(EndBarrier, "_quorum_wanted", lambda _: False)
 
 
+def know_only_the_last_dead_attempt(monkeypatch):
+    def has_ended(peers, members):
+        return any(peers._last_ended.get(replica) == attempt for replica, attempt in map(member_numbers, members))
+
+    monkeypatch.setattr(QuorumPeers, "_any_has_ended", has_ended)
+
+
 @pytest.mark.parametrize(
     ("mistake", "history", "kind"),
     [
@@ -301,6 +309,7 @@ def help_no_peer_at_the_end(monkeypatch):
         (read_the_shards_of_others, short(Fault("kill", 5, of=1), start=9.0), "not counted"),
         (ignore_newer_checkpoints, FOUND["survivor behind a checkpoint"], "older than a checkpoint"),
         (write_into_complete_checkpoints, FOUND["power cut while the resumed step is saved again"], "older than"),
+        (know_only_the_last_dead_attempt, FOUND["requests of two dead attempts"], "needless timeout"),
         (help_no_peer_at_the_end, short(Fault("kill", 16, "OuterStep", of=1), options=NO_COPIES), "stuck"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
