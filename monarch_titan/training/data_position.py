@@ -361,6 +361,12 @@ class Shards:
         drawn = self._ahead | {each.shard: each.drawn for each in opened if each.shard not in self._needs_seek}
         return [max(count, drawn.get(shard, 0)) for shard, count in enumerate(self._consumed.counts)]
 
+    @property
+    def has_read_a_peers_shard(self) -> bool:
+        """Whether the window's batches cannot count. A replica may own no shard until its next outer step."""
+        shard = self.present.shard
+        return not self._consumed.reads(shard) and self.present.drawn > self._consumed.counts[shard]
+
     def rejoin(self) -> None:
         """After healing, continue this replica's shard at the position in the peer's state."""
         self.present = self.own

@@ -9,7 +9,8 @@ i after its inner steps, each replica contributes the pseudo-gradient d_i = g - 
 
 w_i is the number of tokens in the replica's loss, divided by that of full steps since its last outer step: 1 unless
 labels are masked, or it has skipped steps because it is slow (``training.sync.pace``) or has healed. Every healing
-starts from p_i = g, with the steps so far skipped. Frozen parameters take no part.
+starts from p_i = g, with the steps so far skipped. So does a replica that has read a shard that a peer owns.
+Frozen parameters take no part.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
@@ -254,6 +255,8 @@ class OuterSync(PeerSync):
     def _send(self, request: GlobalRequest) -> _Pending:
         """Begin an attempt. With a delay, its sum runs in the background."""
         begin = time.monotonic()
+        if self._batches.has_read_a_peers_shard:
+            self._give_up_window()
         # Choose the fragment after the quorum, because healing changes the outer step.
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
         attempt = self._begin_attempt(request, self._shared_state(fragment), contributes=fragment.share > 0)
@@ -378,10 +381,14 @@ class OuterSync(PeerSync):
 
     def _drop_if_wrong(self) -> None:
         if self._guard.drop_if_wrong(self._drift(), self._batches.present.shard):
-            self.restart_from_globals()
-            self._buffers.restore()
-            self._batches.rejoin()
-            self._batches.begin_window()
+            self._give_up_window()
+
+    def _give_up_window(self) -> None:
+        """Return to the global state and to the committed position in the data."""
+        self.restart_from_globals()
+        self._buffers.restore()
+        self._batches.rejoin()
+        self._batches.begin_window()
 
     def _memory_fault(self) -> str:
         for fragment in self.fragments:

@@ -65,6 +65,11 @@ FOUND = {
     "stop while a replica restarts": History(
         options={"training.steps": 44}, faults=[Fault("kill", 22, of=1), Fault("stop", 23)]
     ),
+    "stop while a peer reads the shard of a replica": History(
+        options={"training.steps": 104},
+        faults=[Fault("cut_link", 22, of=1, seconds=60), Fault("stop", 84, of=0)],
+        timing=Timing(step=0.5),
+    ),
     "kill in the save of a stop": History(
         options={"training.steps": 44}, faults=[Fault("stop", 23), Fault("kill", 23, "disk", of=1)]
     ),
