@@ -7,11 +7,11 @@ import contextlib
 import threading
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order
+from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, PeerGone
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import Event
@@ -137,7 +137,7 @@ class RankRunner:
         self._deliver_context()
 
     async def tell(self, order: Order) -> None:
-        """Execute an order of the controller. Orders that need a context are ignored until there is one."""
+        """Execute an order of the controller. Until there is a context, it keeps only what it learns from them."""
         match order:
             case LighthouseRestarts(attempt):
                 self._lighthouse_attempt = attempt
@@ -145,8 +145,18 @@ class RankRunner:
                     self.context.lighthouse_attempt = attempt
             case DataPositions(positions):
                 self._positions.learn(of_rank(positions, self._rank))
+            case PeerGone() if self._add_to_launch(order):
+                pass
             case _ if self.context is not None:
                 await self.context.obey(order)
+
+    def _add_to_launch(self, gone: PeerGone) -> bool:
+        """Keep a peer's end for the context, unless that exists. The peer's request may still reach a quorum."""
+        with self._lock:
+            if self.launch is None or self.context is not None:
+                return False
+            self.launch = replace(self.launch, gone=self.launch.gone | {gone})
+            return True
 
     def end_as_orphan(self) -> bool:
         """Request a final checkpoint in place of the controller. Return whether it is still worth waiting for."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import pickle
 import sys
@@ -15,8 +16,10 @@ import torch
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan.actors.rank_runner import RankRunner, cause_of
+from monarch_titan.config.loader import load
+from monarch_titan.control.contracts import Launch, PeerGone
 from monarch_titan.control.events import Event, Step, WriteFailed
-from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.trainer import sharded_loader
@@ -24,6 +27,7 @@ from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.metrics import StepReporter, wandb_names
 from monarch_titan.training.progress import Phase, Progress
 from monarch_titan.training.validation import QuorumShardedConfig
+from tests.simulation.play import CONFIG
 
 
 def context(replica: int) -> ReplicaContext:
@@ -153,3 +157,12 @@ def test_what_is_no_exception_to_its_library_is_told_all_the_same():
 
     runner = RankRunner(0, None, print, dict)
     assert runner.train(lambda: sys.exit("no such data")).text == "SystemExit: no such data"
+
+
+def test_rank_that_still_loads_its_libraries_remembers_the_end_of_a_peer():
+    fields = {"lighthouse": "http://lighthouse:1", "hostname": "host", "dump_folder": "replica_0"}
+    launch = Launch(replica=0, attempt=1, action=Action.RESPAWN, positions={}, lighthouse_attempt=0)
+    runner = RankRunner(0, launch, print, lambda _: fields)
+    asyncio.run(runner.tell(PeerGone(1, 0)))
+    runner.place_for(load(CONFIG))
+    assert runner.context.members.has_ended(1, 0) and not runner.context.members.has_ended(1, 1)
