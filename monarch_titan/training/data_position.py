@@ -362,10 +362,10 @@ class Shards:
         return [max(count, drawn.get(shard, 0)) for shard, count in enumerate(self._consumed.counts)]
 
     @property
-    def has_read_a_peers_shard(self) -> bool:
-        """Whether the window's batches cannot count. A replica may own no shard until its next outer step."""
+    def is_ahead(self) -> bool:
+        """Whether the present shard has batches that are trained, but not committed."""
         shard = self.present.shard
-        return not self._consumed.reads(shard) and self.present.drawn > self._consumed.counts[shard]
+        return self.present.drawn > max(self._consumed.counts[shard], self._consumed.skip_until[shard])
 
     def rejoin(self) -> None:
         """After healing, continue this replica's shard at the position in the peer's state."""

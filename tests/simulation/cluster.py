@@ -164,10 +164,16 @@ class Replica:
         if self.runner.launch is None:
             self._send(SpareReady(spare=self._spare))
         self.trainer = config.build(place=place)
+        self.process.on_death.append(self._disarm_destructor)
         if connects_first:
             self._scheduler.sleep(half)
         self.cluster.watcher.at_moment("built", self)
         return self.trainer
+
+    def _disarm_destructor(self):
+        """A killed process runs no destructor. That of TorchTitan 0.4's checkpointer would wait for its save."""
+        if (checkpointer := rank_of(self.trainer).checkpointer) is not None:
+            checkpointer.close = lambda: None
 
     def _fields_of_context(self, launch):
         return {

@@ -89,8 +89,7 @@ class Oracle:
             self._last_pass[replica] = number
         if replica.sync.exchanging:  # the exceptions of fragment_sync_delay
             new.may_repeat = True
-            is_discarded = not self._history.option("fault_tolerance.fragment_update_alpha")
-            new.may_miss = int(is_discarded and self._fragments > 1)
+            new.may_miss = int(self._fragments > 1)
         return number
 
     def _check_origin(self, replica):
@@ -117,7 +116,6 @@ class Oracle:
     def note_commit(self, replica, event):
         """Check the global state after an outer step."""
         weights = global_weights(replica)
-        self._excuse_last_delays(replica)
         name = replica.sync.savers()[0], replica.context.start, event.outer_step
         if (first := self._commits.setdefault(name, weights)) is not weights:
             if first.tobytes() != weights.tobytes():
@@ -130,18 +128,6 @@ class Oracle:
         # Several fragments have the same passes only at the end. Synchronous steps are too many to read each.
         if self._fragments == 1 and replica.sync.window:
             self._check_samples(weights, event.seen_batches)
-
-    def _excuse_last_delays(self, replica):
-        """The exception of ``fragment_update_alpha``: its share is lost if no pass follows before the next turn."""
-        if not self._history.option("fault_tolerance.fragment_update_alpha"):
-            return
-        is_last_turn = self._fragments > 1 and replica.is_at_end
-        turn = replica.step if is_last_turn else replica.step - replica.sync.window * self._fragments
-        for own in self._passes_of.values():
-            for each in (self.passes[number] for number in numpy.flatnonzero(own)[::-1]):
-                if each.step > turn or not each.may_repeat:
-                    break
-                each.may_miss = max(each.may_miss, len(PARAMETERS) // self._fragments)
 
     def note_saved(self, step):
         self.saved_step = max(self.saved_step, step)

@@ -39,8 +39,9 @@ STUCK_SECONDS = 1500
 
 SLOW_FACTOR = 3
 
-SILENT_FAULTS = {"freeze", "kill_controller", "lose_host", "preempt", "cut_link", "break_sum"}
-"""After these, a trainer may give up on a peer before the controller has told it why."""
+SILENT_FAULTS = {"freeze", "kill_controller", "lose_host", "preempt", "cut_link", "break_sum", "kill_lighthouse"}
+"""After these, a trainer may give up on a peer before the controller has told it why. A lighthouse may die between its
+answers to two members."""
 GIVING_UP = ("could not take the state of a peer", "outer steps in a row did not commit")
 TIMEOUTS = ("no connection within", "Timed out")
 

@@ -9,8 +9,7 @@ i after its inner steps, each replica contributes the pseudo-gradient d_i = g - 
 
 w_i is the number of tokens in the replica's loss, divided by that of full steps since its last outer step: 1 unless
 labels are masked, or it has skipped steps because it is slow (``training.sync.pace``) or has healed. Every healing
-starts from p_i = g, with the steps so far skipped. So does a replica that has read a shard that a peer owns.
-Frozen parameters take no part.
+starts from p_i = g, with the steps so far skipped. Frozen parameters take no part.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
@@ -255,7 +254,7 @@ class OuterSync(PeerSync):
     def _send(self, request: GlobalRequest) -> _Pending:
         """Begin an attempt. With a delay, its sum runs in the background."""
         begin = time.monotonic()
-        if self._batches.has_read_a_peers_shard:
+        if self._batches.is_ahead and not self._can_commit_batches():
             self._give_up_window()
         # Choose the fragment after the quorum, because healing changes the outer step.
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
@@ -275,6 +274,15 @@ class OuterSync(PeerSync):
             seconds=time.monotonic() - begin,
             wait_for_sum=exchange if self._must_commit else tasks.start(on_side_stream(exchange), "outer step").result,
         )
+
+    def _can_commit_batches(self) -> bool:
+        """Return whether this outer step would both count this replica's batches and get their update.
+
+        After a long absence, a replica owns no shard until its next outer step. And the batches of a delay have no
+        weight if no trained step has followed them.
+        """
+        has_weight = any(fragment.share for fragment in self.fragments)
+        return self._guard.skips_batches or (has_weight and self._consumed.reads(self._batches.present.shard))
 
     def _terms(self, fragment: Fragment) -> dict[str, torch.Tensor]:
         sizes = {"weight": 1, "share": 1, "float buffers": self._buffers.size}

@@ -23,7 +23,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.restart import Restart
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.training.data_position import Batches, ShardOwners, Shards
+from monarch_titan.training.data_position import Batches, Shards
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.process_groups import QuorumPeers, member_numbers
 from tests.simulation.generate import draw
@@ -74,6 +74,7 @@ FOUND = {
         options={"training.steps": 44}, faults=[Fault("stop", 23), Fault("kill", 23, "disk", of=1)]
     ),
     "delay of a single fragment": History(options=PAIR | DELAY),
+    "data ends within a delay": History(options=PAIR | DELAY | ALPHA | {"dataloader.lengths": [19, 50]}),
     "stop during a delayed exchange": History(options=PAIR | DELAY | ALPHA, faults=[Fault("stop", 18, "quorum")]),
     "one crash after resuming the checkpoint of one replica": History(
         options=PAIR | {"training.steps": 44},
@@ -144,13 +145,6 @@ def test_fragments_lose_only_what_the_manual_says(monkeypatch, fault):
     holds(history)
     monkeypatch.setattr(Oracle, "_excuse_ends_of_lines", lambda *_: None)
     assert play(history).broken == {"in a part of the model": "10 samples as (shard, batch), from (1, 10) to (1, 19)"}
-
-
-def test_share_of_a_delay_is_lost_at_the_end_of_the_data_as_the_manual_says(monkeypatch):
-    history = History(options=PAIR | DELAY | ALPHA | {"monarch.max_replicas": 2, "dataloader.lengths": [19, 50]})
-    holds(history)
-    monkeypatch.setattr(Oracle, "_excuse_last_delays", lambda *_: None)
-    assert play(history).broken == {"lost": "1 samples as (shard, batch), from (0, 18) to (0, 18)"}
 
 
 # A fault at each moment -----------------------------------------------------------------------------------------------
@@ -281,8 +275,8 @@ def stay_at_the_start_of_the_shard(monkeypatch):
     monkeypatch.setattr(Shards, "_seek", lambda *_: None)
 
 
-def read_the_shards_of_others(monkeypatch):
-    monkeypatch.setattr(ShardOwners, "of", lambda owners, _: list(range(len(owners.by_shard))))
+def commit_any_batches(monkeypatch):
+    monkeypatch.setattr("monarch_titan.training.sync.diloco.OuterSync._can_commit_batches", lambda _: True)
 
 
 def ignore_newer_checkpoints(monkeypatch):
@@ -311,7 +305,8 @@ def know_only_the_last_dead_attempt(monkeypatch):
         (apply_each_delay, FOUND["delay of a single fragment"], "lost"),
         (never_go_back_in_the_data, FOUND["stop during a delayed exchange"], "lost"),
         (stay_at_the_start_of_the_shard, short(Fault("kill", 5, of=1), start=9.0), "trained twice"),
-        (read_the_shards_of_others, short(Fault("kill", 5, of=1), start=9.0), "not counted"),
+        (commit_any_batches, FOUND["stop while a peer reads the shard of a replica"], "trained twice"),
+        (commit_any_batches, FOUND["data ends within a delay"], "lost"),
         (ignore_newer_checkpoints, FOUND["survivor behind a checkpoint"], "older than a checkpoint"),
         (write_into_complete_checkpoints, FOUND["power cut while the resumed step is saved again"], "older than"),
         (know_only_the_last_dead_attempt, FOUND["requests of two dead attempts"], "needless timeout"),
