@@ -102,9 +102,14 @@ def test_killed_client_takes_its_proc_along(server):
 
 
 PROGRAMS = """
-import subprocess
+import subprocess, time
+from multiprocessing.resource_tracker import _resource_tracker as tracker
 from multiprocessing.shared_memory import SharedMemory
-print(SharedMemory(create=True, size=1).name, flush=True)
+from monarch_titan.host.forkserver_client import _ignores_sigterm
+name = SharedMemory(create=True, size=1).name
+while not _ignores_sigterm(tracker._pid):  # it is still starting
+    time.sleep(0.01)
+print(name, flush=True)
 stubborn = {"preexec_fn": lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN)}
 for options in ({}, stubborn, {"process_group": 0}, {"start_new_session": True}):
     os.write(1, subprocess.check_output("sleep 60 > /dev/null & echo $!", shell=True, **options))
