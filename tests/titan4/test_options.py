@@ -219,7 +219,8 @@ def test_a_written_file_loads_back(file, base, arguments):
     assert not {"checkpoint", "optimizer", "lr_scheduler", "activation_checkpoint"} & tomllib.loads(text).keys()
     loaded = load_given(find(file(text)))
     assert described(loaded.config) == described(config)
-    assert {row.status for row in loaded.rows} == {"applied"}
+    unapplied = {row.old for row in loaded.rows if row.status != "applied"}
+    assert unapplied <= {"torchtitan.routing"}, "only a model without experts has no use for a key"
 
 
 @pytest.mark.parametrize(
