@@ -7,9 +7,9 @@ some functions of other builds.
 
 from __future__ import annotations
 
+import ast
 import json
 import os
-import re
 import shutil
 import subprocess
 import sysconfig
@@ -124,8 +124,12 @@ def test_a_job_trains_heals_continues_and_exports(program, job):
 def test_condas_python_has_every_function_and_constant_of_the_system_that_the_package_names(program):
     """A run reaches only some of them."""
     modules = ("errno", "fcntl", "hashlib", "mmap", "os", "resource", "select", "signal", "socket", "ssl", "time")
-    source = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "monarch_titan").rglob("*.py"))
-    names = set(re.findall(rf"(?<![\w.])(?:{'|'.join(modules)})\.\w+", source))
+    names = set()
+    for file in (ROOT / "monarch_titan").rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(file.read_text(encoding="utf-8"))))
+        imported = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
+        attributes = (node for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name))
+        names |= {ast.unparse(node) for node in attributes if node.value.id in imported.intersection(modules)}
     assert "os.preadv" in names
     run(program.with_name("python"), "-c", f"import {', '.join(modules)}; {', '.join(names)}")
 
