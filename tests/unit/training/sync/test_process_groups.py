@@ -184,7 +184,7 @@ def test_word_of_another_replica_ends_nothing(pair):
     ours, peer = pair
     work = ours.allreduce(total := torch.ones(1))
     ours.members.gone(C)
-    ours.members.gone(member_name(1, 1))
+    assert not ours.members.lost
     peer.allreduce(torch.ones(1)).wait()
     assert work.wait()
     assert total.item() == 2.0
