@@ -137,7 +137,7 @@ class RankRunner:
         self._deliver_context()
 
     async def tell(self, order: Order) -> None:
-        """Execute an order of the controller. Until there is a context, it keeps only what it learns from them."""
+        """Execute an order of the controller. Without a context, news is kept and commands are ignored."""
         match order:
             case LighthouseRestarts(attempt):
                 self._lighthouse_attempt = attempt
