@@ -88,12 +88,15 @@ class Manager:
         return contextlib.nullcontext()
 
     def start_quorum(self, stand_ins=dict):
+        """As in TorchFT, a peer serves the state with which it has come to the quorum."""
+        self.peers.barrier.wait()
         self.healed = self.heal_from is not None
         if self.heal_from is not None:
             self.step = self.heal_from.step
             for key, (load, _) in self.registered.items():
                 load(self.heal_from.registered[key][1]())
             self.heal_from = None
+        self.peers.barrier.wait()
 
     def allreduce(self, tensor, should_quantize=False, reduce_op=ReduceOp.AVG):
         buffers, barrier = self.peers.buffers, self.peers.barrier
