@@ -345,7 +345,7 @@ class Cluster:
     # Calls from the controller ----------------------------------------------------------------------------------------
 
     def _new_host(self, store):
-        host = Host(self.network)
+        host = Host(self.network, store)
         if self.is_over:
             host.kill()
         self.scheduler.spawn(host, lambda: HostServer(str(self.plan.folder), store))

@@ -117,6 +117,12 @@ class Strikes:
             self._cluster.queue_seconds[f"replica{each.number}"] = fault.seconds
         return victims
 
+    def lose_copies(self, fault, victims):
+        """The host's store loses the copies in its memory, while its processes live on."""
+        for each in victims:
+            self._scheduler.spawn(each.hosts.host, each.hosts.host.store.close)
+        return victims
+
     def preempt(self, fault, victims):
         """The host gets SIGTERM, and is lost after a grace time."""
         for each in victims:

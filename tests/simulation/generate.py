@@ -1,10 +1,12 @@
 """Draws a history from a seed. Even seeds keep the default options, apart from the run's size and its method.
 
 Each history has only a few kinds of faults, so that each kind meets the others often. They come in bursts: the first
-fault starts a recovery, a stop, a save or a change of scale, and the next ones aim at the moments of that.
+fault starts a recovery, a stop, a save or a change of scale, and the next ones aim at the moments of that. A burst
+has a victim, so that its faults can hit that replica again and again, or all others while it is in trouble.
 """
 
 import random
+from dataclasses import replace
 
 from tests.simulation.history import ALL, Fault, History, Timing
 
@@ -15,13 +17,21 @@ RECOVERY = (
     *("QuorumRequested", "QuorumFormed", "quorum", "connect", "sum", "confirm", "forward", "forward"),
 )
 ENDING = ("RunEnding", "quorum", "sum", "confirm", "TrainerFinished", "heal", *SAVING)
+RESTART = ("Restarted", "launched", "launched", "built", "SourceUsed", "QuorumRequested", "forward")
+"""The moments that follow the loss of all replicas."""
 SCALING = ("Scaled", "ReplicaLeft", *RECOVERY)
 
 AFTERMATH = {"stop": ENDING + RECOVERY[:4], "scale": SCALING, "preempt": SAVING, "near_time_limit": SCALING}
 """The moments that follow a kind of fault. After the others, those of a recovery follow."""
 
-EVERYWHERE = ("stop", "stop", "scale", "freeze", "slow_down", "cut_power", "kill_lighthouse", "break_sum", "fill_disk")
-ON_CLUSTERS = ("lose_host", "lose_host", "cut_link", "kill_controller", "preempt", "near_time_limit")
+EVERYWHERE = (
+    *("stop", "stop", "scale", "scale", "freeze", "slow_down", "cut_power", "kill_lighthouse", "break_sum"),
+    *("fill_disk", "lose_copies"),
+)
+ON_CLUSTERS = (*("lose_host", "cut_link", "kill_controller") * 2, "preempt", "near_time_limit")
+
+ABSENCES = ("lose_host", "cut_link")
+"""After these, the others may train on for several windows before the next fault."""
 
 REPEATED_MOMENTS = {"disk": 10, "store": 10, "send": 12}
 """Moments that come many times in a row -> how many a fault may let pass."""
@@ -101,10 +111,10 @@ def _variations(rng, given):
     options |= sometimes(0.3, {"monarch.recovery.copy_interval": 0})
     options |= sometimes(0.1, {"monarch.recovery.heal_within_window": False})
     options |= sometimes(0.15, {"monarch.lighthouse.max_join_wait_ms": 3000})
-    options |= sometimes(0.2, {"checkpoint.keep_latest_k": 2})
+    options |= sometimes(0.2, {"checkpoint.keep_latest_k": 2}) or sometimes(0.2, {"checkpoint.enable": False})
     options |= sometimes(0.3, {"monarch.callbacks": ["tests.simulation.tally.Idle"]})
     quick = {"monarch.recovery.backoff_seconds": 0, "monarch.lighthouse.heartbeat_timeout_ms": 5000}
-    return options | sometimes(0.25, quick)
+    return options | sometimes(0.35, quick)
 
 
 def _faults(rng, options, timing, *, is_local):
@@ -114,15 +124,37 @@ def _faults(rng, options, timing, *, is_local):
         kinds.append("kill_spare")
     if options.get("fault_tolerance.enable", True) and rng.random() < 0.2:
         kinds += ["damage"] * 2
+    bursts = rng.choice([1, 2, 3]) * min(6, options["training.steps"] // _window(options)) + 1
+    return [fault for _ in range(bursts) for fault in _burst(rng, kinds, options, timing)]
+
+
+def _burst(rng, kinds, options, timing):
     steps = options["training.steps"]
-    faults = []
-    for _ in range(rng.choice([1, 2, 3]) * min(6, steps // _window(options)) + 1):
-        step = rng.choice([rng.randint(1, steps)] * 9 + [steps])
-        moments = rng.choice([TRAINING, TRAINING, TRAINING, SAVING])
-        for _ in range(rng.choice([1, 2, 3, 4, 6])):
-            faults.append(fault := _fault(rng, rng.choice(kinds), step, rng.choice(moments), options, timing))
-            moments = AFTERMATH.get(fault.kind, RECOVERY)
-    return faults
+    step = rng.choice([rng.randint(1, steps)] * 9 + [steps])
+    victim = rng.randrange(options["monarch.num_replicas"])
+    moments = rng.choice([TRAINING, TRAINING, TRAINING, SAVING])
+    for number in range(rng.choice([1, 2, 3, 4, 6])):
+        kind = rng.choice(kinds)
+        fault = _fault(rng, kind, step, rng.choice(moments), options, timing)
+        yield (fault := _aimed(rng, fault, victim, options, is_first=not number))
+        if kind == "kill" and number and rng.random() < 0.2:  # a crash loop
+            yield from (replace(fault, of=victim, hits=(), skip=0) for _ in range(rng.choice([1, 2])))
+        if kind == "kill_controller" and rng.random() < 0.5:  # the replicas can then only save within their window
+            yield replace(fault, kind="kill_lighthouse", at="forward", of=None, skip=rng.randrange(4), step=step + 1)
+        if kind in ABSENCES and rng.random() < 0.5:
+            step += rng.randrange(3 * _window(options))
+        moments = RESTART if fault.hits == ALL else AFTERMATH.get(kind, RECOVERY)
+
+
+def _aimed(rng, fault, victim, options, *, is_first):
+    """Return a fault with its victims."""
+    replicas = range(options.get("monarch.max_replicas", options["monarch.num_replicas"]))
+    aims = [{}, {"of": victim}, {"hits": (victim,)}]
+    if not is_first:
+        aims += [{}, {"hits": (rng.choice(replicas),)}]
+    if fault.kind == "lose_copies" or (fault.kind in ("kill", "lose_host") and rng.random() < 0.2):
+        aims = [{"hits": ALL}, {"hits": tuple(each for each in replicas if each != victim)}]
+    return replace(fault, **rng.choice(aims))
 
 
 def _fault(rng, kind, step, moment, options, timing):
@@ -141,14 +173,12 @@ def _fault(rng, kind, step, moment, options, timing):
         "fill_disk": [1, 30],
         "cut_link": [3, 40, 4 * window],
     }
-    hits = rng.choice([(), (rng.randrange(replicas),)])
     return Fault(
         kind,
         step,
         moment,
         skip=rng.randrange(REPEATED_MOMENTS.get(moment, 2)),
         after=round(rng.choice([0, 0, 0.002, timing.step, 5 * timing.step]) * rng.random(), 4),
-        hits=ALL if kind in ("kill", "lose_host") and rng.random() < 0.06 else hits,
         seconds=rng.choice(durations.get(kind, [0.0])),
         replicas=rng.choice(sizes) if kind == "scale" or (kind == "stop" and rng.random() < 0.3) else 0,
     )

@@ -13,7 +13,7 @@ STATE_BYTES = 2**17
 """About the size of a snapshot of the test model."""
 
 MESSAGE_BYTES = 2**13
-"""Anything shorter takes no time to transfer."""
+"""The time of a transfer grows in steps of this size. Exact sizes do not replay: a tensor's pickle has its address."""
 
 UNIX_PORT = 0
 
@@ -21,8 +21,9 @@ UNIX_PORT = 0
 class Host(Process):
     """A machine, and the process of its agent. Killing it kills all its processes, without a word to the others."""
 
-    def __init__(self, network):
+    def __init__(self, network, store=None):
         super().__init__(network.scheduler, self)
+        self.store = store
         self.name = f"host{len(network.hosts)}"
         network.hosts[self.name] = self
         self.listeners = []
@@ -190,7 +191,8 @@ class Socket:
             return
         now = self._scheduler.now
         here = self._process.host
-        seconds = self._network.timing.transfer * len(data) / STATE_BYTES if len(data) >= MESSAGE_BYTES else 1e-6
+        size = round(len(data) / MESSAGE_BYTES) * MESSAGE_BYTES
+        seconds = self._network.timing.transfer * size / STATE_BYTES or 1e-6
         self._busy_until = max(self._busy_until, now + self._network.delay(here, self._peer._process.host)) + seconds
         self._scheduler.later(self._busy_until - now, arrive, here)
 

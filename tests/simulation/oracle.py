@@ -1,6 +1,7 @@
-"""Checks the guarantees of docs/failures.md by reading the weights of ``tally.Tally``, in memory and on disk.
+"""Checks the guarantees of docs/failures.md by reading the weights of a tally, in memory and on disk.
 
-A run's events only say when to look, and what the run claims. No rule holds because a counter says so.
+A run's events only say when to look, and what the run claims. No rule holds because a counter says so. The simulator
+and ``tests.soak`` both give it a ``Reading`` of a replica at each forward pass, at each outer step and at the end.
 """
 
 import math
@@ -10,31 +11,12 @@ import numpy
 import torch
 import torch.distributed.checkpoint as dcp
 
+from tests.simulation.reading import PARAMETERS, WEIGHTS
 from tests.simulation.samples import Pass, judge_samples
-from tests.simulation.tally import PARAMETERS, WEIGHTS
 
 
-def own_weights(replica):
-    """Return a replica's parameters, as an array with one row for each."""
-    return numpy.stack([getattr(replica.model, name).detach().numpy() for name in PARAMETERS])
-
-
-def global_weights(replica):
-    """Return its parameters as of its last outer step."""
-    if not replica.sync.window:
-        return own_weights(replica)
-    return numpy.stack([each.numpy() for fragment in replica.sync.fragments for each in fragment.globals])
-
-
-def _uncommitted(replica):
-    """Return which passes are in its own weights, but not in all global ones."""
-    found = ((own_weights(replica) != 0) & (global_weights(replica) == 0)).any(0)
-    found[0] = False
-    return found
-
-
-def saved_weights(folder):
-    weights = {name: torch.zeros(WEIGHTS) for name in PARAMETERS}
+def saved_weights(folder, names):
+    weights = {name: torch.zeros(WEIGHTS) for name in names}
     dcp.load(weights, checkpoint_id=folder, no_dist=True)
     return numpy.stack([each.numpy() for each in weights.values()])
 
@@ -44,11 +26,14 @@ class Oracle:
 
     Args:
         on_broken: called with the kind and a description of each violation.
+        saves: whether the run has checkpoints.
     """
 
-    def __init__(self, history, on_broken):
-        self._history = history
+    def __init__(self, on_broken, *, saves=True):
         self._broken = on_broken
+        self._saves = saves
+        self._config = None
+        """That of the present start."""
         self.passes = [None]
         self._passes_of = defaultdict(lambda: numpy.zeros(WEIGHTS, dtype=bool))
         """Replica -> which weights belong to its passes."""
@@ -56,133 +41,139 @@ class Oracle:
         self._lines = {}
         """A pass -> the first in its line of passes, each of which had the one before in its uncommitted weights."""
         self._last_pass = {}
-        """The process of a replica -> its last pass, unless it has taken a peer's state since."""
+        """Replica -> its last pass, unless it has taken a peer's state or started again since."""
         self._whole_lines = set()
         """The lines that a replica has brought to the outer steps of all fragments."""
         self._states = [numpy.zeros((len(PARAMETERS), WEIGHTS), dtype=bool)]
         """The passes in each global state that has existed."""
         self._commits = {}
-        """The name of a quorum and its outer step -> the first member's weights."""
-        self._counted = {}
-        """The bytes of global weights -> the batches that the run has counted for them."""
+        """An outer step -> the first member's weights."""
         self._rates = {}
         self.saved_step = 0
         """The step of the newest complete checkpoint."""
-        self._fragments = history.option("fault_tolerance.num_fragments", 1)
+
+    @property
+    def _fragments(self):
+        return self._config.fault_tolerance.num_fragments
 
     # While the run trains ---------------------------------------------------------------------------------------------
 
-    def note_pass(self, replica, shard, batch):
+    def note_pass(self, reading, shard, batch):
         """Check the state from which a replica trains, and return the number of its pass."""
-        if replica not in self._have_trained and replica.context.sources.load_step and replica.sync.has_peers:
-            # It may have taken the checkpoint of a replica without hosts, and with it the uncommitted passes there.
-            self._passes_of[replica.number] |= _uncommitted(replica)
-        self._have_trained.add(replica)
-        self._check_origin(replica)
-        self._check_optimizer(replica)
+        if reading.process not in self._have_trained and reading.may_have_checkpoint_of_peer:
+            self._passes_of[reading.replica] |= reading.uncommitted  # a replica without hosts may have trained them
+        self._have_trained.add(reading.process)
         number = len(self.passes)
-        self.passes.append(new := Pass(shard=shard, batch=batch, step=replica.step))
-        self._passes_of[replica.number][number] = True
+        self.passes.append(new := Pass(shard=shard, batch=batch, step=reading.step))
+        if not numpy.isfinite(reading.own).all():
+            return number  # it has to fail before its next outer step
+        self._check_origin(reading)
+        self._check_optimizer(reading)
+        self._passes_of[reading.replica][number] = True
         if self._fragments > 1:
-            uncommitted = numpy.flatnonzero(_uncommitted(replica))
+            uncommitted = numpy.flatnonzero(reading.uncommitted)
             self._lines[number] = self._lines[uncommitted[-1]] if len(uncommitted) else number
-            self._last_pass[replica] = number
-        if replica.sync.exchanging:  # the exceptions of fragment_sync_delay
+            self._last_pass[reading.replica] = number
+        if reading.is_exchanging:  # the exceptions of fragment_sync_delay
             new.may_repeat = True
             new.may_miss = int(self._fragments > 1)
         return number
 
-    def _check_origin(self, replica):
+    def _check_origin(self, reading):
         """Apart from its own passes, a replica's weights must have exactly those of its global state."""
-        of_others = ~self._passes_of[replica.number]
+        of_others = ~self._passes_of[reading.replica]
         of_others[0] = False
-        own, global_ = ((weights(replica) != 0) & of_others for weights in (own_weights, global_weights))
+        own, global_ = ((weights != 0) & of_others for weights in (reading.own, reading.global_))
         for row, found in enumerate(own):
             has_existed = any(numpy.array_equal(found, state[row] & of_others) for state in reversed(self._states))
             if not (has_existed and numpy.array_equal(found, global_[row])):
-                self._broken("trains from no global state", f"replica {replica.number} at step {replica.step}")
+                self._broken("trains from no global state", f"replica {reading.replica} at step {reading.step}")
 
-    def _check_optimizer(self, replica):
-        rate = float(replica.optimizer.param_groups[0]["lr"])
-        if not math.isclose(self._rates.setdefault(replica.step, rate), rate):
-            self._broken("learning rate", f"step {replica.step} has {self._rates[replica.step]} and {rate}")
-        has_state = any(state["step"] > 0 for state in replica.optimizer.state.values())
-        if not has_state and global_weights(replica)[:, 1:].any():
-            self._broken("inner optimizer lost", f"replica {replica.number} at step {replica.step}")
+    def _check_optimizer(self, reading):
+        rate = self._rates.setdefault(reading.step, reading.learning_rate)
+        if not math.isclose(rate, reading.learning_rate):
+            self._broken("learning rate", f"step {reading.step} has {rate} and {reading.learning_rate}")
+        if not reading.has_inner_state and reading.global_[:, 1:].any():
+            self._broken("inner optimizer lost", f"replica {reading.replica} at step {reading.step}")
 
     def note_healing(self, replica):
         self._last_pass.pop(replica, None)
 
-    def note_commit(self, replica, event):
+    def note_commit(self, reading):
         """Check the global state after an outer step."""
-        weights = global_weights(replica)
-        name = replica.sync.savers()[0], replica.context.start, event.outer_step
-        if (first := self._commits.setdefault(name, weights)) is not weights:
+        weights = reading.global_
+        if (first := self._commits.setdefault(reading.outer_step, weights)) is not weights:
             if first.tobytes() != weights.tobytes():
-                self._broken("members differ", f"in outer step {event.outer_step}")
+                self._broken("members differ", f"at step {reading.step}")
             return
         self._states.append(weights != 0)
-        self._counted[weights.tobytes()] = event.seen_batches
-        if replica.step < self.saved_step:
-            self._broken("older than a checkpoint", f"an outer step at {replica.step}, after saving {self.saved_step}")
+        if reading.step < self.saved_step:
+            self._broken("older than a checkpoint", f"an outer step at {reading.step}, after saving {self.saved_step}")
         # Several fragments have the same passes only at the end. Synchronous steps are too many to read each.
-        if self._fragments == 1 and replica.sync.window:
-            self._check_samples(weights, event.seen_batches)
+        if self._fragments == 1 and reading.has_windows:
+            self._check_samples(reading, reading.counted)
 
     def note_saved(self, step):
         self.saved_step = max(self.saved_step, step)
 
-    def _check_samples(self, weights, counted):
+    def _check_samples(self, reading, counted):
+        weights = reading.global_
         if weights[:, 0].any():
             self._broken("damage in the model", weights[:, 0])
+        skipped = reading.skipped if self._config.monarch.recovery.outliers == "skip" else 0
         fragments = [(numpy.flatnonzero(row[1:]) + 1).tolist() for row in weights]
-        for kind, samples in judge_samples(fragments, self.passes, counted):
+        for kind, samples in judge_samples(fragments, self.passes, counted, skipped):
             self._broken(kind, samples)
 
     # Between starts ---------------------------------------------------------------------------------------------------
 
-    def note_start(self, step):
+    def note_start(self, config, step):
+        self._config = config
+        self._last_pass.clear()
         if step < self.saved_step:
             self._broken("older than a checkpoint", f"it resumes at step {step}, after saving {self.saved_step}")
             self.saved_step = step
 
-    def note_end(self, finished, folder, *, is_interrupted):
-        """Check the replicas of a start that has succeeded, and the last checkpoint."""
+    def note_end(self, finished, folder, lengths):
+        """Check the readings of the replicas of a start that has succeeded, and the last checkpoint.
+
+        Args:
+            finished: the first of them also has its checkpoint read.
+            lengths: the batches in each shard, or None if the data never ends.
+        """
         first = finished[0]
-        weights = global_weights(first)
+        weights = first.global_.tobytes()
         for each in finished:
-            is_whole = is_interrupted or own_weights(each).tobytes() == weights.tobytes()
-            if global_weights(each).tobytes() != weights.tobytes() or each.step != first.step or not is_whole:
-                self._broken("finished replicas differ", f"replicas {first.number} and {each.number}")
-        chosen = finished[self._history.seed % len(finished)]
-        saved = folder.replica(chosen.number) / "checkpoint" / f"step-{chosen.step}"
-        if not (saved / ".metadata").exists():
-            self._broken("last step not saved", f"replica {chosen.number} has ended at step {chosen.step}")
-        elif saved_weights(saved).tobytes() != own_weights(chosen).tobytes():
-            self._broken("checkpoint has other weights", f"replica {chosen.number} at step {chosen.step}")
-        if first.step < self.saved_step:
-            self._broken("older than a checkpoint", f"it ends at step {first.step}, after saving {self.saved_step}")
-        whole = (each for each in finished if each in self._last_pass and not each.sync.has_local_steps)
+            is_whole = first.is_interrupted or each.own.tobytes() == weights
+            if each.global_.tobytes() != weights or each.step != first.step or not is_whole:
+                self._broken("finished replicas differ", f"replicas {first.replica} and {each.replica}")
+        if self._saves:
+            self._check_last_checkpoint(first, folder)
+        whole = (each.replica for each in finished if each.replica in self._last_pass and not each.has_local_steps)
         self._whole_lines.update(self._lines[self._last_pass[each]] for each in whole)
-        if not is_interrupted:
-            self._excuse_ends_of_lines(weights)
-            self._check_samples(weights, self._expected_batches(first, weights))
+        if first.is_interrupted:
+            return
+        has_all_steps = first.step >= self._config.training.steps
+        if not (has_all_steps or lengths):
+            self._broken("ended early", f"at step {first.step}")
+        self._excuse_ends_of_lines(first.global_)
+        shards = self._config.monarch.data_shards
+        self._check_samples(first, lengths[:shards] if lengths and not has_all_steps else first.counted)
+
+    def _check_last_checkpoint(self, reading, folder):
+        saved = folder.replica(reading.replica) / "checkpoint" / f"step-{reading.step}"
+        if not (saved / ".metadata").exists():
+            self._broken("last step not saved", f"replica {reading.replica} has ended at step {reading.step}")
+        elif saved_weights(saved, reading.names).tobytes() != reading.own.tobytes():
+            self._broken("checkpoint has other weights", f"replica {reading.replica} at step {reading.step}")
+        if reading.step < self.saved_step:
+            self._broken("older than a checkpoint", f"it ends at step {reading.step}, after saving {self.saved_step}")
 
     def _excuse_ends_of_lines(self, weights):
         """The exception of ``num_fragments``: the last steps before a replica lost its weights may miss fragments."""
-        sync_steps = self._history.option("fault_tolerance.sync_steps", 20)
-        delay = self._history.option("fault_tolerance.fragment_sync_delay", 0)
-        steps = sync_steps - sync_steps // self._fragments + delay
+        options = self._config.fault_tolerance
+        steps = options.sync_steps - options.sync_steps // self._fragments + options.fragment_sync_delay
         ends = {line: self.passes[number].step for number, line in self._lines.items() if weights[:, number].any()}
         for number, line in self._lines.items():
             if line in ends.keys() - self._whole_lines and ends[line] - steps < self.passes[number].step <= ends[line]:
                 self.passes[number].may_miss += self._fragments - 1
-
-    def _expected_batches(self, replica, weights):
-        """Return the batches of each shard that must be in the model at the end of the run."""
-        if replica.step < self._history.option("training.steps"):
-            if not (lengths := self._history.option("dataloader.lengths")):
-                self._broken("ended early", f"at step {replica.step}")
-            else:
-                return lengths[: replica.trainer.config.monarch.data_shards]
-        return self._counted.get(weights.tobytes()) or [replica.step]

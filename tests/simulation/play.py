@@ -24,12 +24,12 @@ from monarch_titan.errors import RunFailed
 from monarch_titan.prepare import prepare
 from monarch_titan.training.sync.comparison import StateDamaged
 from monarch_titan.training.sync.quorum import StateIsWrong
-from monarch_titan.training.trainer import rank_of
 from tests.simulation import seams, tally
 from tests.simulation.cluster import Cluster, Watcher
 from tests.simulation.faults import Strikes, Triggers
 from tests.simulation.history import OPTIONS
-from tests.simulation.oracle import Oracle, own_weights
+from tests.simulation.oracle import Oracle
+from tests.simulation.reading import read
 from tests.simulation.scheduler import Scheduler
 
 CONFIG = Path(__file__).with_name("tally.toml")
@@ -95,7 +95,7 @@ class _Run(Watcher):
         self._errors = errors
         self._result = Result()
         self._options = OPTIONS | history.options
-        self._oracle = Oracle(history, self._note_broken)
+        self._oracle = Oracle(self._note_broken, saves=history.option("checkpoint.enable"))
         self._triggers = Triggers(history.faults)
         self._clusters = []
         self._furthest = 0
@@ -119,7 +119,7 @@ class _Run(Watcher):
         options = [f"{name}={json.dumps(value)}" for name, value in self._options.items()]
         with prepare(load(CONFIG, f"dump_folder='{self._folder}'", *options), []) as plan:
             self._trace(f"START at step {plan.checkpoint.step} of replicas {plan.checkpoint.replicas}")
-            self._oracle.note_start(plan.checkpoint.step)
+            self._oracle.note_start(plan.config, plan.checkpoint.step)
             cluster = Cluster(self._scheduler, plan, self._history.timing, self, is_local=self._history.is_local)
             self._clusters.append(cluster)
             self._cluster = cluster
@@ -150,16 +150,18 @@ class _Run(Watcher):
             return False
         if not self._finished or self._result.broken:
             return False
-        is_interrupted = rank_of(self._finished[0].trainer).clock.interrupted
-        self._oracle.note_end(self._finished, self._cluster.plan.saved.folder, is_interrupted=is_interrupted)
-        self._trace(hashlib.sha256(own_weights(self._finished[0]).tobytes()).hexdigest())
-        return not is_interrupted
+        finished = [read(each.trainer) for each in self._finished]
+        self._scheduler.random.shuffle(finished)
+        self._oracle.note_end(finished, self._cluster.plan.saved.folder, self._history.option("dataloader.lengths"))
+        self._trace(hashlib.sha256(finished[0].own.tobytes()).hexdigest())
+        return not finished[0].is_interrupted
 
     def _may_fail(self):
         """Return whether "When all replicas fail" in docs/failures.md allows the run to fail now."""
         first_step = self._cluster.plan.checkpoint.step
         has_shown_that_it_trains = self._trained_step > first_step or (first_step and not self._history.is_local)
-        must_return = has_shown_that_it_trains and not (self._strike.is_stopping or self._is_damaged)
+        can_return = self._history.option("checkpoint.enable") and not (self._strike.is_stopping or self._is_damaged)
+        must_return = has_shown_that_it_trains and can_return
         return self._losses > (1 if must_return else 0)
 
     @property
@@ -171,7 +173,7 @@ class _Run(Watcher):
     def _forward(self, shard, batch):
         scheduler = self._scheduler
         replica = self._cluster.replicas[scheduler.process]
-        number = self._oracle.note_pass(replica, shard, batch)
+        number = self._oracle.note_pass(read(replica.trainer), shard, batch)
         self._trace(f"    pass {number}: replica {replica.number} step {replica.step} shard {shard} batch {batch}")
         self._furthest = max(self._furthest, replica.step)
         self.at_moment("forward", replica)
@@ -199,7 +201,7 @@ class _Run(Watcher):
             self._trace(f"{name} {' '.join(shown)}")
         match message:
             case OuterStep(committed=True):
-                self._oracle.note_commit(replica, message)
+                self._oracle.note_commit(read(replica.trainer))
                 self._note_progress(replica, message.step, has_trained=message.contributed)
             case OuterStep() if self._is_needless_timeout(message.error or ""):
                 self._note_broken("needless timeout", f"replica {replica.number}: {message.error}")
@@ -207,7 +209,7 @@ class _Run(Watcher):
                 self._oracle.note_saved(message.step)
                 self._note_progress(replica, message.step, has_trained=not replica.sync.has_peers)
             case Quorum(healing=True) | SourceUsed():
-                self._oracle.note_healing(replica)
+                self._oracle.note_healing(replica.number)
             case ReplicasDiffer() if message.what != "history" and not self._is_damaged:
                 self._note_broken("members differ", message.what)
         if replica is not None:
@@ -244,7 +246,8 @@ class _Run(Watcher):
             return True
         if cause.text.startswith((StateIsWrong.__name__, StateDamaged.__name__)):
             return self._is_damaged
-        return any(words in cause.text for words in GIVING_UP) and not SILENT_FAULTS.isdisjoint(self._kinds)
+        has_reason = "lose_copies" in self._kinds or not SILENT_FAULTS.isdisjoint(self._kinds)
+        return has_reason and any(words in cause.text for words in GIVING_UP)
 
     def _is_needless_timeout(self, error):
         return any(words in error for words in TIMEOUTS) and SILENT_FAULTS.isdisjoint(self._kinds)

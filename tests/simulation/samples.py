@@ -1,4 +1,4 @@
-"""The rule about samples of docs/failures.md, judged by the weights of ``tally.Tally``."""
+"""The rule about samples of docs/failures.md, judged by the weights of a tally."""
 
 from collections import defaultdict
 from dataclasses import dataclass
@@ -17,13 +17,14 @@ class Pass:
     """The number of fragments that such exceptions allow it to miss."""
 
 
-def judge_samples(fragments, passes, counted):
+def judge_samples(fragments, passes, counted, skipped):
     """Yield the kind and the samples of each broken rule.
 
     Args:
         fragments: for each fragment, the numbers of its weights that are not 0.
         passes: number -> ``Pass``.
-        counted: shard -> the batches that the run claims to have trained.
+        counted: shard -> the batches that the run claims to have trained or skipped.
+        skipped: how many of them it may have skipped.
     """
     reached = defaultdict(int)
     for number in (each for numbers in fragments for each in numbers):
@@ -35,9 +36,12 @@ def judge_samples(fragments, passes, counted):
     for shard, batch in by_sample:
         ends[shard] = max(ends[shard], batch + 1)
     absent = {(shard, batch) for shard, end in enumerate(ends) for batch in range(end)} - by_sample.keys()
+    if len(absent) < skipped:
+        yield "counted as skipped", f"{skipped} samples, of which only {len(absent)} are not in the model"
     if absent:
         absent -= {(each.shard, each.batch) for each in passes if each and each.may_miss >= len(fragments)}
-    found = {"lost": absent, "trained twice": set(), "not counted": set(), "in a part of the model": set()}
+    lost = absent if len(absent) > skipped else set()
+    found = {"lost": lost, "trained twice": set(), "not counted": set(), "in a part of the model": set()}
     for (shard, batch), numbers in by_sample.items():
         if sum(not passes[number].may_repeat for number in numbers) > 1:
             found["trained twice"].add((shard, batch))

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import torch.distributed as dist
 
+from monarch_titan.host.processes import end_with_parent
 from tests.simulation.history import Fault, History
 from tests.simulation.play import play
 from tests.simulation.shrink import shrink
@@ -41,6 +42,7 @@ def search(histories, cores, *, shrinks):
 
 
 def _begin(free):
+    end_with_parent()  # a run's own handler swallows SIGTERM
     os.sched_setaffinity(0, {free.get()})  # handing the turn to a thread on another core halves the speed
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     play(WARM_UP)

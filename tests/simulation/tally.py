@@ -2,7 +2,7 @@
 
 Each forward pass of a run gets a number, and moves the weight with that number in both of the model's parameters. The
 inner optimizer has no momentum and no decay. So a weight differs from 0 exactly if its pass is in the model, whatever
-the run has counted. Weight 0 belongs to no pass. With ``num_fragments = 2``, each parameter is a fragment.
+the run has counted. Weight 0 belongs to no pass.
 """
 
 from dataclasses import dataclass, field
@@ -11,6 +11,7 @@ import torch
 from torchtitan.components.loss import CrossEntropyLoss
 
 from monarch_titan import Callback
+from tests.simulation.reading import WEIGHTS
 from tests.support import own_models
 from tests.support.own_models import IS_0_3, BaseModel
 
@@ -19,9 +20,6 @@ if IS_0_3:
 else:
     from torchtitan.components.data.loader import BaseDataLoader
     from torchtitan.components.data.types import TokenizedTrainingMicrobatch
-
-WEIGHTS = 2048
-PARAMETERS = ("first", "second")
 
 _LOGITS = torch.tensor([[1.0, 0.0], [1.0, 0.0]])
 _LABELS = torch.zeros(2, dtype=torch.int64)
@@ -34,12 +32,8 @@ def number_pass(shard, batch):
 
 class Tally(BaseModel):
     @dataclass(kw_only=True, slots=True)
-    class Config(BaseModel.Config):
-        def update_from_config(self, **_):
-            pass
-
-        def get_nparams_and_flops(self, model, seq_len):
-            return 1, 1
+    class Config(own_models.Table.Config):
+        pass
 
     def __init__(self, config):
         super().__init__()

@@ -1,4 +1,4 @@
-"""A callback that records which samples are in a rank's weights, and what each outer step commits."""
+"""A callback that shows a rank's weights to the oracle, and damages them by chance."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import hashlib
 import itertools
 import json
 import random
-import time
 from pathlib import Path
 
 import monarch_titan as mt
@@ -19,68 +18,61 @@ WRONG = 1e4
 KNOWN_BATCHES = 500
 """Batches of each shard whose content is listed: more than any schedule trains."""
 
+EMBEDDING = "tok_embeddings.weight"
+"""The parameter that gets damaged."""
+
 
 def _name(tokens):
     return hashlib.sha256(tokens.numpy().tobytes()).hexdigest()[:12]
 
 
 class Audit(mt.Callback):
-    """Knows a sample by the tokens that enter the model, not by the counters of the code under test.
-
-    Its state is the list of uncommitted samples in the weights. So it follows them into copies and checkpoints.
-    """
+    """Knows a sample by the tokens that enter the model, not by the counters of the code under test."""
 
     def __init__(self, damage):
-        self._damage, self._strikes = damage, 0
-        self.samples = []
-        """[shard, index] in the order of training."""
+        self._damage = damage
+        self._strikes = 0
         self._places = {}
-
-    def state_dict(self):
-        return {"replica": self.trainer.context.replica, "samples": self.samples}
-
-    def load_state_dict(self, state):
-        # Where gradients are averaged, a sample reaches the weights only after its commit.
-        in_weights = self.trainer.config.fault_tolerance.semi_sync_method != "none"
-        self.samples = list(state["samples"]) if in_weights and state["replica"] == self.trainer.context.replica else []
-
-    @property
-    def _folder(self):
-        return Path(self.trainer.context.dump_folder).parent
-
-    @property
-    def _data(self):
-        return self.trainer.membership.data
-
-    @property
-    def quorum(self):
-        return f"{self.trainer.context.lighthouse} {self.trainer.manager.client.group_id}"
-
-    def note(self, kind, **values):
-        context = self.trainer.context
-        line = {"kind": kind, "time": time.time(), "quorum": self.quorum, **context.ids(), **values}
-        with (self._folder / "audit.jsonl").open("a", encoding="utf-8") as file:
-            file.write("\n" + json.dumps(line))  # a kill can cut a write at the end of a page
+        """The name of a batch -> its shard, and its number there."""
+        self._place = None
+        """That of the last batch."""
+        self.number_pass = None
+        """The rank sets this function, which gets the place of a batch and returns the number of its pass."""
 
     def on_begin(self):
         for shard, names in enumerate(self._reference()):
-            self._places |= {name: [shard, index] for index, name in enumerate(names)}
-        self.trainer.model_parts[0].register_forward_pre_hook(self._train)
+            self._places |= {name: (shard, index) for index, name in enumerate(names)}
+        self.trainer.model_parts[0].register_forward_pre_hook(self._train, prepend=True)  # before FSDP gathers
 
     def _reference(self):
         """Return the batches of each shard as a reader without failures gets them."""
         context, shards = self.trainer.context, range(self.trainer.config.monarch.data_shards)
-        path = self._folder / f"batches_{context.rank}.json"
+        path = Path(context.dump_folder).parent / f"batches_{context.rank}.json"
         if not path.exists():
-            loaders = (itertools.islice(self._data.loaders.open(shard), KNOWN_BATCHES) for shard in shards)
-            names = [[_name(inputs["input"]) for inputs, _ in loader] for loader in loaders]
+            loaders = self.trainer.membership.data.loaders
+            batches = (itertools.islice(loaders.open(shard), KNOWN_BATCHES) for shard in shards)
+            names = [[_name(inputs["input"]) for inputs, _ in each] for each in batches]
             write_atomically(own := path.with_suffix(f".{context.replica}"), json.dumps(names))
             own.rename(path)
         return json.loads(path.read_text(encoding="utf-8"))
 
-    def _train(self, _, arguments):
+    def _train(self, model, arguments):
+        model.number = None
         if not self.trainer.context.idle:
-            self.samples = [*self.samples, self._places.get(_name(arguments[0]), [-1, -1])]
+            self._place = self._places[_name(arguments[0])]
+            model.number = self.number_pass(self._place)
+
+    @property
+    def _embedding(self):
+        return self.trainer.model_parts[0].get_parameter(EMBEDDING)
+
+    @property
+    def global_embedding(self):
+        """This rank's shard of the embedding, as of the last outer step."""
+        if not (sync := self.trainer.membership.sync).window:
+            return local(self._embedding).detach()
+        (fragment,) = (each for each in sync.fragments if EMBEDDING in each._names)
+        return fragment.globals[fragment._names.index(EMBEDDING)]
 
     def damage(self):
         """After a backward pass, spoil a gradient if the batch is a bad one, or by chance a weight or a moment."""
@@ -88,8 +80,8 @@ class Audit(mt.Callback):
         if context.idle or not any(each.optimizer_norm for each in loop.sync._guard._baseline.periods):
             return  # without a past, a replica that trains alone cannot be judged
         optimizer, self._strikes = self.trainer.optimizers.optimizers[0], self._strikes + 1
-        parameter, dice = optimizer.param_groups[0]["params"][0], random.Random(f"{context.ids()} {self._strikes}")
-        if context.rank == 0 and random.Random(str(self.samples[-1])).random() < self._damage:
+        parameter, dice = self._embedding, random.Random(f"{context.ids()} {self._strikes}")
+        if context.rank == 0 and random.Random(str(self._place)).random() < self._damage:
             local(parameter.grad)[0] = WRONG
         if dice.random() < self._damage:
             loop.writer.wait()
@@ -100,32 +92,3 @@ class Audit(mt.Callback):
         self._strikes += 1
         if random.Random(f"{self.trainer.context.ids()} {self._strikes}").random() < self._damage:
             [*buffer.buckets, buffer.values][0][:1] = WRONG**2
-
-    def offer(self):
-        """Record the samples that this rank is about to send."""
-        seen = self._data.consumed
-        self._before = {"parent": seen.lineage, "before": list(seen.counts), "skipped_before": seen.skipped}
-        self._owned = seen.owners.of(seen.replica)
-        # With a sync delay, the last samples of another shard count when the replica returns to that shard.
-        delay = self.trainer.config.fault_tolerance.applied_delay
-        sent = {self._data.batches.present.shard} & {*self._owned} if delay else self._owned
-        self._offered = [sample for sample in self.samples if sample[0] in [-1, *sent]]
-        self.note("offer", parent=seen.lineage, samples=self._offered)
-
-    def commit(self):
-        """Record the state after an outer step, and forget the samples that it has committed."""
-        sync = self.trainer.membership.sync
-        seen, state = self._data.consumed, sync.digest() + sync.optimizer_digest()
-        after = {"lineage": seen.lineage, "counts": seen.counts, "state": state, "step": self.trainer.step}
-        weights = sync.fragments[0].globals[0] if sync.window else next(self.trainer.model_parts[0].parameters())
-        after |= {
-            "skipped": seen.skipped,
-            "spike": sync._guard.drops_window,
-            "largest": local(weights).abs().max().item(),
-        }
-        is_undone = sync._guard.drops_window and not sync._guard.skips_data
-        self.note("commit", outer_step=sync.outer_step, own=[] if is_undone else self._offered, **self._before, **after)
-        kept = [shard for shard in self._owned if seen.reads(shard)]
-        self.samples = [
-            [shard, index] for shard, index in self.samples if shard in kept and index >= seen.counts[shard]
-        ]

@@ -68,7 +68,7 @@ class Save:
         self._rates["stall"] = dice.choice([0, 0, 0, 0.002])
         self.folders = [run / f"replica_{replica}/checkpoint/step-1" for replica in range(REPLICAS)]
         self._savers = [
-            Saver(folder=folder, has_ended=lambda n=n: n in self._ended) for n, folder in enumerate(self.folders)
+            Saver(folder=folder, is_done=lambda n=n: n in self._ended) for n, folder in enumerate(self.folders)
         ]
         self._values = {f"weight{n}": torch.full((64,), float(seed + n)) for n in range(REPLICAS)}
         self._saved = {name: _saved(value) for name, value in self._values.items()}

@@ -73,6 +73,9 @@ class Replica:
         self._channels = [asyncio.Future() for _ in self._ranks]
         self._replies, self._numbers = {}, itertools.count()
         self._ended, self._left = asyncio.Future(), 0
+        self._questions = {}
+        """Rank -> what it has shown to the judge, until all ranks have."""
+        self._answer = asyncio.Future()
         self.stopped = asyncio.Event()
         self.killed = self.trains = False
         port, self._reserved = reserved_port()
@@ -111,6 +114,15 @@ class Replica:
                 self._left += 1
                 if self._left == len(self._ranks):
                     self._end(None)
+
+    async def ask_judge(self, number, question):
+        """Return the judge's answer, once all ranks have asked."""
+        answer = self._answer
+        self._questions[number] = question
+        if len(self._questions) == len(self._ranks):
+            answer.set_result(self._cluster.judge.answer([self._questions.pop(each) for each in self._ranks]))
+            self._answer = asyncio.Future()
+        return await asyncio.shield(answer)
 
     def _end(self, failure):
         if not self._ended.done():
@@ -172,9 +184,11 @@ class Cluster:
         client: the command that forks the warm process.
         at: decides what happens when a rank is at a moment.
         slow: yields for each start whether it is slow.
+        judge: answers what the ranks show of their weights.
     """
 
-    def __init__(self, config, folder, client, at, slow):
+    def __init__(self, config, folder, client, at, slow, judge):
+        self.judge = judge
         self.config, self.pickled, self._folder = config, cloudpickle.dumps(config), folder
         self._client, self._at, self.slow = client, at, slow
         self.receive = None
@@ -212,7 +226,12 @@ class Cluster:
             if purpose == "orders":
                 await self.replicas[token].listen(number, channel)
             while True:
-                channel.send(await self._at(self.replicas[token], number, *await channel.receive()))
+                replica = self.replicas[token]
+                match await channel.receive():
+                    case moment, kinds:
+                        channel.send(await self._at(replica, number, moment, kinds))
+                    case question:
+                        channel.send(await replica.ask_judge(number, question))
 
     async def allocate(self, name):
         return Hosts()

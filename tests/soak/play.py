@@ -16,12 +16,21 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.previous import saved_run
 from monarch_titan.config.run_checkpoints import RunCheckpoints
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.events import CheckpointSaved, OuterStep, ReplicaFailed, ReplicasDiffer, to_json
+from monarch_titan.control.events import (
+    CheckpointSaved,
+    OuterStep,
+    Quorum,
+    ReplicaFailed,
+    ReplicasDiffer,
+    SourceUsed,
+    to_json,
+)
 from monarch_titan.control.folder.requests import Refused
 from monarch_titan.errors import RunFailed
 from monarch_titan.run import build_controller
 from tests.soak import audit
 from tests.soak.cluster import Cluster
+from tests.soak.judge import Judge
 from tests.soak.schedule import RETURNING, Fault, Kind, Moment
 from tests.support.checkpoints import resume_point
 
@@ -53,6 +62,7 @@ class Story:
     """(kind, moment) -> faults."""
     spoiled: set = field(default_factory=set)
     """Names of the processes whose state the schedule has changed."""
+    judge: Judge = field(default_factory=Judge)
 
     @property
     def failures(self):
@@ -97,7 +107,9 @@ class Player:
         list_data(config, first).store(folder, first.readers)
         (folder / "config.toml").write_text(resolved, encoding="utf-8")
         self._stopped, self._awaited, self._spoiled = False, {}, None
-        async with Cluster(config, folder, self._client, self._at, self._slow).running() as self._cluster:
+        judge = self.story.judge
+        judge.note_start(config, first.step)
+        async with Cluster(config, folder, self._client, self._at, self._slow, judge).running() as self._cluster:
             checkpoints = RunCheckpoints(config, saved, first, self._log)
             self._controller = build_controller(self._cluster, config, checkpoints, self._log)
             self._controller._replacement._starts_spare = not config.monarch.spares  # as on a cluster
@@ -109,12 +121,18 @@ class Player:
                 return str(failure)
             except TimeoutError:
                 return "stuck"
+        judge.note_end(config, saved.folder)
         return "stopped" if self._stopped else "succeeded"
 
     def _log(self, event):
         self.story.events.append(event)
         with (self.story.folder / "events.jsonl").open("a", encoding="utf-8") as file:
             print(to_json(event), file=file)
+        match event:
+            case CheckpointSaved():
+                self.story.judge.oracle.note_saved(event.step)
+            case Quorum(healing=True) | SourceUsed():
+                self.story.judge.oracle.note_healing(event.replica)
         committed = isinstance(event, OuterStep) and event.committed
         if committed or isinstance(event, ReplicaFailed | ReplicasDiffer):
             with contextlib.suppress(RuntimeError):  # the run has ended

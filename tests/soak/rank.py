@@ -23,18 +23,15 @@ import torchtitan.trainer
 
 from monarch_titan import titan, upstream
 from monarch_titan.actors.rank_runner import RankRunner
-from monarch_titan.control.contracts import Failure, Launch, WindowLimit
+from monarch_titan.control.contracts import Failure, Launch, Leave, WindowLimit
 from monarch_titan.control.events import SpareReady
 from monarch_titan.control.folder.checkpoint_files import RankManifest
 from monarch_titan.store.memory import Memory
 from monarch_titan.training import recovery
 from monarch_titan.training.callbacks import Callbacks
 from monarch_titan.training.checkpoints import checkpointer, files
-from monarch_titan.training.checkpoints.background import BackgroundSaves
-from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.finite_data import FiniteData
 from monarch_titan.training.loop import Loop
-from monarch_titan.training.outliers.meter import Meter
 from monarch_titan.training.parts import StateTable, Use
 from monarch_titan.training.replica_data import SharedData
 from monarch_titan.training.state import peer_status, rejoin
@@ -44,8 +41,10 @@ from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.overlap import Overlap
 from monarch_titan.training.sync.quorum import ReplicaManager
+from tests.simulation.reading import read
 from tests.soak import mutations
 from tests.soak.audit import Audit
+from tests.soak.judge import Commit, End, Forward
 from tests.soak.schedule import Kind, Moment
 from tests.support.patches import before
 
@@ -72,7 +71,6 @@ class Rank:
         self._runner = RankRunner(self._rank, None, self.send, self._fields_of_context)
         self._place = self._runner.place_for(self._config)
         self._trainer = None
-        self._saving = {}
         self._buckets_sent = 0
 
     def _connect(self, channel):
@@ -102,6 +100,8 @@ class Rank:
         if isinstance(order, Launch):
             self._runner.assign(order)
         else:
+            if isinstance(order, Leave):
+                self._ask(End(read(self._trainer)))
             await self._runner.tell(order)
         self.send(number)
 
@@ -120,6 +120,7 @@ class Rank:
         titan.start_logging(self._config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
         self._trainer = self._config.build(place=self._place)
+        self._audit.number_pass = lambda place: self._ask(Forward(read(self._trainer), place))
         self._at(Moment.START)
         return self._trainer
 
@@ -129,11 +130,14 @@ class Rank:
     def _audit(self):
         return self._trainer.callbacks._callbacks[f"{Audit.__module__}.Audit"]
 
+    def _ask(self, question):
+        with self._asking:
+            self._moments.send(question)
+            return self._moments.recv()
+
     def _at(self, moment, kinds=()):
         """Wait for the cluster, which may kill this process. ``kinds`` are further faults that it may order here."""
-        with self._asking:
-            self._moments.send((moment, kinds))
-            kind = self._moments.recv()
+        kind = self._ask((moment, kinds))
         if kind is Kind.DIVERGE:
             with torch.no_grad():
                 for weight in self._trainer.model_parts[0].parameters():
@@ -143,7 +147,7 @@ class Rank:
         if kind is Kind.SLOW_DISK:
             time.sleep(2 * files.SHARE_WAIT_SECONDS)
         if kind is Kind.CORRUPT:
-            self._trainer.membership.sync.fragments[0].globals[0].view(-1)[0] += 1.0
+            self._audit.global_embedding.view(-1)[0] += 1.0
 
     def _instrument(self):
         def at(moment):
@@ -155,19 +159,14 @@ class Rank:
         before(Callbacks, "after", lambda _, hook, __: self._step() if hook == "on_step" else self._at(Moment.BACK))
         before(Loop, "_train", lambda loop, *_: self._be_slow(loop))
         before(Loop, "after_backward", lambda *_, **__: self._audit.damage())
-        before(Meter, "reset_optimizers", lambda *_, **__: setattr(self._audit, "samples", []))
         before(Memory, "allocate", at(Moment.COPY))
         before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
         before(Exchange, "sum", at(Moment.EXCHANGE))
         before(SumBuffer, "_is_right", self._damage_sum)
         before(Overlap, "_is_due", lambda overlap, index: self._in_backward(index))
-        before(CommittedBatches, "write", lambda *_: self._audit.offer())
         before(SharedData, "report_position", lambda *_: self._commit())
         for owner, name in ((files.Shares, "_write_share"), (files.Shares, "_link"), (RankManifest, "write")):
             before(owner, name, lambda *_: self._at(Moment.SAVE, (Kind.DISK_ERROR, Kind.SLOW_DISK)))
-        before(BackgroundSaves, "_prepare", lambda _, step, folder, *__: self._begin_save(step, folder))
-        write = RankManifest.write
-        RankManifest.write = lambda manifest, folder: (write(manifest, folder), self._saved(manifest, folder))
 
     def _damage_sum(self, buffer):
         self._audit.damage_sum(buffer)
@@ -195,14 +194,10 @@ class Rank:
 
     def _commit(self):
         if self._trainer.membership is not None:  # a checkpoint that is loaded reports its position, too
-            self._audit.commit()
+            sync = self._trainer.membership.sync
+            largest = self._audit.global_embedding.abs().max().item()
+            self._ask(Commit(read(self._trainer), sync.digest() + sync.optimizer_digest(), largest))
             self._at(Moment.COMMIT)
-
-    def _begin_save(self, step, folder):
-        self._saving[folder.name] = {"step": step, "quorum": self._audit.quorum}  # training continues meanwhile
-
-    def _saved(self, manifest, folder):
-        self._audit.note("save", outer_step=manifest.outer_step, ranks=manifest.ranks, **self._saving[folder.name])
 
 
 def main():

@@ -135,6 +135,11 @@ def manifest_path(folder: Path, rank: int) -> Path:
     return folder / f"seal-{rank}.json"
 
 
+def has_manifest(folder: Path) -> bool:
+    """Return whether rank 0 has completed a step's folder. Nothing is written into it afterwards."""
+    return manifest_path(folder, 0).exists()
+
+
 def positions_path(folder: Path, rank: int) -> Path:
     """Return the path of a rank's data positions in a step's folder."""
     return folder / f"data-{rank}.pickle"
@@ -219,7 +224,7 @@ def is_model(folder: Path) -> bool:
 def is_half_written(folder: Path) -> bool:
     """Whether a step's folder holds the remains of a save. Damaged checkpoints and TorchTitan's do not count."""
     try:
-        ranks = read_manifest(folder, 0).ranks if manifest_path(folder, 0).exists() else 1
+        ranks = read_manifest(folder, 0).ranks if has_manifest(folder) else 1
         if all(manifest_path(folder, rank).exists() for rank in range(ranks)):
             return False
         if (folder / ".metadata").exists():

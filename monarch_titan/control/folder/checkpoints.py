@@ -19,9 +19,9 @@ from monarch_titan.control.folder.checkpoint_files import (
     STEP,
     CheckpointCorrupt,
     RankManifest,
+    has_manifest,
     is_half_written,
     is_model,
-    manifest_path,
     positions_path,
     read_manifest,
     read_options,
@@ -214,7 +214,7 @@ def newest_worth_keeping(folders: Sequence[Path]) -> Path | None:
     """
     steps = [(step, step_folder(folder, step)) for folder in folders for step in _steps(folder)]
     return next(
-        (step_dir for _, step_dir in sorted(steps, reverse=True) if _has_manifest(step_dir) or is_model(step_dir)), None
+        (step_dir for _, step_dir in sorted(steps, reverse=True) if has_manifest(step_dir) or is_model(step_dir)), None
     )
 
 
@@ -292,7 +292,7 @@ def _name_writer(step_dir: Path, replica: int) -> None:
 
 def checkpoint_steps(folders: Iterable[Path]) -> list[int]:
     """Return all steps for which any replica has saved a full checkpoint, without verifying them."""
-    return sorted({step for folder in folders for step in _steps(folder) if _has_manifest(step_folder(folder, step))})
+    return sorted({step for folder in folders for step in _steps(folder) if has_manifest(step_folder(folder, step))})
 
 
 def ledger(folders: Sequence[Path], point: ResumePoint) -> DataLedger:
@@ -331,7 +331,3 @@ def _steps(folder: Path) -> set[int]:
     if not folder.is_dir():
         return set()
     return {int(match[1]) for entry in folder.iterdir() if (match := STEP.fullmatch(entry.name))}
-
-
-def _has_manifest(step_dir: Path) -> bool:
-    return manifest_path(step_dir, 0).exists()

@@ -13,17 +13,17 @@ NEW = ".replacing"
 OLD = ".replaced"
 
 
-def beside(step_dir: Path) -> Path:
+def successor_of(step_dir: Path) -> Path:
     """Return the folder for the successor of a step's checkpoint."""
     return step_dir.with_suffix(NEW)
 
 
-def is_beside(folder: Path) -> bool:
+def is_successor(folder: Path) -> bool:
     return folder.suffix == NEW
 
 
 def replace_original(new: Path) -> None:
-    """Give a complete folder from ``beside`` the name of its step, and delete the old checkpoint. Raises OSError."""
+    """Give a complete successor the name of its step, and delete the old checkpoint. Raises OSError."""
     step_dir = new.with_suffix("")
     old = new.with_suffix(OLD)
     if old.exists():
@@ -51,10 +51,10 @@ def _finish(old: Path) -> None:
     """Delete a replaced checkpoint. Its successor gets its marks, such as ``KEEP``, and a user's files."""
     step_dir = old.with_suffix("")
     if not step_dir.exists():
-        if not beside(step_dir).exists():  # the successor has been deleted since
-            shutil.rmtree(old)
+        if not successor_of(step_dir).exists():  # the old checkpoint is all that is left of this step
+            old.rename(step_dir)
             return
-        beside(step_dir).rename(step_dir)
+        successor_of(step_dir).rename(step_dir)
     for path in list(old.iterdir()):
         is_data = path.name.startswith("__")
         if not (is_data or (step_dir / path.name).exists()):

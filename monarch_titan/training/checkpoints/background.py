@@ -5,6 +5,7 @@ If the host has no room for a snapshot, and at the last step, training waits and
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import functools
 import os
@@ -25,8 +26,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import upstream
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
-from monarch_titan.control.folder.checkpoint_files import RankManifest, manifest_path
-from monarch_titan.control.folder.replacement import beside, is_beside, replace_original
+from monarch_titan.control.folder.checkpoint_files import RankManifest, has_manifest
+from monarch_titan.control.folder.replacement import is_successor, replace_original, successor_of
 from monarch_titan.control.reports import SaveStarted
 from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch
@@ -103,7 +104,7 @@ class BackgroundSaves:
         A step is saved again if its state has changed without an inner step, as in an outer step after a resume.
         """
         self.wait()
-        return from_rank_0(lambda: beside(folder) if _is_complete(folder) else folder)
+        return from_rank_0(lambda: successor_of(folder) if _is_complete(folder) else folder)
 
     def start(self, step: int, folder: Path) -> None:
         """Start to save, after the save before has ended. A failure is reported, and its files are removed."""
@@ -172,13 +173,13 @@ class BackgroundSaves:
         """Return this rank's shares among the members of the last quorum."""
         context = self._context
         quorum, members = self._sync.savers()
-        if not members or is_beside(folder):
+        if not members or is_successor(folder):
             members = {context.replica: context.attempt}
 
         def saver(replica: int, attempt: int) -> Saver:
             step_dir = context.folder_of(replica, folder)
             return Saver(
-                folder=step_dir, has_ended=lambda: context.members.has_ended(replica, attempt) or _is_complete(step_dir)
+                folder=step_dir, is_done=lambda: context.members.has_ended(replica, attempt) or _is_complete(step_dir)
             )
 
         return Shares(
@@ -222,7 +223,7 @@ class BackgroundSaves:
             except CheckpointException as failure:
                 return failure
             stages = [lambda: self._manifest_writer.write(folder, rest, files, shares.offered_positions())]
-            if is_beside(folder):
+            if is_successor(folder):
                 stages.append(lambda: replace_original(folder) if dist.get_rank() == 0 else None)
             outcomes: list[Any] = [None] * dist.get_world_size()
             for stage in stages:
@@ -309,8 +310,10 @@ def _staged(snapshot: Snapshot, written: Future[Written], tensor: torch.Tensor) 
 
 
 def _is_complete(step_dir: Path) -> bool:
-    """Return whether a step's folder has a manifest. Nothing is written into it then."""
-    return os.path.exists(manifest_path(step_dir, 0))
+    """Return whether a step's folder has a manifest. A failing disk fails the save later, and not the trainer here."""
+    with contextlib.suppress(OSError):
+        return has_manifest(step_dir)
+    return False
 
 
 def _error_of(write: Callable[[], None], activity: Activity) -> OSError | None:

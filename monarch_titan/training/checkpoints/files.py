@@ -72,7 +72,7 @@ class Saver:
     """A replica that saves the same step."""
 
     folder: Path
-    has_ended: Callable[[], bool]
+    is_done: Callable[[], bool]
     """Returns whether it writes no further share into that folder."""
 
 
@@ -274,7 +274,7 @@ class Shares:
         """Return a peer's note about its share, or None once the peer has ended or the deadline has passed."""
         pause = FIRST_POLL_SECONDS
         while True:
-            over = self.savers[saver].has_ended() or time.monotonic() > deadline
+            over = self.savers[saver].is_done() or time.monotonic() > deadline
             if (note := self._note(saver, f"share{saver}")) is not None or over:
                 return note
             time.sleep(pause := min(1.2 * pause, LONGEST_POLL_SECONDS))

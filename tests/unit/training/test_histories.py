@@ -232,7 +232,8 @@ def test_replica_whose_outer_step_the_others_have_repeated_without_it_is_restart
 
 def test_loss_of_all_states_fails_a_run_without_checkpoints():
     result = play(short(Fault("kill", 6, hits=ALL), options=NO_COPIES | {"checkpoint.enable": False}))
-    assert "no other replica is left to heal from" in result.broken["run failed"]
+    ends = [line for line in result.trace if " END " in line]
+    assert "no other replica is left to heal from" in ends[0]
 
 
 def test_survivor_gives_way_to_a_newer_checkpoint():
@@ -284,7 +285,7 @@ def ignore_newer_checkpoints(monkeypatch):
 
 
 def write_into_complete_checkpoints(monkeypatch):
-    monkeypatch.setattr("monarch_titan.training.checkpoints.background.beside", lambda folder: folder)
+    monkeypatch.setattr("monarch_titan.training.checkpoints.background.successor_of", lambda folder: folder)
 
 
 def help_no_peer_at_the_end(monkeypatch):

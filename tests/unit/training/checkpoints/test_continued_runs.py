@@ -279,6 +279,15 @@ def test_next_start_finishes_a_replacement_after_a_crash(run, monkeypatch, renam
     assert_saved_again(run)
 
 
+def test_next_start_takes_back_a_replaced_checkpoint_that_has_no_successor(run):
+    save_before_the_outer_step(run)
+    for replica in range(2):
+        run.checkpoint(4, replica).rename(run.checkpoint(4, replica).with_suffix(".replaced"))
+    run.train(*SAVED_AGAIN)
+    assert run.events(Step) == []
+    run.assert_weights(Reference().windows(1))
+
+
 def test_replica_waits_for_no_share_of_a_peer_that_saves_its_step_again(run):
     save_before_the_outer_step(run)
     shutil.rmtree(run.checkpoint(4, 1))

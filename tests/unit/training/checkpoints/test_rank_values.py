@@ -29,7 +29,7 @@ def step(tmp_path, monkeypatch):
         patch.setattr(dist, "get_rank", lambda: 0)
         ranks = [CapturedState(state_of(rank), tensors, bool, reports=rank == REPORTING) for rank in range(4)]
     plans, metadata = ranks[0].create_global_plan([each.create_local_plan() for each in ranks])
-    savers = [Saver(folder=tmp_path, has_ended=bool)]
+    savers = [Saver(folder=tmp_path, is_done=bool)]
     results = []
     for rank, plan in enumerate(plans):
         shares = Shares(savers=savers, own=0, rank=rank, occasion="", activity=Activity(), longest_wait=1)

@@ -57,7 +57,7 @@ class Replicas:
 
     def __init__(self, folder):
         self.ended, self.items = set(), [item("weight", torch.arange(100.0))]
-        self.savers = [Saver(folder=folder / str(n), has_ended=lambda n=n: n in self.ended) for n in range(3)]
+        self.savers = [Saver(folder=folder / str(n), is_done=lambda n=n: n in self.ended) for n in range(3)]
         for saver in self.savers:
             saver.folder.mkdir()
 
