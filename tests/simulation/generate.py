@@ -152,6 +152,8 @@ def _aimed(rng, fault, victim, options, *, is_first):
     aims = [{}, {"of": victim}, {"hits": (victim,)}]
     if not is_first:
         aims += [{}, {"hits": (rng.choice(replicas),)}]
+    if fault.kind == "damage":  # it strikes within a step, whose own check can then see it
+        aims = [{}, {"of": victim}]
     if fault.kind == "lose_copies" or (fault.kind in ("kill", "lose_host") and rng.random() < 0.2):
         aims = [{"hits": ALL}, {"hits": tuple(each for each in replicas if each != victim)}]
     return replace(fault, **rng.choice(aims))

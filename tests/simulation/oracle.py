@@ -51,6 +51,8 @@ class Oracle:
         self._rates = {}
         self.saved_step = 0
         """The step of the newest complete checkpoint."""
+        self.is_damaged = False
+        """Whether a fault may have put wrong numbers into a replica, whose inner optimizer then starts afresh."""
 
     @property
     def _fragments(self):
@@ -93,7 +95,7 @@ class Oracle:
         rate = self._rates.setdefault(reading.step, reading.learning_rate)
         if not math.isclose(rate, reading.learning_rate):
             self._broken("learning rate", f"step {reading.step} has {rate} and {reading.learning_rate}")
-        if not reading.has_inner_state and reading.global_[:, 1:].any():
+        if not (reading.has_inner_state or self.is_damaged) and reading.global_[:, 1:].any():
             self._broken("inner optimizer lost", f"replica {reading.replica} at step {reading.step}")
 
     def note_healing(self, replica):

@@ -136,8 +136,8 @@ class _Run(Watcher):
                 while not cluster.wait(STUCK_SECONDS / 10):
                     if self._scheduler.now > self._active_at + STUCK_SECONDS:
                         self._note_broken("stuck", f"at step {self._committed_step}")
-        if self._strike.resume_with:
-            self._options["monarch.num_replicas"] = self._strike.resume_with
+        if self._strike.resume_with:  # more replicas than shards would need a dataloader that can reshard
+            self._options["monarch.num_replicas"] = min(self._strike.resume_with, plan.config.monarch.data_shards)
         return self._judge_end(cluster.error)
 
     def _judge_end(self, error):
@@ -160,13 +160,11 @@ class _Run(Watcher):
         """Return whether "When all replicas fail" in docs/failures.md allows the run to fail now."""
         first_step = self._cluster.plan.checkpoint.step
         has_shown_that_it_trains = self._trained_step > first_step or (first_step and not self._history.is_local)
-        can_return = self._history.option("checkpoint.enable") and not (self._strike.is_stopping or self._is_damaged)
+        can_return = self._history.option("checkpoint.enable") and not (
+            self._strike.is_stopping or self._oracle.is_damaged
+        )
         must_return = has_shown_that_it_trains and can_return
         return self._losses > (1 if must_return else 0)
-
-    @property
-    def _is_damaged(self):
-        return any(fault.kind == "damage" for fault in self._result.struck)
 
     # What the replicas do ---------------------------------------------------------------------------------------------
 
@@ -210,7 +208,7 @@ class _Run(Watcher):
                 self._note_progress(replica, message.step, has_trained=not replica.sync.has_peers)
             case Quorum(healing=True) | SourceUsed():
                 self._oracle.note_healing(replica.number)
-            case ReplicasDiffer() if message.what != "history" and not self._is_damaged:
+            case ReplicasDiffer() if message.what != "history" and not self._oracle.is_damaged:
                 self._note_broken("members differ", message.what)
         if replica is not None:
             self.at_moment(name, replica)
@@ -245,7 +243,7 @@ class _Run(Watcher):
         if cause.state_fault is StateFault.COPY_LOST:
             return True
         if cause.text.startswith((StateIsWrong.__name__, StateDamaged.__name__)):
-            return self._is_damaged
+            return self._oracle.is_damaged
         has_reason = "lose_copies" in self._kinds or not SILENT_FAULTS.isdisjoint(self._kinds)
         return has_reason and any(words in cause.text for words in GIVING_UP)
 
@@ -268,6 +266,7 @@ class _Run(Watcher):
                 self._trace(f"FAULT {fault} at replica {replica}")
                 self._result.struck.append(fault)
                 self._kinds[fault.kind] += 1
+                self._oracle.is_damaged |= fault.kind == "damage"
                 self._active_at = self._scheduler.now
 
         self._scheduler.later(fault.after, carry_out)

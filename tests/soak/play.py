@@ -81,6 +81,7 @@ class Player:
         """Options of the next starts."""
         self._overtaken = None
         """The victim of ``Kind.OVERTAKE``, until its next start."""
+        self.story.judge.oracle.is_damaged = schedule.damage > 0
         self._slow = itertools.cycle(schedule.slow)
         self._data = folder / "text.jsonl"
         dice = random.Random(0)

@@ -31,7 +31,7 @@ def _events(story, kind):
 
 
 def _is_damaged(story):
-    return story.config.monarch.callback_options["Audit"]["damage"] > 0
+    return story.judge.oracle.is_damaged
 
 
 def _only_damage_is_left_out(story):
