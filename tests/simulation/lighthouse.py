@@ -106,6 +106,7 @@ class Lighthouse:
         self._requests = {}
         for request in members:
             seconds = self._network.delay(self.process.host, request.manager.process.host)
+            self._network.missing_answers += 1
             answer = functools.partial(request.manager.take_answer, request, self._quorum_id, members)
             self._scheduler.later(seconds + LATENCY * self._scheduler.random.random(), answer, self.process)
 
@@ -131,6 +132,7 @@ class Manager:
             self.shut_down_at = self._network.scheduler.now
 
     def take_answer(self, request, quorum_id, members):
+        self._network.missing_answers -= 1
         if request is self.request:
             self.request = None
             self._quorum_id = quorum_id

@@ -67,6 +67,8 @@ class Network:
         """The processes that will not receive the end of their next sum."""
         self.managers = {}
         self.lighthouse = None
+        self.missing_answers = 0
+        """Answers of lighthouses that are under way, or were when their lighthouse died."""
 
     def delay(self, *hosts):
         """Return the time that a message between hosts takes. TCP delivers it once a cut is over."""

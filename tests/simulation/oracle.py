@@ -14,6 +14,9 @@ import torch.distributed.checkpoint as dcp
 from tests.simulation.reading import PARAMETERS, WEIGHTS
 from tests.simulation.samples import Pass, judge_samples
 
+IDLE_STEPS = 100
+"""A run with data left must train some within this many steps: twice as many as an absent replica keeps its shard."""
+
 
 def saved_weights(folder, names):
     weights = {name: torch.zeros(WEIGHTS) for name in names}
@@ -158,9 +161,12 @@ class Oracle:
         has_all_steps = first.step >= self._config.training.steps
         if not (has_all_steps or lengths):
             self._broken("ended early", f"at step {first.step}")
+        newest = max((self.passes[each + 1].step for each in numpy.flatnonzero(first.global_[0, 1:])), default=0)
+        lengths = lengths and lengths[: self._config.monarch.data_shards]
+        if first.step > newest + IDLE_STEPS and first.counted != lengths:
+            self._broken("idle with data left", f"from step {newest} to {first.step}")
         self._excuse_ends_of_lines(first.global_)
-        shards = self._config.monarch.data_shards
-        self._check_samples(first, lengths[:shards] if lengths and not has_all_steps else first.counted)
+        self._check_samples(first, lengths if lengths and not has_all_steps else first.counted)
 
     def _check_last_checkpoint(self, reading, folder):
         saved = folder.replica(reading.replica) / "checkpoint" / f"step-{reading.step}"

@@ -39,9 +39,8 @@ STUCK_SECONDS = 1500
 
 SLOW_FACTOR = 3
 
-SILENT_FAULTS = {"freeze", "kill_controller", "lose_host", "preempt", "cut_link", "break_sum", "kill_lighthouse"}
-"""After these, a trainer may give up on a peer before the controller has told it why. A lighthouse may die between its
-answers to two members."""
+SILENT_FAULTS = {"freeze", "kill_controller", "lose_host", "preempt", "cut_link", "break_sum"}
+"""After these, a trainer may give up on a peer before the controller has told it why."""
 GIVING_UP = ("could not take the state of a peer", "outer steps in a row did not commit")
 TIMEOUTS = ("no connection within", "Timed out")
 
@@ -244,11 +243,15 @@ class _Run(Watcher):
             return True
         if cause.text.startswith((StateIsWrong.__name__, StateDamaged.__name__)):
             return self._oracle.is_damaged
-        has_reason = "lose_copies" in self._kinds or not SILENT_FAULTS.isdisjoint(self._kinds)
+        has_reason = "lose_copies" in self._kinds or self._may_time_out()
         return has_reason and any(words in cause.text for words in GIVING_UP)
 
     def _is_needless_timeout(self, error):
-        return any(words in error for words in TIMEOUTS) and SILENT_FAULTS.isdisjoint(self._kinds)
+        return any(words in error for words in TIMEOUTS) and not self._may_time_out()
+
+    def _may_time_out(self):
+        """A lighthouse that dies between its answers to two members leaves one of them waiting for the other."""
+        return self._cluster.network.missing_answers > 0 or not SILENT_FAULTS.isdisjoint(self._kinds)
 
     def on_release(self, replica):
         self._finished.append(replica)

@@ -2,10 +2,10 @@
 
 import faulthandler
 import gc
+import itertools
 import multiprocessing
 import os
 import time
-from collections import deque
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 
@@ -19,24 +19,28 @@ from tests.simulation.shrink import shrink
 DEADLOCK_SECONDS = 30
 """A history that takes this long has blocked outside of the simulation, or spins."""
 
+HISTORIES_PER_WORKER = 100
+"""A worker is then replaced. Each history leaves about 5 MB behind, in cycles through PyTorch's C++ objects."""
+
 WARM_UP = History(options={"training.steps": 3}, faults=[Fault("kill", 2), Fault("stop", 2)])
 """It imports all that a history needs."""
 
 
 def search(histories, cores, *, shrinks):
     """Yield each history with its ``Result``, its CPU seconds and its short form, in order."""
+    histories = iter(histories)
+    while batch := list(itertools.islice(histories, HISTORIES_PER_WORKER * len(cores))):
+        yield from _search_batch(batch, cores, shrinks)
+
+
+def _search_batch(histories, cores, shrinks):
     context = multiprocessing.get_context("fork")
     free = context.SimpleQueue()
     for core in cores:
         free.put(core)
     workers = ProcessPoolExecutor(len(cores), context, _begin, (free,))
-    running = deque()
     try:
-        for history in histories:
-            running.append(workers.submit(_examine, history, shrinks))
-            if len(running) >= 4 * len(cores):
-                yield running.popleft().result()
-        yield from (each.result() for each in running)
+        yield from workers.map(_examine, histories, itertools.repeat(shrinks))
     finally:
         workers.shutdown(cancel_futures=True)
 
@@ -45,9 +49,7 @@ def _begin(free):
     end_with_parent()  # a run's own handler swallows SIGTERM
     os.sched_setaffinity(0, {free.get()})  # handing the turn to a thread on another core halves the speed
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    play(WARM_UP)
-    gc.collect()
-    gc.freeze()
+    _play(WARM_UP)
 
 
 def _examine(history, shrinks):
@@ -65,3 +67,4 @@ def _play(history):
     finally:
         faulthandler.cancel_dump_traceback_later()
         gc.collect()
+        gc.freeze()

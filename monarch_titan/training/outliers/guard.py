@@ -250,8 +250,9 @@ class OutlierGuard(Guard):
         self._meter.forget(self._sent_steps)
         # An outlier that was only reported must not hide the next one.
         unconfirmed = () if self._acts or self._verdict.is_spike else self._verdict.outliers
-        usual = (window for replica, window in trained.items() if replica not in unconfirmed)
-        self._baseline.add(usual, config.interval, config.sync_steps)
+        usual = [window for replica, window in trained.items() if replica not in unconfirmed]
+        if usual:  # outer steps without data must not push the known windows out of the baseline
+            self._baseline.add(usual, config.interval, config.sync_steps)
         if self._averages_gradients:
             self._baseline.unapplied_gradient_norm = max(
                 (each.gradient_norm for _, each in trained.values()), default=0.0

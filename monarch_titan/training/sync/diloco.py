@@ -256,6 +256,8 @@ class OuterSync(PeerSync):
         begin = time.monotonic()
         if self._batches.is_ahead and not self._can_commit_batches():
             self._give_up_window()
+            if not self._must_commit:  # the steps of the delay would read the same batches, again without a weight
+                self.skip_to(min(self._planned_end()[0], self._clock.last_step))
         # Choose the fragment after the quorum, because healing changes the outer step.
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
         attempt = self._begin_attempt(request, self._shared_state(fragment), contributes=fragment.share > 0)

@@ -41,6 +41,7 @@ NO_COPIES = {"monarch.recovery.copy_interval": 0}
 FRAGMENTS = {"fault_tolerance.num_fragments": 2}
 DELAY = {"fault_tolerance.fragment_sync_delay": 2}
 ALPHA = {"fault_tolerance.fragment_update_alpha": 0.5}
+USER_CODE = {"monarch.callbacks": ["tests.simulation.tally.Idle"]}
 
 
 def holds(history):
@@ -74,7 +75,15 @@ FOUND = {
         options={"training.steps": 44}, faults=[Fault("stop", 23), Fault("kill", 23, "disk", of=1)]
     ),
     "delay of a single fragment": History(options=PAIR | DELAY),
-    "data ends within a delay": History(options=PAIR | DELAY | ALPHA | {"dataloader.lengths": [19, 50]}),
+    "data ends within a delay": History(
+        options=PAIR | DELAY | ALPHA | {"dataloader.lengths": [19, 50], "training.steps": 200}
+    ),
+    "damage after outer steps without data": History(
+        options=PAIR
+        | USER_CODE
+        | {"fault_tolerance.sync_steps": 4, "dataloader.lengths": [4, 16], "training.steps": 99},
+        faults=[Fault("lose_host", 6, of=1, seconds=600), Fault("damage", 30, of=0)],
+    ),
     "stop during a delayed exchange": History(options=PAIR | DELAY | ALPHA, faults=[Fault("stop", 18, "quorum")]),
     "one crash after resuming the checkpoint of one replica": History(
         options=PAIR | {"training.steps": 44},
@@ -113,10 +122,7 @@ FOUND = {
         timing=Timing(start=0.2),
     ),
     "healing from a damaged replica": History(
-        options=NO_COPIES
-        | DELAY
-        | ALPHA
-        | {"monarch.num_replicas": 4, "training.steps": 44, "monarch.callbacks": ["tests.simulation.tally.Idle"]},
+        options=NO_COPIES | DELAY | ALPHA | USER_CODE | {"monarch.num_replicas": 4, "training.steps": 44},
         faults=[
             Fault("kill", 22, of=2),
             Fault("damage", 30, of=0),
