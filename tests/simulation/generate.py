@@ -30,6 +30,9 @@ EVERYWHERE = (
 )
 ON_CLUSTERS = (*("lose_host", "cut_link", "kill_controller") * 2, "preempt", "near_time_limit")
 
+LATE = ("stop", "kill_controller")
+"""These also aim at the end of a recovery, when the replicas of one window have come by different paths."""
+
 ABSENCES = ("lose_host", "cut_link")
 """After these, the others may train on for several windows before the next fault."""
 
@@ -112,7 +115,7 @@ def _variations(rng, given):
     options |= sometimes(0.1, {"monarch.recovery.heal_within_window": False})
     options |= sometimes(0.15, {"monarch.lighthouse.max_join_wait_ms": 3000})
     options |= sometimes(0.2, {"checkpoint.keep_latest_k": 2}) or sometimes(0.2, {"checkpoint.enable": False})
-    options |= sometimes(0.3, {"monarch.callbacks": ["tests.simulation.tally.Idle"]})
+    options |= sometimes(0.4, {"monarch.callbacks": ["tests.simulation.tally.Idle"]})
     quick = {"monarch.recovery.backoff_seconds": 0, "monarch.lighthouse.heartbeat_timeout_ms": 5000}
     return options | sometimes(0.35, quick)
 
@@ -122,7 +125,8 @@ def _faults(rng, options, timing, *, is_local):
     kinds = ["kill"] * rng.choice([1, 3, 6]) + rng.sample(possible, rng.randint(1, 4))
     if "monarch.spares" in options:
         kinds.append("kill_spare")
-    if options.get("fault_tolerance.enable", True) and rng.random() < 0.2:
+    damage_share = 0.5 if "monarch.callbacks" in options else 0.15  # a user's code makes damage harder to tell
+    if options.get("fault_tolerance.enable", True) and rng.random() < damage_share:
         kinds += ["damage"] * 2
     bursts = rng.choice([1, 2, 3]) * min(6, options["training.steps"] // _window(options)) + 1
     return [fault for _ in range(bursts) for fault in _burst(rng, kinds, options, timing)]
@@ -135,10 +139,13 @@ def _burst(rng, kinds, options, timing):
     moments = rng.choice([TRAINING, TRAINING, TRAINING, SAVING])
     for number in range(rng.choice([1, 2, 3, 4, 6])):
         kind = rng.choice(kinds)
+        if number and kind in LATE and rng.random() < 0.5:
+            moments = ("ReplicaRejoined",)
         fault = _fault(rng, kind, step, rng.choice(moments), options, timing)
         yield (fault := _aimed(rng, fault, victim, options, is_first=not number))
-        if kind == "kill" and number and rng.random() < 0.2:  # a crash loop
-            yield from (replace(fault, of=victim, hits=(), skip=0) for _ in range(rng.choice([1, 2])))
+        if kind == "kill" and rng.random() < 0.15:  # a crash loop, which may leave several requests for a quorum behind
+            again = replace(fault, at=rng.choice([fault.at, "quorum"]), of=victim, hits=(), skip=0, after=0.0)
+            yield from (replace(again) for _ in range(rng.choice([2, 3])))
         if kind == "kill_controller" and rng.random() < 0.5:  # the replicas can then only save within their window
             yield replace(fault, kind="kill_lighthouse", at="forward", of=None, skip=rng.randrange(4), step=step + 1)
         if kind in ABSENCES and rng.random() < 0.5:
