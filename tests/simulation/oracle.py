@@ -52,8 +52,9 @@ class Oracle:
         self._commits = {}
         """An outer step -> the first member's weights."""
         self._rates = {}
-        self.saved_step = 0
-        """The step of the newest complete checkpoint."""
+        self._saved = 0, 0
+        """The outer step and the step of the newest complete checkpoint. A replica that saves alone may have trained
+        past the step at which its peers have taken an outer step, so that one decides."""
         self.is_damaged = False
         """Whether a fault may have put wrong numbers into a replica, whose inner optimizer then starts afresh."""
 
@@ -107,19 +108,22 @@ class Oracle:
     def note_commit(self, reading):
         """Check the global state after an outer step."""
         weights = reading.global_
-        if (first := self._commits.setdefault(reading.outer_step, weights)) is not weights:
+        if (first := self._commits.setdefault((reading.quorum, reading.outer_step), weights)) is not weights:
             if first.tobytes() != weights.tobytes():
                 self._broken("members differ", f"at step {reading.step}")
             return
         self._states.append(weights != 0)
-        if reading.step < self.saved_step:
-            self._broken("older than a checkpoint", f"an outer step at {reading.step}, after saving {self.saved_step}")
+        self._check_age(reading, "an outer step")
         # Several fragments have the same passes only at the end. Synchronous steps are too many to read each.
         if self._fragments == 1 and reading.has_windows:
             self._check_samples(reading, reading.counted)
 
-    def note_saved(self, step):
-        self.saved_step = max(self.saved_step, step)
+    def note_saved(self, event):
+        self._saved = max(self._saved, (event.outer_step, event.step))
+
+    def _check_age(self, state, what):
+        if (state.outer_step, state.step) < self._saved:
+            self._broken("older than a checkpoint", f"{what} at step {state.step}, after saving step {self._saved[1]}")
 
     def _check_samples(self, reading, counted):
         weights = reading.global_
@@ -132,12 +136,10 @@ class Oracle:
 
     # Between starts ---------------------------------------------------------------------------------------------------
 
-    def note_start(self, config, step):
+    def note_start(self, config, checkpoint):
         self._config = config
         self._last_pass.clear()
-        if step < self.saved_step:
-            self._broken("older than a checkpoint", f"it resumes at step {step}, after saving {self.saved_step}")
-            self.saved_step = step
+        self._check_age(checkpoint, "a start")
 
     def note_end(self, finished, folder, lengths):
         """Check the readings of the replicas of a start that has succeeded, and the last checkpoint.
@@ -174,8 +176,7 @@ class Oracle:
             self._broken("last step not saved", f"replica {reading.replica} has ended at step {reading.step}")
         elif saved_weights(saved, reading.names).tobytes() != reading.own.tobytes():
             self._broken("checkpoint has other weights", f"replica {reading.replica} at step {reading.step}")
-        if reading.step < self.saved_step:
-            self._broken("older than a checkpoint", f"it ends at step {reading.step}, after saving {self.saved_step}")
+        self._check_age(reading, "the end")
 
     def _excuse_ends_of_lines(self, weights):
         """The exception of ``num_fragments``: the last steps before a replica lost its weights may miss fragments."""

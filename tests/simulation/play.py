@@ -118,7 +118,7 @@ class _Run(Watcher):
         options = [f"{name}={json.dumps(value)}" for name, value in self._options.items()]
         with prepare(load(CONFIG, f"dump_folder='{self._folder}'", *options), []) as plan:
             self._trace(f"START at step {plan.checkpoint.step} of replicas {plan.checkpoint.replicas}")
-            self._oracle.note_start(plan.config, plan.checkpoint.step)
+            self._oracle.note_start(plan.config, plan.checkpoint)
             cluster = Cluster(self._scheduler, plan, self._history.timing, self, is_local=self._history.is_local)
             self._clusters.append(cluster)
             self._cluster = cluster
@@ -203,7 +203,7 @@ class _Run(Watcher):
             case OuterStep() if self._is_needless_timeout(message.error or ""):
                 self._note_broken("needless timeout", f"replica {replica.number}: {message.error}")
             case CheckpointSaved():
-                self._oracle.note_saved(message.step)
+                self._oracle.note_saved(message)
                 self._note_progress(replica, message.step, has_trained=not replica.sync.has_peers)
             case Quorum(healing=True) | SourceUsed():
                 self._oracle.note_healing(replica.number)

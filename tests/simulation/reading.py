@@ -29,8 +29,9 @@ class Reading:
     """The same as of its last outer step."""
     learning_rate: float
     has_inner_state: bool
-    outer_step: tuple
-    """Tells the run's outer steps apart, also those that are taken again."""
+    outer_step: int
+    quorum: tuple
+    """Tells an outer step from a repetition of it."""
     has_windows: bool
     has_local_steps: bool
     is_exchanging: bool
@@ -68,7 +69,8 @@ def read(trainer):
         global_=global_,
         learning_rate=float(optimizer.param_groups[0]["lr"]),
         has_inner_state=any(state["step"] > 0 for state in optimizer.state.values()),
-        outer_step=(context.start, sync.savers()[0], sync.outer_step),
+        outer_step=sync.outer_step,
+        quorum=(context.start, sync.savers()[0]),
         has_windows=bool(sync.window),
         has_local_steps=sync.has_local_steps,
         is_exchanging=sync.exchanging,

@@ -47,9 +47,9 @@ class Judge:
         self._states = {}
         self._finished = []
 
-    def note_start(self, config, step):
+    def note_start(self, config, checkpoint):
         self._finished = []
-        self.oracle.note_start(config, step)
+        self.oracle.note_start(config, checkpoint)
 
     def answer(self, of_ranks):
         """Take a ``Forward``, a ``Commit`` or an ``End`` of each rank of a replica. Return their answer."""
@@ -68,7 +68,7 @@ class Judge:
 
     def _check_other_parameters(self, reading, commits):
         states = [each.state for each in commits]
-        if self._states.setdefault(reading.outer_step, states) != states:
+        if self._states.setdefault((reading.quorum, reading.outer_step), states) != states:
             self.broken.setdefault("members differ", f"at step {reading.step}")
         if (largest := max(each.largest for each in commits)) > WRONG / 1000:
             self.broken.setdefault("damage in the model", f"a weight is {largest:.0f} at step {reading.step}")

@@ -109,7 +109,7 @@ class Player:
         (folder / "config.toml").write_text(resolved, encoding="utf-8")
         self._stopped, self._awaited, self._spoiled = False, {}, None
         judge = self.story.judge
-        judge.note_start(config, first.step)
+        judge.note_start(config, first)
         async with Cluster(config, folder, self._client, self._at, self._slow, judge).running() as self._cluster:
             checkpoints = RunCheckpoints(config, saved, first, self._log)
             self._controller = build_controller(self._cluster, config, checkpoints, self._log)
@@ -131,7 +131,7 @@ class Player:
             print(to_json(event), file=file)
         match event:
             case CheckpointSaved():
-                self.story.judge.oracle.note_saved(event.step)
+                self.story.judge.oracle.note_saved(event)
             case Quorum(healing=True) | SourceUsed():
                 self.story.judge.oracle.note_healing(event.replica)
         committed = isinstance(event, OuterStep) and event.committed
