@@ -165,7 +165,8 @@ class Oracle:
             self._broken("ended early", f"at step {first.step}")
         newest = max((self.passes[each + 1].step for each in numpy.flatnonzero(first.global_[0, 1:])), default=0)
         lengths = lengths and lengths[: self._config.monarch.data_shards]
-        if first.step > newest + IDLE_STEPS and first.counted != lengths:
+        waits_for_all = self._config.monarch.lighthouse.max_join_wait_ms is None  # docs/data.md has this exception
+        if first.step > newest + IDLE_STEPS and first.counted != lengths and waits_for_all:
             self._broken("idle with data left", f"from step {newest} to {first.step}")
         self._excuse_ends_of_lines(first.global_)
         self._check_samples(first, lengths if lengths and not has_all_steps else first.counted)
