@@ -143,27 +143,47 @@ def _burst(rng, kinds, options, timing):
             moments = ("ReplicaRejoined",)
         fault = _fault(rng, kind, step, rng.choice(moments), options, timing)
         yield (fault := _aimed(rng, fault, victim, options, is_first=not number))
-        if kind == "kill" and rng.random() < 0.15:  # a crash loop, which may leave several requests for a quorum behind
-            again = replace(fault, at=rng.choice([fault.at, "quorum"]), of=victim, hits=(), skip=0, after=0.0)
-            yield from (replace(again) for _ in range(rng.choice([2, 3])))
-        if kind == "kill_controller" and rng.random() < 0.5:  # the replicas can then only save within their window
-            yield replace(fault, kind="kill_lighthouse", at="forward", of=None, skip=rng.randrange(4), step=step + 1)
+        yield from _sequel(rng, fault, victim, options, timing)
         if kind in ABSENCES and rng.random() < 0.5:
             step += rng.randrange(3 * _window(options))
         moments = RESTART if fault.hits == ALL else AFTERMATH.get(kind, RECOVERY)
 
 
+def _sequel(rng, fault, victim, options, timing):
+    """Yield, by chance, the faults that make the worst of a fault."""
+    if fault.kind == "kill" and rng.random() < 0.15:
+        # A crash loop, which may leave several requests for a quorum behind.
+        again = replace(fault, at=rng.choice([fault.at, "quorum"]), of=victim, hits=(), skip=0, after=0.0)
+        yield from (replace(again) for _ in range(rng.choice([2, 3])))
+    if fault.kind == "kill_controller" and rng.random() < 0.5:
+        # The replicas can then only save within their window.
+        yield replace(fault, kind="kill_lighthouse", at="forward", of=None, skip=rng.randrange(4), step=fault.step + 1)
+    if fault.kind == "cut_link" and rng.random() < 0.4:
+        # Only the replica that is cut off survives, behind a checkpoint.
+        yield replace(fault, of=victim, hits=(), seconds=4 * timing.step * _window(options) + 5)
+        loss = rng.choice(["kill", "lose_host"])
+        later = fault.step + _window(options)
+        yield Fault(loss, later, "CheckpointSaved", hits=_others(victim, options), seconds=1)
+
+
 def _aimed(rng, fault, victim, options, *, is_first):
     """Return a fault with its victims."""
-    replicas = range(options.get("monarch.max_replicas", options["monarch.num_replicas"]))
     aims = [{}, {"of": victim}, {"hits": (victim,)}]
     if not is_first:
-        aims += [{}, {"hits": (rng.choice(replicas),)}]
+        aims += [{}, {"hits": (rng.choice(_replicas(options)),)}]
     if fault.kind == "damage":  # it strikes within a step, whose own check can then see it
         aims = [{}, {"of": victim}]
     if fault.kind == "lose_copies" or (fault.kind in ("kill", "lose_host") and rng.random() < 0.2):
-        aims = [{"hits": ALL}, {"hits": tuple(each for each in replicas if each != victim)}]
+        aims = [{"hits": ALL}, {"hits": _others(victim, options)}]
     return replace(fault, **rng.choice(aims))
+
+
+def _replicas(options):
+    return range(options.get("monarch.max_replicas", options["monarch.num_replicas"]))
+
+
+def _others(victim, options):
+    return tuple(each for each in _replicas(options) if each != victim)
 
 
 def _fault(rng, kind, step, moment, options, timing):

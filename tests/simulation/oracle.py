@@ -113,7 +113,8 @@ class Oracle:
                 self._broken("members differ", f"at step {reading.step}")
             return
         self._states.append(weights != 0)
-        self._check_age(reading, "an outer step")
+        if reading.outer_step <= self._saved[0]:
+            self._broken("older than a checkpoint", f"an outer step at {reading.step}, after saving {self._saved[1]}")
         # Several fragments have the same passes only at the end. Synchronous steps are too many to read each.
         if self._fragments == 1 and reading.has_windows:
             self._check_samples(reading, reading.counted)
