@@ -105,15 +105,20 @@ class Oracle:
     def note_healing(self, replica):
         self._last_pass.pop(replica, None)
 
-    def note_commit(self, reading):
-        """Check the global state after an outer step."""
+    def note_commit(self, reading, newest_alive=0):
+        """Check the global state after an outer step.
+
+        Args:
+            newest_alive: the newest outer step that a living process has taken before. If that process misses a
+                quorum, the manual allows its peers to repeat outer steps.
+        """
         weights = reading.global_
         if (first := self._commits.setdefault((reading.quorum, reading.outer_step), weights)) is not weights:
             if first.tobytes() != weights.tobytes():
                 self._broken("members differ", f"at step {reading.step}")
             return
         self._states.append(weights != 0)
-        if reading.outer_step <= self._saved[0]:
+        if max(reading.outer_step - 1, newest_alive) < self._saved[0]:
             self._broken("older than a checkpoint", f"an outer step at {reading.step}, after saving {self._saved[1]}")
         # Several fragments have the same passes only at the end. Synchronous steps are too many to read each.
         if self._fragments == 1 and reading.has_windows:

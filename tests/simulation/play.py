@@ -125,6 +125,8 @@ class _Run(Watcher):
             self._strike = Strikes(cluster)
             self._kinds = Counter()
             self._finished = []
+            self._outer_steps = {}
+            """The process of a replica -> the last outer step that it has taken."""
             self._committed_step = plan.checkpoint.step
             self._trained_step = plan.checkpoint.step
             """The last committed step with data of which the controller has heard."""
@@ -198,7 +200,9 @@ class _Run(Watcher):
             self._trace(f"{name} {' '.join(shown)}")
         match message:
             case OuterStep(committed=True):
-                self._oracle.note_commit(read(replica.trainer))
+                alive = (each for owner, each in self._outer_steps.items() if owner.process.is_alive)
+                self._oracle.note_commit(read(replica.trainer), max(alive, default=0))
+                self._outer_steps[replica] = message.outer_step
                 self._note_progress(replica, message.step, has_trained=message.contributed)
             case OuterStep() if self._is_needless_timeout(message.error or ""):
                 self._note_broken("needless timeout", f"replica {replica.number}: {message.error}")

@@ -153,6 +153,17 @@ def test_fragments_lose_only_what_the_manual_says(monkeypatch, fault):
     assert play(history).broken == {"in a part of the model": "10 samples as (shard, batch), from (1, 10) to (1, 19)"}
 
 
+def test_majority_that_is_behind_repeats_a_saved_outer_step_of_a_replica_that_is_cut_off():
+    faults = [
+        Fault("cut_link", 5, of=2, seconds=40),
+        Fault("cut_link", 8, "CheckpointSaved", of=1, seconds=100),
+        Fault("kill", 8, "CheckpointSaved", of=0),
+    ]
+    result = holds(short(*faults, options=NO_COPIES))
+    commits = [(event.replica, event.outer_step) for event in result.of(OuterStep) if event.committed]
+    assert commits.count((0, 2)) == 2, "\n".join(result.trace)
+
+
 # A fault at each moment -----------------------------------------------------------------------------------------------
 
 TRAINING = ("forward", "quorum", "sum", "confirm", "OuterStep", "SaveStarted", "disk")
