@@ -29,7 +29,7 @@ from tests.simulation.cluster import Cluster, Watcher
 from tests.simulation.faults import Strikes, Triggers
 from tests.simulation.history import OPTIONS
 from tests.simulation.oracle import Oracle
-from tests.simulation.reading import read
+from tests.simulation.reading import WEIGHTS, read
 from tests.simulation.scheduler import Scheduler
 
 CONFIG = Path(__file__).with_name("tally.toml")
@@ -103,7 +103,8 @@ class _Run(Watcher):
     def play(self):
         with mock.patch.object(tally, "number_pass", self._forward):
             # Each start that does not finish has had a fault.
-            if not any(self._start() or self._result.broken for _ in range(len(self._history.faults) + 1)):
+            starts = range(len(self._history.faults) + 1)
+            if not any(self._start() or self._result.broken or self._has_used_all_weights for _ in starts):
                 self._note_broken("never finishes", "it has needed more starts than it has had faults")
         for error in self._scheduler.errors:
             self._note_broken("error in a thread", error)
@@ -169,8 +170,16 @@ class _Run(Watcher):
 
     # What the replicas do ---------------------------------------------------------------------------------------------
 
+    @property
+    def _has_used_all_weights(self):
+        """The history then ends, as if by a power cut. It takes a run that loses its work again and again."""
+        return len(self._oracle.passes) == WEIGHTS
+
     def _forward(self, shard, batch):
         scheduler = self._scheduler
+        if self._has_used_all_weights:
+            scheduler.later(0, self._cluster.switch_off)
+            scheduler.sleep()
         replica = self._cluster.replicas[scheduler.process]
         number = self._oracle.note_pass(read(replica.trainer), shard, batch)
         self._trace(f"    pass {number}: replica {replica.number} step {replica.step} shard {shard} batch {batch}")
