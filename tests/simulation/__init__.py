@@ -1,4 +1,4 @@
-"""The real controller, trainers, stores and checkpoints in one process, in virtual time. A seed replays.
+"""The real controller, trainers, stores and checkpoints in one process, in virtual time. A seed replays exactly.
 
 What is played:
     ``history`` describes a run and its faults, ``generate`` draws one from a seed, and ``play`` runs it. ``faults``

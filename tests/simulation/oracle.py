@@ -164,18 +164,21 @@ class Oracle:
             self._check_last_checkpoint(first, folder)
         whole = (each.replica for each in finished if each.replica in self._last_pass and not each.has_local_steps)
         self._whole_lines.update(self._lines[self._last_pass[each]] for each in whole)
-        if first.is_interrupted:
-            return
-        has_all_steps = first.step >= self._config.training.steps
+        if not first.is_interrupted:
+            self._check_final_model(first, lengths)
+
+    def _check_final_model(self, reading, lengths):
+        """A run that is over must have trained all its steps or all its data."""
+        has_all_steps = reading.step >= self._config.training.steps
         if not (has_all_steps or lengths):
-            self._broken("ended early", f"at step {first.step}")
-        newest = max((self.passes[each + 1].step for each in numpy.flatnonzero(first.global_[0, 1:])), default=0)
+            self._broken("ended early", f"at step {reading.step}")
+        newest = max((self.passes[each + 1].step for each in numpy.flatnonzero(reading.global_[0, 1:])), default=0)
         lengths = lengths and lengths[: self._config.monarch.data_shards]
         waits_for_all = self._config.monarch.lighthouse.max_join_wait_ms is None  # docs/data.md has this exception
-        if first.step > newest + IDLE_STEPS and first.counted != lengths and waits_for_all:
-            self._broken("idle with data left", f"from step {newest} to {first.step}")
-        self._excuse_ends_of_lines(first.global_)
-        self._check_samples(first, lengths if lengths and not has_all_steps else first.counted)
+        if reading.step > newest + IDLE_STEPS and reading.counted != lengths and waits_for_all:
+            self._broken("idle with data left", f"from step {newest} to {reading.step}")
+        self._excuse_ends_of_lines(reading.global_)
+        self._check_samples(reading, lengths if lengths and not has_all_steps else reading.counted)
 
     def _check_last_checkpoint(self, reading, folder):
         saved = folder.replica(reading.replica) / "checkpoint" / f"step-{reading.step}"

@@ -162,10 +162,8 @@ class _Run(Watcher):
         """Return whether "When all replicas fail" in docs/failures.md allows the run to fail now."""
         first_step = self._cluster.plan.checkpoint.step
         has_shown_that_it_trains = self._trained_step > first_step or (first_step and not self._history.is_local)
-        can_return = self._history.option("checkpoint.enable") and not (
-            self._strike.is_stopping or self._oracle.is_damaged
-        )
-        must_return = has_shown_that_it_trains and can_return
+        has_excuse = self._strike.is_stopping or self._oracle.is_damaged
+        must_return = has_shown_that_it_trains and self._history.option("checkpoint.enable") and not has_excuse
         return self._losses > (1 if must_return else 0)
 
     # What the replicas do ---------------------------------------------------------------------------------------------
