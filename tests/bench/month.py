@@ -1,4 +1,4 @@
-"""The useful share of paid GPU hours under months of failures, simulated, beside two jobs that restart as a whole."""
+"""The useful share of paid GPU hours under months of failures, simulated, beside jobs that restart as a whole."""
 
 import argparse
 from dataclasses import replace
@@ -11,11 +11,11 @@ from tests.bench.common import Tables
 from tests.simulation.month.case import DAY, HOUR, Case
 from tests.simulation.month.faults import generated, traced
 from tests.simulation.month.replay import AVOIDABLE, Replay
-from tests.simulation.month.rivals import FAST, PLAIN
+from tests.simulation.month.rivals import FAST, PLAIN, fastest
 
 SSH = Case(scheduler="ssh")
-SMALL = Case(replicas=2, surplus=2, load=336)
-LLAMA = Case(replicas=4, hosts=1, surplus=0, days=90, step=0.91, efficiency=0.9859, heal=10.5, load=32)
+SMALL = Case(replicas=2, surplus=2)
+LLAMA = Case(replicas=4, hosts=1, surplus=0, days=90)
 QUEUE = Case(surplus=272, limit=DAY)
 
 CASES = {
@@ -34,7 +34,7 @@ CASES = {
     "256 GPUs + 2 hosts, ssh, 90 days": replace(SMALL, days=90, scheduler="ssh"),
     "32 GPUs, 90 days": LLAMA,
     "16,384 GPUs + 16 hosts, 128 replicas": Case(replicas=128, surplus=16),
-    "16,384 GPUs + 48 hosts, 8 replicas": Case(hosts=256, surplus=48, heal=4),
+    "16,384 GPUs + 48 hosts, 8 replicas": Case(hosts=256, surplus=48),
     "queue of 8 min": replace(QUEUE, wait=HOUR / 8),
     "queue of 1 h": replace(QUEUE, wait=HOUR),
     "queue of 4 h": replace(QUEUE, wait=4 * HOUR),
@@ -54,7 +54,8 @@ def periods_of(case):
 def measure(case, periods):
     """Return the cells of a case's row, given the faults of each period."""
     runs = [Replay(case, faults, seed) for seed, faults in enumerate(periods)]
-    others = [fmean(rival.paid_share(case, faults) for faults in periods) for rival in (FAST, PLAIN)]
+    rivals = fastest(case), FAST, PLAIN
+    others = [fmean(rival.paid_share(case, faults) for faults in periods) for rival in rivals]
     staffed = staffed_share(case.replicas, case.hosts, case.surplus, case.days)
     others.append(staffed * case.efficiency * case.needed / case.machines)
     return [
@@ -73,9 +74,11 @@ def main():
     options = parser.parse_args()
     table = Tables(__spec__.name)
     title = "Shares of the paid hours and, from speed on, of the replicas' hours"
-    table.begin("", "ours", "fast restart", "plain restart", "plan", "speed", *CAUSES, "replicas given up", title=title)
-    for name, case in CASES.items():
+    rivals = (f"restart in {minutes} min" for minutes in (3, 5, 15))
+    table.begin("", "ours", *rivals, "plan", "speed", *CAUSES, "replicas given up", title=title)
+    for name, layout in CASES.items():
         if options.rows in name:
+            case = layout.planned("llama3_8b_diloco" if layout is LLAMA else "deepseek_v3_671b_float8_1024")
             count = periods_of(case)
             trace = options.faults
             periods = [traced(trace, case, seed, count) if trace else generated(case, seed) for seed in range(count)]

@@ -1,6 +1,6 @@
 """A job and its cluster."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 HOUR = 3600
 DAY = 24 * HOUR
@@ -8,7 +8,7 @@ DAY = 24 * HOUR
 
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """Times are in seconds. The defaults are what ``plan`` predicts for DeepSeek-V3 on 1,024 GPUs."""
+    """Times are in seconds. Their defaults are round figures for tests; ``planned`` replaces them by ``plan``'s."""
 
     replicas: int = 8
     hosts: int = 16
@@ -43,3 +43,27 @@ class Case:
     @property
     def machines(self):
         return self.needed + self.surplus
+
+    @property
+    def hang(self):
+        """The time until a hung replica is killed, with the default options."""
+        return max(10, 10 * self.step) + 2 * self.step + 8
+
+    def planned(self, recipe):
+        """Return this case with the times that ``plan`` predicts for a recipe on its replicas and hosts."""
+        from monarch_titan.config.loader import load
+        from monarch_titan.config.resolve import resolving
+        from monarch_titan.estimate.plan import Assumptions, plan
+
+        layout = f"monarch.num_replicas={self.replicas}", f"monarch.hosts_per_replica={self.hosts}"
+        with resolving(load(recipe, *layout), bucket=False) as resolved:
+            job = plan(resolved.config, gpu=None, hosts=None, assumed=Assumptions())
+        return replace(
+            self,
+            step=job.step,
+            sync_steps=job.sync_steps,
+            efficiency=job.efficiency,
+            build=job.assumed.recovery,
+            heal=job.copying,
+            load=job.loading,
+        )

@@ -8,14 +8,14 @@ from typing import NamedTuple
 
 from tests.simulation.month.case import DAY
 
-HANG_SECONDS = 600
-
 
 class Rival(NamedTuple):
     pause: float
     lost_work: float
     """Seconds since its last checkpoint. It loses at least a step."""
     overhead: float
+    hang: float = 600
+    """Seconds until it notices a hang."""
 
     def paid_share(self, case, faults):
         """Return the share of all machines' hours that reaches the model."""
@@ -38,9 +38,14 @@ class Rival(NamedTuple):
             saved = time - max(self.lost_work, case.step) if fails else time
             useful += len(working) * max(0, saved - since)
             working = sorted(healthy)[:size]
-            since = time + self.pause + (HANG_SECONDS if kind == "hang" else 0)
+            since = time + self.pause + (self.hang if kind == "hang" else 0)
         useful += len(working) * max(0, end - since)
         return useful * (1 - self.overhead) / (case.machines * end)
+
+
+def fastest(case):
+    """Return a rival that restarts in 3 minutes, saves every step at our overhead, and notices a hang as soon."""
+    return Rival(pause=180, lost_work=0, overhead=1 - case.efficiency, hang=case.hang)
 
 
 FAST = Rival(pause=300, lost_work=0, overhead=0.009)

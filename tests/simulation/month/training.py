@@ -88,11 +88,10 @@ class Replica:
         return False
 
     def strike(self, machine, kind):
-        step = self.training.case.step
         if kind == "hang":
             self.training.wake()
             self.is_hung = True
-            later(max(10, 10 * step) + 2 * step + 8, self._fail, Failure(cause=CAUSES[kind]))
+            later(self.training.case.hang, self._fail, Failure(cause=CAUSES[kind]))
         elif kind == "dead":
             self._halt()
         else:
