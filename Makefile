@@ -75,6 +75,7 @@ test-slow: $(READY)
 
 test-histories: $(READY) $(VENV4)/.ready
 	$(BIN)/python -m tests.simulation --first 0 --count 50
+	$(BIN)/python -m tests.simulation --planted --first 0 --count 15
 	$(VENV4)/bin/python -m tests.simulation --first 50 --count 25
 
 test-kernels: $(READY)

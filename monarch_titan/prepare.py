@@ -36,6 +36,7 @@ from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.checkpoint_files import CheckpointCorrupt
 from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
 from monarch_titan.control.folder.event_backlog import merge_backlogs
+from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.folder.replacement import finish_replacements
 from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.control.signals import terminable
@@ -85,6 +86,10 @@ class RunPlan:
     """Returns the time until the limit of the controller's own job, or None."""
     is_kubernetes_job: bool
     """Whether the controller runs in a Job, which restarts it after any exit code but 0."""
+    job: str
+    """The id of the controller's own job, if it has one."""
+    last_failure: LastFailure | None
+    """That of the start before. Its file is deleted by now."""
 
     @property
     def folder(self) -> Path:
@@ -106,6 +111,8 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
     folder = saved.folder
     with _lock_folder(unresolved, folder), contextlib.closing(saved), contextlib.ExitStack() as stack:
         with keeping_hosts(folder.path):
+            last_failure = LastFailure.read(folder.last_failure)
+            _require_no_retry(last_failure, folder)
             _wait_for_previous_hosts(folder.path, say)
             finish_replacements(folder.all_checkpoints())
             saved.open(say)
@@ -142,6 +149,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         resume_notes += keep_checkpoints(config, folder, checkpoint)
         checkpoint = replace(checkpoint, notes=[*checkpoint.notes, *resume_notes])
         _write_config(text, folder.config)
+        folder.last_failure.unlink(missing_ok=True)
         if options.bucket:  # replace the URL with the local folder, because trainers write only there
             options.checkpoint_location = options.checkpoint_folder
         started = _run_started(config, saved, data, start_notes, exportable=exportable)
@@ -160,6 +168,16 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             environment=_monarch_environment(monarch),
             seconds_left=own_job.seconds_left,
             is_kubernetes_job=own_job.is_kubernetes_job(),
+            job=own_job.name(),
+            last_failure=last_failure,
+        )
+
+
+def _require_no_retry(failure: LastFailure | None, folder: RunFolder) -> None:
+    if failure is not None and failure.is_certain and own_job.is_retry(failure.job, failure.time):
+        raise ConfigError(
+            f"this job is a scheduler's retry, and would fail as the last start has: {failure.reason}. "
+            f"To start anyway, submit a new job or delete {folder.last_failure}."
         )
 
 

@@ -21,8 +21,10 @@ from monarch_titan.control.events import Event, RunFinished
 from monarch_titan.control.faults import Injector
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
+from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.signals import Interrupted, interruptible, uninterrupted
 from monarch_titan.control.time_limit import time_to_save
+from monarch_titan.control.verdict import Verdict
 from monarch_titan.errors import ConfigError, RunFailed, one_line
 from monarch_titan.launch.contracts import MeshLauncher
 from monarch_titan.prepare import RunPlan, prepare
@@ -163,6 +165,10 @@ async def _run_controller(
             await interruptible(run, save_and_stop)
             if time_limit.done() and time_limit.result():
                 raise Interrupted(signal.SIGTERM, TIME_LIMIT)
+        except RunFailed as failure:
+            if controller.verdict is not None:
+                _store_failure(plan, controller.verdict, str(failure))
+            raise
         except Interrupted as interrupted:
             if run.cancelled():
                 on_abort()
@@ -176,6 +182,16 @@ async def _run_controller(
         finally:
             for task in background:
                 task.cancel()
+
+
+def _store_failure(plan: RunPlan, verdict: Verdict, reason: str) -> None:
+    """Store the failure that has ended the run, if the next start may meet it again."""
+    step = verdict.failure.step
+    is_repeated = plan.last_failure is not None and plan.last_failure.step == step
+    if verdict.blame.ends_run or verdict.may_be_code:
+        is_certain = verdict.blame.ends_run or is_repeated
+        failure = LastFailure(reason=reason, step=step, is_certain=is_certain, job=plan.job, time=time.time())
+        failure.write(plan.saved.folder.last_failure)
 
 
 def build_controller(

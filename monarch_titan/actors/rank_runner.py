@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
+from monarch_titan.control.causes import Kind, kind_of
 from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, PeerGone
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import KnownPositions, of_rank
@@ -29,6 +30,7 @@ class Cause:
 
     text: str
     """A one-line description."""
+    kind: Kind = Kind.UNCLEAR
     timed_out: bool = False
     """Whether the error was a timeout, which another rank may have caused."""
     state_fault: StateFault | None = None
@@ -176,6 +178,7 @@ def cause_of(error: BaseException, state_fault: StateFault | None = None) -> Cau
     cause = upstream.root_cause(error)
     return Cause(
         text=one_line(cause),
+        kind=kind_of(cause),
         timed_out=isinstance(cause, TimeoutError),
         state_fault=state_fault,
         damaged_file=damaged_file(error),

@@ -25,6 +25,7 @@ from monarch_titan.actors.process_exit import DeadProcess, awaited
 from monarch_titan.actors.rank_runner import Cause
 from monarch_titan.actors.relay import Relay, guard, run_tls
 from monarch_titan.actors.trainer import Setup, TrainerActor, log_path
+from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, RankDied
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions
@@ -50,6 +51,7 @@ class RootCause:
     trained: bool
     """Whether the replica had finished its first steps, by which time all its groups are formed."""
     hung: bool = False
+    kind: Kind = Kind.UNCLEAR
     state_fault: StateFault | None = None
     damaged_file: str = ""
 
@@ -212,7 +214,9 @@ class ReplicaActor(Actor):
                 if silent and error.timed_out:
                     return await self._kill_hung(silent[0], NO_ANSWER)
                 root = self._root_cause(rank, error.text)
-                return dataclasses.replace(root, state_fault=error.state_fault, damaged_file=error.damaged_file)
+                return dataclasses.replace(
+                    root, kind=error.kind, state_fault=error.state_fault, damaged_file=error.damaged_file
+                )
         reports = [upstream.read_process_report(report) for report in self.reports]
         dead_ranks = self.dead_ranks + [dead_rank for dead_rank, _ in reports if dead_rank is not None]
         dead = dead_ranks[0] if dead_ranks else None

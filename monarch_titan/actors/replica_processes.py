@@ -15,6 +15,7 @@ from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import ActorDied, ProcessExits, awaited, stop_mesh
 from monarch_titan.actors.replica import ReplicaActor, RootCause
 from monarch_titan.actors.trainer import Setup
+from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import Failure, Launch, Order, RankDied
 from monarch_titan.host.processes import HUNG
 from monarch_titan.launch.contracts import MeshAllocation
@@ -114,16 +115,20 @@ class ReplicaProcesses:
 
     async def _failure(self, root: RootCause) -> Failure:
         """Look up the exit code of a dead rank, and test the links if they can explain a failed start."""
+        kind = root.kind
         if isinstance(root.cause, str):
             cause = root.cause
             may_be_link = root.hung or COMMUNICATION_ERROR.search(root.cause)
         else:
             code, cause = await self._exits.exit_of(root.cause, self._hosts)
             may_be_link = code in (HUNG, -signal.SIGABRT)  # NCCL's watchdog ends a process with SIGABRT
+            if code == -signal.SIGKILL and root.cause.out_of_memory:
+                kind = Kind.MISTAKE
         if may_be_link and not root.trained:
             cause = await self._hosts.diagnose_links(cause)
         return Failure(
             cause=cause,
+            kind=kind,
             rank=root.rank,
             log=root.log,
             last_lines=root.last_lines,

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
-from monarch_titan.control.causes import Kind
+from monarch_titan.control.causes import Kind, kind_of
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.recovery import Action
 from monarch_titan.control.sources import Sources
+from monarch_titan.errors import message_of, one_line
 from monarch_titan.runtime.tasks import cancel
 
 
@@ -25,6 +27,9 @@ class HostsLost(Exception):
 class Allocation(Protocol):
     """The hosts of one replica or spare. Respawns reuse them; ``Action.REALLOCATE`` requests new ones."""
 
+    names: Sequence[str] = ()
+    """The name of each host of a cluster, in the order of the ranks."""
+
     async def lost(self) -> str:
         """Wait until a host is lost, and return its name and the cause. Never returns for the local host."""
 
@@ -38,7 +43,7 @@ class Allocation(Protocol):
         """Release the hosts. Safe to call twice, and for lost hosts.
 
         Args:
-            bad: a reason to exclude the host that is to blame.
+            bad: a reason to exclude the hosts with two strikes, or else all.
             replace: the owner is about to ask for hosts again, so the run keeps the healthy ones.
         """
 
@@ -46,8 +51,16 @@ class Allocation(Protocol):
         """Record that the hosts of a spare now belong to a replica."""
         return
 
-    def note_failure(self, rank: int, ranks: int, kind: Kind) -> None:
-        """Count a failure for the host of one of the replica's ``ranks``."""
+    def note_failure(self, names: Collection[str], *, is_gpu_fault: bool) -> None:
+        """Count a failure for some of the hosts. The second fault of a host's GPUs excludes it."""
+        return
+
+    def suspect(self, names: Collection[str], reason: str, *, longer_each_time: bool) -> None:
+        """Exclude some of the hosts for their failures, unless a host that is bad or lost explains those."""
+        return
+
+    def readmit(self) -> None:
+        """End the exclusions by the two methods above. It also works after ``release``."""
         return
 
     def note_wrong_numbers(self) -> bool:
@@ -84,6 +97,7 @@ class Failure:
     """The reason that a replica stopped early."""
 
     cause: str
+    kind: Kind = Kind.UNCLEAR
     rank: int | None = None
     log: str = ""
     """Path of the log to read, relative to the dump folder."""
@@ -94,6 +108,13 @@ class Failure:
     state_fault: StateFault | None = None
     damaged_file: str = ""
     """The file of its checkpoint that did not match its checksum, if that is the cause."""
+
+    @classmethod
+    def of(cls, error: BaseException) -> Failure:
+        """Return the failure for an error in the controller's calls to hosts and processes."""
+        if isinstance(error, LaunchError | HostsLost):
+            return cls(cause=message_of(error), hopeless=isinstance(error, LaunchError))
+        return cls(cause=one_line(error), kind=kind_of(error))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -113,6 +134,8 @@ class Launch:
     """The id of this start of the run, for the manifests of checkpoints."""
     gone: frozenset[PeerGone] = frozenset()
     """The last attempt of each replica that has ended. The lighthouse may still put it into this replica's quorum."""
+    saves_only: bool = False
+    """Whether the replica only loads its copy and saves it as a checkpoint, because its next steps would fail."""
 
 
 @dataclass(frozen=True, slots=True)

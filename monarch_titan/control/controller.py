@@ -9,22 +9,22 @@ from typing import TypeVar
 from monarch_titan.control.absent_shards import AbsentShards
 from monarch_titan.control.agreement import Agreement
 from monarch_titan.control.batch_checks import BatchChecks
-from monarch_titan.control.causes import Kind, kind_of
 from monarch_titan.control.contracts import (
     Allocation,
     Cluster,
     DataPositions,
     Failure,
-    HostsLost,
-    LaunchError,
     LighthouseRestarts,
     Order,
     PeerGone,
 )
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.control.decision import Blame, Decision, Incident
 from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import (
+    CODE_FAILS,
+    DATA_FAILS,
     TOO_FEW_REPLICAS,
     BatchesCleared,
     CheckpointSaved,
@@ -47,6 +47,7 @@ from monarch_titan.control.events import (
     Step,
     WriteFailed,
 )
+from monarch_titan.control.failures import Failures
 from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.patience import Patience
@@ -54,6 +55,7 @@ from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.replica_launcher import ReplicaLauncher
 from monarch_titan.control.replica_record import Attempt, LeaveReason, Origin, ReplicaRecord
 from monarch_titan.control.reports import (
+    AtStep,
     BatchRead,
     CodeRefused,
     CopyKept,
@@ -72,7 +74,8 @@ from monarch_titan.control.slow.stragglers import Stragglers
 from monarch_titan.control.spares import Spares
 from monarch_titan.control.suspect_hosts import SuspectHosts
 from monarch_titan.control.time_limit import move_or_save
-from monarch_titan.errors import RunFailed, message_of, one_line
+from monarch_titan.control.verdict import SavedBatches, Verdict, batches_of
+from monarch_titan.errors import RunFailed, one_line
 from monarch_titan.runtime.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
 
 T = TypeVar("T")
@@ -123,7 +126,6 @@ class Controller:
         ledger: DataLedger | None = None,
     ) -> None:
         self._hosted_lighthouse = hosted_lighthouse
-        self._resumes = bool(load_step)
         self._replicas_needed = replicas_needed
         self._min_replicas = replicas_needed(1)
         """``monarch.min_replicas``, or 1 if that is not set."""
@@ -147,15 +149,23 @@ class Controller:
         self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
         self.patience = Patience(self._records, policy, self._min_replicas, self._changes, log)
         self._num_spares = spares
-        self._spares = Spares(
-            cluster,
-            policy,
-            self._changes,
-            log,
-            ranks=ranks_per_replica,
-            is_excused=lambda kind: self._is_excused(kind, fails_alone=True),
-        )
+        self._saved_batches = SavedBatches()
         self._ledger = ledger or DataLedger()
+        self._writes_checkpoints = checkpoints is not None and restarts
+        self._restart = Restart(
+            self._records, checkpoints, self._ledger, self._changes, log, self.patience, returns=restarts
+        )
+        self._failures = Failures(
+            self._records,
+            policy,
+            self.patience,
+            self._barrier,
+            self._restart,
+            is_cluster=hosted_lighthouse,
+            load_step=load_step or 0,
+            saves=self._writes_checkpoints,
+        )
+        self._spares = Spares(cluster, policy, self._changes, log, self._failures)
         self._absent_shards = AbsentShards(self._records, self._ledger, self._changes)
         self._agreement = Agreement(self._records, log, self._fail_with)
         self._suspect_hosts = SuspectHosts(self._records)
@@ -187,17 +197,15 @@ class Controller:
             downloaded,
             start,
         )
-        self._restart = Restart(
-            self._records, checkpoints, self._ledger, self._changes, log, self.patience, returns=restarts
-        )
         self._batches = BatchChecks()
         self._warnings: set[str] = set()
-        self._writes_checkpoints = checkpoints is not None and restarts
         self._free_copies = cluster.free_copies
         self._last_failure = "", ""
         """The place and the cause of the last failure."""
         self._failing: str | None = None
         """Why the run fails once its healthy replicas have saved."""
+        self.verdict: Verdict | None = None
+        """The failure of a replica that ends the run, if any."""
         self._spike: SpikePersisted | None = None
         self._run_is_over = False
         self._fatal: str | None = None
@@ -210,6 +218,7 @@ class Controller:
             asyncio.create_task(task)
             for task in (
                 self._fail(),
+                self._fail_once_copy_is_saved(),
                 self._keep_state(),
                 self._restart.free_stranded_states(),
                 self.patience.limit_wait_for_hosts(),
@@ -251,10 +260,17 @@ class Controller:
                 return
             if action is Action.GIVE_UP:
                 action = Action.RESPAWN  # scaling gives it another chance
-            if (delay := self._policy.delay(record.failures)) > 0:
-                await self._changes.until(lambda: not record.wanted or self._barrier.ends_early, within=delay)
+            await self._wait_to_restart(record)
             if record.wanted:
                 action = await self._attempt(record, action)
+
+    async def _wait_to_restart(self, record: ReplicaRecord) -> None:
+        def is_urgent() -> bool:
+            return not record.wanted or self._barrier.ends_early
+
+        if (delay := self._policy.delay(record.failures)) > 0:
+            await self._changes.until(is_urgent, within=delay)
+        await self._changes.until(lambda: is_urgent() or self._failures.may_restart(record))
 
     async def _attempt(self, record: ReplicaRecord, action: Action) -> Action:
         """Run one attempt of a replica, from launch to cleanup, and return the next action."""
@@ -269,10 +285,8 @@ class Controller:
                     record.note_running(launched.replica)
                     await broadcast(map(launched.replica.tell, self._launcher.missed_orders(launched.launch)))
                     failure = await self._wait_for_end(record, training, launched.hosts)
-            except (LaunchError, HostsLost) as error:
-                failure = Failure(cause=message_of(error), hopeless=isinstance(error, LaunchError))
             except Exception as error:
-                failure = Failure(cause=one_line(error))
+                failure = Failure.of(error)
             if self._run_is_over:
                 return Action.GIVE_UP
             if failure is None:
@@ -316,65 +330,47 @@ class Controller:
             await cancel(training, stopped, lost, moves)
 
     def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
-        """Record a failure and return the next action. May fail the whole run."""
+        """Carry out the decision about a failure, and return the next action. May fail the whole run."""
         attempt = record.attempt.number
-        fault = (record.attempt.forced_failure or failure).state_fault
-        kind = Kind.MISTAKE if fault or failure.hopeless else self._kind_of(record, failure)
-        fails_alone = self._fails_alone(record)
-        excused = self._is_excused(kind, fails_alone=fails_alone)
-        peers_have_hosts = not self.patience.lacks_hosts()
-        if self._resumes and kind is Kind.NO_HOSTS and record.queued and peers_have_hosts:
-            excused = True  # the peers may need a long time for their first outer step
-        is_outage_for_all = excused and kind is Kind.OUTAGE and not fails_alone
-        if record.hosts is not None and failure.rank is not None and not is_outage_for_all:
-            record.hosts.note_failure(failure.rank, record.ranks, kind)
-        record.fail(fault, kind, excused=excused, run_step=self.patience.furthest)
-        self._agreement.forget(record.replica_id)
-        action, cause = self._next_action(record, failure)
-        if action is Action.REALLOCATE and kind is Kind.OUTAGE and self._barrier.ends_early:
-            action = Action.GIVE_UP  # a run that is to stop must not queue for hosts
-        only_peers_lack_hosts = kind is Kind.NO_HOSTS and record.hosts is not None
-        if action is Action.REALLOCATE and (is_outage_for_all or only_peers_lack_hosts):
-            action = Action.RESPAWN  # other hosts would not help
-        if action is Action.RESPAWN and record.bad_hosts:
-            action = Action.REALLOCATE  # hosts that are known to be bad are always replaced
-        # After a NaN, a lone replica may try its copy again. The NaN may not recur, and can spread to no peer.
-        harmless = fault is StateFault.DIVERGED and self._restart.single
-        host_lost = record.hosts is None
-        if not is_outage_for_all:
-            record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=host_lost)
-        if action is not Action.RESPAWN:
-            record.copies.forget("its hosts were replaced")  # they may be faulty
-        retries = self._policy.respawns if self._may_be_host_fault(kind) else 0
-        self._restart.note_failure(
-            fault, host_lost=host_lost, ending=self._barrier.ends_early, excused=excused, retries=retries
-        )
-        cannot_recover = self._restart.needed and (self._failing is not None or not self._restart.possible)
-        if cannot_recover:
-            action = Action.GIVE_UP
+        run_fails = self._failing is not None
+        incident, decision = self._failures.of_replica(record, failure, run_fails=run_fails)
+        self._end_failed_attempt(record, incident, decision)
+        self._restart.allow_return(allowed=decision.may_return)
+        is_verdict = decision.blame.ends_run and not run_fails
+        if decision.saves_only:
+            self._save_copy_of(record)
+        may_restart = not (run_fails or is_verdict) or any(each.attempt.saves_only for each in self._records)
+        cannot_recover = self._restart.needed and not (may_restart and self._restart.possible)
+        action = Action.GIVE_UP if cannot_recover else decision.action
         self._log(
             ReplicaFailed(
                 replica=record.replica_id,
                 attempt=attempt,
                 rank=failure.rank,
                 step=record.step,
-                cause=cause,
+                cause=incident.cause,
                 log=failure.log,
                 action=action.value,
                 last_lines=failure.last_lines,
+                blame=decision.blame.value,
+                awaits_peer=decision.awaits_peer,
             )
         )
         where = f"replica {record.replica_id}" + ("" if failure.rank is None else f" rank {failure.rank}")
-        self._last_failure = where, cause
-        stops_all = sum(each.has_state for each in self._records) < self._min_replicas
+        self._last_failure = where, incident.cause
+        if is_verdict or (cannot_recover and not run_fails):
+            self.verdict = Verdict(decision.blame, incident)
+        stops_all = self.patience.lacks_replicas()
         # Start the clock of an outage. A lack of hosts has its own time limit.
-        if excused and stops_all and not (cannot_recover or self.patience.lacks_hosts()):
-            self.patience.wait_out(cause, record.step, announce=kind is Kind.OUTAGE)
+        if stops_all and not (decision.counts or cannot_recover or is_verdict or self.patience.lacks_hosts()):
+            self.patience.wait_out(incident.cause, record.step, announce=decision.blame is Blame.OUTAGE)
         if action is Action.GIVE_UP and record.wanted:
             record.give_up()
-            self._log(ReplicaLost(replica=record.replica_id, failures=record.failures, cause=cause))
+            self._log(ReplicaLost(replica=record.replica_id, failures=record.failures, cause=incident.cause))
         if cannot_recover:
             self._fail_without_state()
+        elif is_verdict:
+            self._save_and_fail(incident.cause, ending=CODE_FAILS if decision.blame is Blame.CODE else DATA_FAILS)
         else:
             self._require_replicas()
         if not record.wanted:
@@ -382,50 +378,26 @@ class Controller:
             return Action.START
         return action
 
-    def _fails_alone(self, record: ReplicaRecord) -> bool:
-        """Return whether a replica fails repeatedly while its peers make progress."""
-        has_healthy_peer = any(each.has_state and each.failures == 0 for each in self._records if each is not record)
-        run_has_advanced = self.patience.furthest > record.run_step_at_failure
-        return record.failures > 0 and has_healthy_peer and run_has_advanced
+    def _end_failed_attempt(self, record: ReplicaRecord, incident: Incident, decision: Decision) -> None:
+        fault = incident.fault
+        record.fail(incident.kind, excused=not decision.counts, run_step=self.patience.furthest)
+        self._agreement.forget(record.replica_id)
+        if fault is StateFault.BAD_HOST and record.hosts is not None:
+            record.note_wrong_numbers()
+        if decision.doubts_copy:
+            # After a NaN, a lone replica may try its copy again. The NaN may not recur, and can spread to no peer.
+            harmless = fault is StateFault.DIVERGED and self._restart.single
+            host_lost = record.hosts is None
+            record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=host_lost)
+        if decision.action is not Action.RESPAWN:
+            record.copies.forget("its hosts were replaced")  # they may be faulty
 
-    def _kind_of(self, record: ReplicaRecord, failure: Failure) -> Kind:
-        is_from_worker = "DataLoader worker" in failure.cause  # its error follows the first line
-        text = " ".join([failure.cause, *failure.last_lines]) if is_from_worker else failure.cause
-        lacks_hosts = record.hosts is None or (bool(record.attempt.asking) and self.patience.lacks_hosts())
-        return kind_of(text, lacks_hosts=lacks_hosts, was_starting=not record.attempt.has_begun)
-
-    def _may_be_host_fault(self, kind: Kind) -> bool:
-        """Return whether a faulty host may have caused a failure, so that other hosts could help."""
-        is_cluster = self._hosted_lighthouse
-        has_ever_trained = self._resumes or self.patience.has_trained
-        return is_cluster and has_ever_trained and kind is not Kind.MISTAKE
-
-    def _is_excused(self, kind: Kind, *, fails_alone: bool) -> bool:
-        """Return whether a failure is excused: it does not count towards ``max_failures``."""
-        if not self.patience.has_trained or self._barrier.ends_early or any(record.held for record in self._records):
-            return False
-        if kind in (Kind.OUTAGE, Kind.NO_HOSTS):
-            return True
-        return self._may_be_host_fault(kind) and (fails_alone or kind is Kind.GPU_FAULT)
-
-    def _next_action(self, record: ReplicaRecord, failure: Failure) -> tuple[Action, str]:
-        """Return the policy's action after a failure, and the cause to log."""
-        if not record.wanted or failure.hopeless or self._failing is not None:
-            return Action.GIVE_UP, failure.cause
-        policy = self._policy
-        cause = failure.cause
-        try:
-            action = policy.next(record.failures, cause)
-        except Exception as error:
-            cause = f"{failure.cause} ({type(self._policy).__name__}.next raised {one_line(error)})"
-            action = RecoveryPolicy.next(policy, record.failures)
-        has_reached_limit = record.failures >= policy.max_failures
-        unexcused = record.failures - record.excused
-        if action is Action.GIVE_UP and has_reached_limit and unexcused < policy.max_failures:
-            # The policy has also counted the excused failures. Keep trying.
-            needs_new_hosts = record.failures % policy.respawns == 0
-            action = Action.REALLOCATE if needs_new_hosts else Action.RESPAWN
-        return action, cause
+    def _save_copy_of(self, record: ReplicaRecord) -> None:
+        """Restart only this replica, and only to turn its copy into a checkpoint."""
+        record.save_only()
+        for peer in self._records:
+            if peer is not record:
+                peer.copies.forget("the run is ending")
 
     def _require_replicas(self) -> None:
         """End the run if fewer replicas are left than ``monarch.min_replicas``, or none."""
@@ -471,10 +443,12 @@ class Controller:
         match message:
             case Step():
                 self._records[message.replica].take_step(message.step)
-                self.patience.note_progress(self._records[message.replica].furthest)
+                self._note_progress(self._records[message.replica])
             case OuterStep(committed=True):
                 self._records[message.replica].take_outer_step(message.step, contributed=message.contributed)
-                self.patience.note_progress(self._records[message.replica].furthest)
+                self._note_progress(self._records[message.replica])
+                if self._writes_checkpoints:
+                    self._saved_batches.note_commit(message.step, message.seen_batches)
             case ReplicaStarted(attempt=attempt) if attempt != self._records[message.replica].attempt.number:
                 return
             case CopiesOff():
@@ -484,6 +458,7 @@ class Controller:
                 self._records[message.replica].note_save_ended(message.step)
                 if isinstance(message, CheckpointSaved):
                     self._restart.note_saved(message.step)
+                    self._saved_batches.note_saved(self._failures.saved)
             case SpareReady():
                 self._spares.note_ready(message.spare)
             case OutlierFound(action="left out"):
@@ -500,11 +475,17 @@ class Controller:
         if isinstance(message, ReplicaState):
             self._agreement.take(message)
 
+    def _note_progress(self, record: ReplicaRecord) -> None:
+        self.patience.note_progress(record.furthest)
+        if not record.failures:
+            self._failures.settle(record.name)
+
     def _receive_report(self, report: Report) -> None:
         record = self._records[report.replica]
         if isinstance(report, OuterStepCommitted):
             # Positions are valid even if the attempt has just failed.
             self._ledger.record(report.shard, report.rank, report.batches, report.data, reader=report.replica)
+            self._failures.note_trained(report.shard, report.batches)
         if isinstance(report, CopyKept):
             self._ledger.pin(report.replica)
         if isinstance(report, BatchRead):
@@ -514,6 +495,10 @@ class Controller:
         if isinstance(report, CodeRefused):
             self._fail_with(report.reason)
         if report.attempt != record.attempt.number or record.attempt.recalled:
+            return
+        if isinstance(report, AtStep):
+            record.note_at(report)
+            self._failures.note_trained(report.shard, report.batches.start, report.step)
             return
         behind = record.attempt.behind
         record.take(report)
@@ -557,16 +542,29 @@ class Controller:
 
     async def _fail(self) -> None:
         await self._changes.until(lambda: self._fatal is not None)
-        raise RunFailed(self._fatal)
+        raise RunFailed(self._describe_verdict() or self._fatal)
 
-    def _save_and_fail(self, reason: str) -> None:
+    async def _fail_once_copy_is_saved(self) -> None:
+        await self._changes.until(lambda: any(each.attempt.saves_only and each.held for each in self._records))
+        raise RunFailed(self._describe_verdict())
+
+    def _describe_verdict(self) -> str:
+        """Return the message for a verdict against the code or the data, or "" without one."""
+        verdict = self.verdict
+        if verdict is None or not verdict.blame.ends_run:
+            return ""
+        saved = self._failures.saved
+        skips = self._saved_batches.steps_to_skip(verdict, saved, is_single=len(self._records) == 1)
+        return verdict.describe(saved, skips)
+
+    def _save_and_fail(self, reason: str, ending: str = TOO_FEW_REPLICAS) -> None:
         """Fail the run after a final checkpoint of its healthy replicas, or at once if there can be none."""
         is_first_reason = self._failing is None
         self._failing = self._failing or reason
         if not (self._writes_checkpoints and self._barrier.request_early_end()):
             self._fail_with(self._failing)
         elif is_first_reason:
-            self._log(RunEnding(reason=TOO_FEW_REPLICAS))
+            self._log(RunEnding(reason=ending))
 
     async def _keep_state(self) -> None:
         await self._restart.keep()  # returns only if no state is left to restart from
@@ -598,13 +596,17 @@ class Controller:
             raise RunFailed(difference)
         ends = [report for record in self._records for report in record.attempt.finished.values()]
         if self._failing is not None:
-            raise RunFailed(f"{self._failing}; the others have saved step {ends[0].step}")
+            raise RunFailed(self._describe_verdict() or f"{self._failing}; the others have saved step {ends[0].step}")
         if self._spike is not None and ends[0].interrupted:
             limit = f"monarch.recovery.max_spike_steps = {self._policy.max_spike_steps}"
             saved = f"; step {ends[0].step} has the state before it. {GO_BACK}" if self._writes_checkpoints else ""
             raise RunFailed(f"a spike has outlasted {self._spike.steps} steps of skipped data ({limit}){saved}")
         if any(end.interrupted for end in ends) and not self._barrier.ends_early:
             raise RunFailed(f"hosts that could not reach the controller stopped the run at step {ends[0].step}")
+        if not ends[0].interrupted and (blocked := self._failures.blocked()) is not None:
+            self._failures.clear_hosts_of(blocked)
+            where = batches_of(blocked)
+            raise RunFailed(f"all steps are trained, but no replica has got past {where}: {blocked.cause}")
         self._run_is_over = True
         self._launcher.over = True
         self._changes.notify()

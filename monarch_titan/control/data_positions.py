@@ -18,6 +18,12 @@ PINNED = 4
 Positions: TypeAlias = dict[int, dict[int, dict[int, Any]]]
 """Shard -> rank -> batches drawn -> state of the rank's dataloader there."""
 
+AWAY_STEPS = 50
+"""Inner steps that a replica must miss before another takes over its shard. A shorter absence is not worth
+building a dataloader."""
+AWAY_OUTER_STEPS = 3
+"""Outer steps that the replica must also have missed."""
+
 
 class DataLedger:
     """Stores dataloader states by shard, rank and number of batches drawn.

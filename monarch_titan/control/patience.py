@@ -67,6 +67,10 @@ class Patience:
         """Return whether an outage is under way. Its time limit is enforced when replicas fail, in ``wait_out``."""
         return self._since is not None
 
+    def lacks_replicas(self) -> bool:
+        """Return whether too few replicas have a state for an outer step."""
+        return sum(record.has_state for record in self._records) < self._minimum
+
     def lacks_hosts(self) -> bool:
         """Return whether an outer step has to wait for replicas that are queued."""
         is_queued = any(record.queued for record in self._records)

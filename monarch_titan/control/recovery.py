@@ -39,7 +39,8 @@ class RecoveryPolicy(Watched, metaclass=OldNames):
     outages do not count."""
 
     max_outage_seconds: float = 21600.0
-    """Time for which a run that has trained waits out errors of storage, of the network or of GPUs in all replicas."""
+    """Time for which a run that has trained waits out an outage: errors of storage, of the network or of GPUs in all
+    replicas, or failures of all their restarts."""
 
     max_host_wait_seconds: float = 604800.0
     """Time for which a run that has trained waits if it has too few hosts to take an outer step."""

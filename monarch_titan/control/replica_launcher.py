@@ -6,7 +6,6 @@ import asyncio
 import secrets
 from collections.abc import Sequence
 
-from monarch_titan.control.causes import REPEATED
 from monarch_titan.control.contracts import (
     Allocation,
     Cluster,
@@ -66,7 +65,7 @@ class ReplicaLauncher:
         if record.bad_hosts:
             await self.release_hosts(record, bad=record.bad_hosts)
         if action is Action.REALLOCATE:
-            await self.release_hosts(record, bad=REPEATED)
+            await self.release_hosts(record)
         if record.hosts is not None and await lost_already(record.hosts):
             await self.release_hosts(record)
         if action is not Action.START and (spare := await self._assign_spare(record, action)) is not None:
@@ -119,7 +118,7 @@ class ReplicaLauncher:
         if spare is None:
             record.cancel_launch()
             return None
-        spare.hosts.hand_over(f"replica{record.replica_id}")
+        spare.hosts.hand_over(record.name)
         # This call never suspends the task, so no cancellation can come before the spare's hosts are recorded.
         await self.release_hosts(record, replace=False)
         record.receive_hosts(spare.hosts)
@@ -141,9 +140,7 @@ class ReplicaLauncher:
 
         timer = asyncio.get_running_loop().call_later(QUEUE_SECONDS, record.enter_queue)
         try:
-            hosts = await first_result(
-                self._cluster.allocate(f"replica{record.replica_id}"), until_hosts_are_unneeded()
-            )
+            hosts = await first_result(self._cluster.allocate(record.name), until_hosts_are_unneeded())
         except Exception:
             record.enter_queue()  # it will request hosts again
             raise
@@ -161,7 +158,12 @@ class ReplicaLauncher:
 
     async def _begin_launch(self, record: ReplicaRecord, action: Action) -> Launch:
         """Describe a launch, once it is known where its state comes from: see ``control.restart``."""
-        await self._changes.until(lambda: any(each.has_state for each in self._records))
+
+        def may_launch() -> bool:
+            peer_saves = any(each.attempt.saves_only for each in self._records if each is not record)
+            return any(each.has_state for each in self._records) and not peer_saves
+
+        await self._changes.until(may_launch)
         record.begin_launch()
         return Launch(
             replica=record.replica_id,
@@ -173,6 +175,7 @@ class ReplicaLauncher:
             secret=self._secret,
             start=self._start,
             gone=self._gone(),
+            saves_only=record.attempt.saves_only,
         )
 
     def _gone(self) -> frozenset[PeerGone]:

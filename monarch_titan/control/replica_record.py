@@ -6,13 +6,15 @@ event in the replica's life, and wakes the tasks that wait for a condition on th
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import Allocation, Failure, Replica
-from monarch_titan.control.copies import CopyRecord, StateFault
+from monarch_titan.control.copies import CopyRecord
 from monarch_titan.control.reports import (
+    AtStep,
     CopyKept,
     OuterStepCommitted,
     QuorumFormed,
@@ -57,6 +59,16 @@ class Attempt:
     """Whether its processes have been told where their state comes from."""
     has_begun: bool = False
     """Whether its trainers have been built."""
+    hosts: Sequence[str] = ()
+    """The names of its hosts, which outlast their loss."""
+    saves_only: bool = False
+    """See ``Launch``."""
+    at: AtStep | None = None
+    """Its last step, without the batches once they are trained."""
+    first_step: int = 0
+    in_exchange: bool = False
+    """Whether it has requested a quorum since that step began."""
+    has_committed: bool = False
     recalled: bool = False
     """Whether it has to start again, because all replicas return to a saved state."""
     forced_failure: Failure | None = None
@@ -143,6 +155,11 @@ class ReplicaRecord:
     handed_over: bool = False
     """Whether its work has reached its peers: all ranks are in ``committed``, and it has begun another step since.
     By then, it has also begun any checkpoint that was due."""
+
+    @property
+    def name(self) -> str:
+        """Its name as the owner of hosts."""
+        return f"replica{self.replica_id}"
 
     @property
     def has_state(self) -> bool:
@@ -232,6 +249,7 @@ class ReplicaRecord:
     def note_running(self, replica: Replica) -> None:
         """Record that its processes are up."""
         self.replica = replica
+        self.attempt.hosts = () if self.hosts is None else self.hosts.names
         self.changes.notify()
 
     def note_stopped(self) -> None:
@@ -250,9 +268,7 @@ class ReplicaRecord:
         self.joined = self.joined and self.wanted
         self.changes.notify()
 
-    def fail(
-        self, fault: StateFault | None = None, kind: Kind = Kind.MISTAKE, *, excused: bool = False, run_step: int = 0
-    ) -> None:
+    def fail(self, kind: Kind = Kind.UNCLEAR, *, excused: bool = False, run_step: int = 0) -> None:
         """End the attempt, and count it as a failure."""
         if not self.failures:
             self.excused = 0
@@ -261,9 +277,17 @@ class ReplicaRecord:
         if excused:
             self.excused += 1
         self.doubts_hosts = kind in (Kind.GPU_ERROR, Kind.GPU_FAULT) or (self.failures > 1 and kind is not Kind.OUTAGE)
-        if fault is StateFault.BAD_HOST and self.hosts is not None:
-            self.bad_hosts = "a replica computed wrong numbers there"
         self.end_attempt()
+
+    def note_wrong_numbers(self) -> None:
+        """Record that its hosts show silent data corruption."""
+        self.bad_hosts = "a replica computed wrong numbers there"
+        self.changes.notify()
+
+    def save_only(self) -> None:
+        """Let its next attempt save its copy, and not train."""
+        self.attempt.saves_only = True
+        self.changes.notify()
 
     def give_up(self) -> None:
         """Restart it no more, unless scaling admits it again."""
@@ -329,9 +353,19 @@ class ReplicaRecord:
         if self.wants_to_leave:
             self.changes.notify()
 
+    def note_at(self, report: AtStep) -> None:
+        """Record the step that begins. No task waits for that."""
+        attempt = self.attempt
+        if attempt.at is None:
+            attempt.first_step = report.step
+        attempt.at = report
+        attempt.in_exchange = False
+        attempt.has_begun = True
+
     def take_outer_step(self, step: int, *, contributed: bool) -> None:
         """Record a committed outer step. ``step`` is the inner step; healing makes it jump to that of the peers."""
         self.step = step
+        self.attempt.has_committed = True
         # The outer step after healing involves no training. If it counted as progress, a replica that fails in every
         # window would never be given up.
         if contributed:
@@ -354,6 +388,9 @@ class ReplicaRecord:
         match report:
             case QuorumRequested():
                 attempt.asking.add(report.rank)
+                if report.rank == 0:  # the reports of other ranks may come after its next ``AtStep``
+                    attempt.in_exchange = True
+                    attempt.at = attempt.at and replace(attempt.at, batches=range(0))
                 self.handed_over = len(self.committed) == self.ranks
                 attempt.behind = attempt.behind or (attempt.number > 0 and not attempt.has_state)
             case QuorumFormed():

@@ -19,6 +19,16 @@ class Report:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
+class AtStep(Report):
+    """Rank 0 begins a step, or has loaded the state after the last one. A crash or a hang could not name its step."""
+
+    step: int
+    shard: int = 0
+    batches: range = range(0)
+    """The step's batches in the shard. Empty if the shard has ended, and in a run without peers."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
 class QuorumRequested(Report):
     """This rank is about to request a quorum, which peers held at the end must join."""
 

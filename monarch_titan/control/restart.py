@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import CheckpointDamaged, Event, Restarted
 from monarch_titan.control.patience import Patience
@@ -79,7 +78,7 @@ class Restart:
         *,
         returns: bool = True,
     ) -> None:
-        self._returns = returns
+        self._may_return = returns
         self._patience = patience
         self._records = records
         self._checkpoints = checkpoints
@@ -88,21 +87,13 @@ class Restart:
         self._log = log
         self._use_disk = True
         """Whether the failures that took the last state allow a return to a checkpoint."""
-        self._hosts_failed = False
-        """Whether hosts, copies or files were lost since the last restart, which is no fault of the training code."""
-        self._furthest = 0
-        """The run's progress at its last return to a checkpoint."""
-        self._reached = 0
-        """The highest step of the whole start, at that time."""
-        self._fruitless = 0
-        """Number of returns to a checkpoint since the run last made progress. Those after an excused failure do not
-        count."""
-        self._is_excused = False
-        self._saved = 0
+        self.returns = 0
+        """The times that the run has returned to a checkpoint."""
+        self.saved = 0
         """The newest step that is known to be on the disk."""
 
     def note_saved(self, step: int) -> None:
-        self._saved = max(self._saved, step)
+        self.saved = max(self.saved, step)
 
     @property
     def needed(self) -> bool:
@@ -119,25 +110,9 @@ class Restart:
         """Whether the run has one replica."""
         return sum(record.wanted for record in self._records) == 1
 
-    def note_failure(
-        self, fault: StateFault | None, *, host_lost: bool, ending: bool, excused: bool, retries: int
-    ) -> None:
-        """Decide whether a return to a checkpoint is worthwhile, should this failure have taken the last state.
-
-        An error that all replicas repeat must end the run soon. So several replicas return again only after they have
-        got further than before, and never after a NaN. A single replica is limited by its recovery policy alone.
-
-        Args:
-            ending: whether the run is to stop, so that it must not queue for hosts.
-            excused: whether the failure is not the run's own fault.
-            retries: further returns without progress that the failure allows, because a host may have caused it.
-        """
-        self._hosts_failed |= host_lost or fault is StateFault.COPY_LOST
-        self._is_excused = excused
-        progressed = max(record.furthest for record in self._records) > self._furthest
-        may_retry = not ending and (excused or self._fruitless < retries)
-        worthwhile = fault is not StateFault.DIVERGED and (progressed or self._hosts_failed or may_retry)
-        self._use_disk = self._returns and (self.single or worthwhile) and not (ending and host_lost)
+    def allow_return(self, *, allowed: bool) -> None:
+        """Record whether the last failure allows a return to a checkpoint, should it have taken the last state."""
+        self._use_disk = self._may_return and allowed
 
     async def rule_out(self, record: ReplicaRecord, file: str) -> bool:
         """End an attempt that has found a damaged file in its checkpoint, without a failure.
@@ -149,7 +124,7 @@ class Restart:
             return False
         if (damage := await self._checkpoints.confirm_damage(record.replica_id, origin.step, file)) is None:
             return False
-        self._use_disk = self._hosts_failed = True
+        self._use_disk = True
         self._log(CheckpointDamaged(replica=record.replica_id, step=origin.step, reason=damage.reason))
         record.end_attempt()
         for peer in (self._records[replica] for replica in damage.replicas):
@@ -171,9 +146,8 @@ class Restart:
                         return
                     break
                 except OSError as error:
-                    self._patience.wait_out(f"the checkpoints cannot be read: {reason_of(error)}", self._saved)
+                    self._patience.wait_out(f"the checkpoints cannot be read: {reason_of(error)}", self.saved)
                 await asyncio.sleep(MAX_POLL_SECONDS)
-            self._hosts_failed = False
 
     async def free_stranded_states(self) -> None:
         """Take the saved state from queued replicas that keep others waiting. Never returns."""
@@ -182,7 +156,7 @@ class Restart:
             has_copy = any(each.attempt.origin and each.attempt.origin.from_copy for each in self._stranded())
             seconds = REPLACEMENT_SECONDS if has_copy else STRANDED_SECONDS  # a copy is newer than the checkpoint
             if not await self._changes.until(lambda: not self._stranded(), within=seconds):
-                self._use_disk = self._returns
+                self._use_disk = self._may_return
                 for record in self._stranded():
                     record.copies.forget("it had no hosts")
                     record.restart_from(None)
@@ -195,7 +169,7 @@ class Restart:
         holders = [record for record in self._records if record.has_state]
         queued = [record for record in holders if record.queued]
         is_new_run = not self._patience.has_trained and all(each.attempt.origin == Origin() for each in queued)
-        is_last_state = len(queued) == len(holders) and not (self._checkpoints is not None and self._returns)
+        is_last_state = len(queued) == len(holders) and not (self._checkpoints is not None and self._may_return)
         return [] if is_new_run or is_last_state else queued
 
     async def _recall(self) -> list[int]:
@@ -247,11 +221,11 @@ class Restart:
         if self._checkpoints is not None:  # even if it may not be loaded, a checkpoint rules out older copies
             saved = await self._checkpoints.last_step()
             if not self._newest_copies() or saved > self._copy_step():
-                if saved < self._saved:
-                    raise FileNotFoundError(f"step {self._saved} has disappeared")
+                if saved < self.saved:
+                    raise FileNotFoundError(f"step {self.saved} has disappeared")
                 loaders = [record for record in self._candidates() if not record.queued] or self._candidates()
                 checkpoint = await self._checkpoints.newest([record.replica_id for record in loaders])
-                saved = self._saved = checkpoint.step
+                saved = self.saved = checkpoint.step
         if (chosen := self._newest_copies()) and self._copy_step() >= saved:
             source = "copies"
             step = self._copy_step()
@@ -262,13 +236,7 @@ class Restart:
             step = checkpoint.step
             outer_step = checkpoint.outer_step
             origin = Origin(step=step)
-            furthest = max(record.furthest for record in self._records)
-            if self._patience.furthest > self._reached:
-                self._fruitless = 0
-            elif not self._is_excused:
-                self._fruitless += 1
-            self._reached = self._patience.furthest
-            self._furthest = furthest
+            self.returns += 1
             self._ledger.add(checkpoint.ledger)
         else:
             return False

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from monarch_titan.control.causes import REPEATED, Kind, kind_of
-from monarch_titan.control.contracts import Allocation, Cluster, Failure, HostsLost, Launch, LaunchError, Replica
+from monarch_titan.control.contracts import Allocation, Cluster, Failure, Launch, Replica
 from monarch_titan.control.events import Event, SpareFailed, SpareLeft
+from monarch_titan.control.failures import Failures
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.errors import message_of, one_line
 from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled
 from monarch_titan.runtime.timeouts import ASSIGN_SECONDS
 
@@ -41,14 +41,17 @@ class Spare:
     """Returns whether the replica that it became has finished starting; None until it is assigned."""
 
 
+class _Failed(NamedTuple):
+    failure: Failure
+    action: Action
+
+
 class Spares:
     """Maintains the configured number of spares and assigns them to replicas.
 
     Args:
         cluster: provides their hosts and starts their processes. An assigned spare keeps its hosts.
         log: receives every event, in order.
-        ranks: the ranks of a spare.
-        is_excused: returns whether a kind of failure is exempt from ``max_failures``.
     """
 
     def __init__(
@@ -57,12 +60,9 @@ class Spares:
         policy: RecoveryPolicy,
         changes: ConditionSignal,
         log: Callable[[Event], None],
-        *,
-        ranks: int = 1,
-        is_excused: Callable[[Kind], bool] = lambda _: False,
+        failures: Failures,
     ) -> None:
-        self._ranks = ranks
-        self._is_excused = is_excused
+        self._failures = failures
         self._cluster = cluster
         self._policy = policy
         self._changes = changes
@@ -74,6 +74,7 @@ class Spares:
         for spare in self._waiting:
             if spare.number == number:
                 spare.ready = True
+        self._failures.settle(name_of(number))
         self._changes.notify()
 
     @property
@@ -109,71 +110,60 @@ class Spares:
 
     async def keep(self, number: int) -> None:
         """Keep a spare with this number available. Returns when the spare is given up."""
-        failures = 0
-        excused = 0
-        action = Action.RESPAWN
-        while action is not Action.GIVE_UP:
-            await asyncio.sleep(self._policy.delay(failures))
-            failure, was_ready = await self._run_spare(number, blames=(failures + 1) % self._policy.respawns == 0)
-            if failure is None:
-                failures = 0
+        while True:
+            await asyncio.sleep(self._policy.delay(self._failures.in_a_row(name_of(number))))
+            if (failed := await self._run_spare(number)) is None:
+                self._failures.settle(name_of(number))
                 continue
-            failures = 1 if was_ready else failures + 1
-            if failures == 1:
-                excused = 0
-            if self._is_excused(kind_of(failure.cause, was_starting=True)):
-                excused += 1
-            hopeless = failure.hopeless or failures - excused >= self._policy.max_failures
-            action = Action.GIVE_UP if hopeless else Action.RESPAWN
-            self._log_failure(number, failure, action)
+            self._log_failure(number, failed.failure, failed.action)
+            if failed.action is Action.GIVE_UP:
+                return
 
     async def start_once(self, number: int) -> Failure | None:
         """Run a spare until it is assigned, or return its failure. Cancelling ends it unless it was assigned."""
         try:
-            failure, _ = await self._run_spare(number)
+            failed = await self._run_spare(number)
         finally:
             self._log(SpareLeft(spare=number))
-        if failure is not None:
-            self._log_failure(number, failure, Action.GIVE_UP)
-        return failure
+        if failed is None:
+            return None
+        self._log_failure(number, failed.failure, Action.GIVE_UP)
+        return failed.failure
+
+    def _decide(self, number: int, failure: Failure, hosts: Allocation | None) -> _Failed:
+        """Decide about a failure while the spare still has its hosts. The next spare always asks for hosts anew."""
+        decision = self._failures.of_spare(name_of(number), failure, hosts)
+        return _Failed(failure, Action.GIVE_UP if decision.action is Action.GIVE_UP else Action.RESPAWN)
 
     def _log_failure(self, number: int, failure: Failure, action: Action) -> None:
         self._log(
             SpareFailed(spare=number, rank=failure.rank, cause=failure.cause, log=failure.log, action=action.value)
         )
 
-    async def _run_spare(self, number: int, *, blames: bool = False) -> tuple[Failure | None, bool]:
-        """Run one spare until it is assigned or cleaned up. Returns its failure, if any, and whether it was ready.
-
-        With ``blames``, a failed start excludes the host that may have caused it.
-        """
+    async def _run_spare(self, number: int) -> _Failed | None:
+        """Run one spare until it is assigned or cleaned up. Returns its failure, if any."""
         try:
-            hosts = await self._cluster.allocate(f"spare{number}")
-        except (LaunchError, HostsLost) as error:
-            return Failure(cause=message_of(error), hopeless=isinstance(error, LaunchError)), False
+            hosts = await self._cluster.allocate(name_of(number))
         except Exception as error:
-            return Failure(cause=one_line(error)), False
+            return self._decide(number, Failure.of(error), None)
         try:
             replica = await self._cluster.launch_spare(number, hosts)
         except asyncio.CancelledError:
             await finish_uncancelled(hosts.release())
             raise
         except Exception as error:
+            failed = self._decide(number, Failure.of(error), hosts)
             await hosts.release(replace=True)
-            return Failure(cause=one_line(error)), False
+            return failed
         spare = Spare(number, replica, asyncio.ensure_future(replica.run()), hosts)
         self._waiting.append(spare)
         left = asyncio.create_task(spare.left.wait())
-        bad = ""
         try:
             await asyncio.wait([spare.end, left], return_when=asyncio.FIRST_COMPLETED)
             if (settled := spare.settled) is not None:
                 await self._changes.until(settled)
-                return None, True
-            failure = _failure(spare)
-            if blames and not spare.ready:
-                bad = self._blame(hosts, failure)
-            return failure, spare.ready
+                return None
+            return self._decide(number, _failure(spare), hosts)
         finally:
             left.cancel()
             if spare not in self._waiting:  # an assignment under way decides who owns its processes
@@ -183,16 +173,12 @@ class Spares:
                 self._changes.notify()
                 has_failed = spare.end.done()
                 await finish_uncancelled(asyncio.gather(cancel(left, spare.end), replica.stop()))
-                await hosts.release(bad=bad, replace=has_failed)
+                await hosts.release(replace=has_failed)
 
-    def _blame(self, hosts: Allocation, failure: Failure) -> str:
-        """Return the reason to exclude a host after repeated failures, or "" if other hosts would not help."""
-        kind = kind_of(failure.cause, was_starting=True)
-        if kind is Kind.OUTAGE or not self._is_excused(kind):
-            return ""
-        if failure.rank is not None:
-            hosts.note_failure(failure.rank, self._ranks, kind)
-        return REPEATED
+
+def name_of(number: int) -> str:
+    """Return a spare's name as the owner of hosts."""
+    return f"spare{number}"
 
 
 def _failure(spare: Spare) -> Failure:
@@ -200,5 +186,5 @@ def _failure(spare: Spare) -> Failure:
     if not spare.end.done():
         return Failure(cause=f"it gave no answer within {ASSIGN_SECONDS:g} s")
     if (error := spare.end.exception()) is not None:
-        return Failure(cause=one_line(error))
+        return Failure.of(error)
     return spare.end.result() or Failure(cause="it exited unexpectedly")

@@ -128,7 +128,9 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             yield from _resumed(event, run)
         case events.RunEnding():
             action = "saving and stopping after the current step"
-            if event.reason not in (events.TOO_FEW_REPLICAS, *(number.name for number in stop_signals.NOTICES)):
+            if event.reason in (events.CODE_FAILS, events.DATA_FAILS):
+                action = "saving what is healthy, and stopping"
+            elif event.reason not in (events.TOO_FEW_REPLICAS, *(number.name for number in stop_signals.NOTICES)):
                 action += REPEAT_TO_STOP
             yield "warning", f"{event.reason}: {action}"
         case events.RunFinished():
@@ -333,6 +335,8 @@ def _replica_failed(event: events.ReplicaFailed, run: RunState) -> str:
         process += f" on {_replica(run, event.replica).hosts[event.rank]}"
     state = AFTER_FAILURE.get(event.action, State.RESPAWNING)
     action = "giving up" if state is State.LOST else state.value
+    if event.awaits_peer:
+        action += " once a peer has tried that batch"
     log = f", log: {event.log}" if event.log else ""
     return f"{process} failed at step {event.step}: {first_line(event.cause)}; {action}{log}"
 

@@ -113,6 +113,7 @@ def build_loop(
         optimizers=built.optimizers,
         device=built.device,
         has_user_code=built.has_user_code,
+        step_batches=built.step_batches,
     )
 
 

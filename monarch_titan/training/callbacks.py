@@ -232,7 +232,8 @@ class CallbackLogger:
         self._progress = progress
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
-        with self._progress.spending(TimeCategory.USER_CODE):  # TorchTitan logs within its step
+        # TorchTitan logs within its step.
+        with self._progress.spending(TimeCategory.USER_CODE), self._progress.in_users_code():
             self._logger.log(metrics, step)
             self._callbacks.log(metrics)
 

@@ -51,6 +51,8 @@ class ReplicaContext:
     """Signs the requests for states between the run's hosts."""
     start: str = ""
     """The id of this start of the run."""
+    saves_only: bool = False
+    """See ``Launch``."""
     actor: contextvars.Context | None = None
     """The context variables of the rank's Monarch actor, which RDMA needs."""
     positions: KnownPositions = field(default_factory=KnownPositions)
@@ -89,6 +91,7 @@ class ReplicaContext:
             sources=launch.sources,
             secret=launch.secret,
             start=launch.start,
+            saves_only=launch.saves_only,
             **fields,
         )
 

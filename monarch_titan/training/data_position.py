@@ -22,15 +22,9 @@ from typing import Any
 
 import torch
 
-from monarch_titan.control.data_positions import KnownPositions
+from monarch_titan.control.data_positions import AWAY_OUTER_STEPS, AWAY_STEPS, KnownPositions
 from monarch_titan.titan.reader_keys import readers_in, require_readers
 from monarch_titan.training.sync.global_request import GlobalRequest
-
-AWAY_STEPS = 50
-"""Inner steps that a replica must miss before another takes over its shard. A shorter absence is not worth
-building a dataloader."""
-AWAY_OUTER_STEPS = 3
-"""Outer steps that the replica must also have missed."""
 
 # A float32 holds integers up to 2 ** 24 exactly; two of them hold a count.
 BASE = 1 << 20

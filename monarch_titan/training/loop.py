@@ -15,7 +15,7 @@ import torch
 
 from monarch_titan import titan, upstream
 from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState
-from monarch_titan.control.reports import TrainerFinished
+from monarch_titan.control.reports import AtStep, TrainerFinished
 from monarch_titan.options.sections import Monarch
 from monarch_titan.store.host_memory import return_free_memory
 from monarch_titan.training.clock import Clock
@@ -53,6 +53,8 @@ class Loop:
     device: torch.device
     has_user_code: bool
     """Whether a user's code may read or change the state between two steps."""
+    step_batches: int
+    """The batches that a rank draws for a step."""
 
     def __post_init__(self) -> None:
         self._trained = self.context.progress.trained
@@ -68,7 +70,10 @@ class Loop:
         is_ahead_of_checkpoint = self.clock.step > (self.context.sources.load_step or 0)
         if not sync.needs_peer_state and is_ahead_of_checkpoint:
             self.context.note_work()  # this state is worth saving
-        if sync.window:
+        if self.context.saves_only:
+            sync.leave_peers()
+            self.clock.end_without_commit()
+        elif sync.window:
             with self._until_peers_leave():
                 if sync.needs_peer_state:
                     self._join_quorum()
@@ -76,6 +81,8 @@ class Loop:
                 if sync.healed or sync.has_local_steps or rejoined_within_window:
                     self._outer_steps()
             self.recovery.publish()
+        if self.clock.at_end:
+            self._report_at(self.clock.step)
 
     def continues(self, *, wanted: bool, stepped: bool) -> bool:
         """Return whether another step follows. If so, start the snapshots that are due before it.
@@ -91,6 +98,8 @@ class Loop:
                 wanted = True
         if wanted and stepped:
             self.copies.between_steps()
+        if wanted and not self.sync.needs_peer_state:  # before any of a user's code for that step
+            self._report_at(self.clock.step + 1, *self.data.next_batches(self.step_batches))
         return wanted
 
     def step(self, train_step: TrainStep, batches: Iterator[Any], must_save_now: Callable[[], bool]) -> None:
@@ -119,6 +128,7 @@ class Loop:
             while True:
                 if self.sync.averages_gradients:
                     self._join_quorum()
+                    self._report_at(self.clock.step, *self.data.next_batches(self.step_batches))  # it may have healed
                 with contextlib.suppress(StepSuperseded):
                     return self.data.train(train_step, batches)
         except NoGradients:
@@ -221,6 +231,10 @@ class Loop:
                     joined.set_result(None)
 
     # Reports to the controller ----------------------------------------------------------------------------------------
+
+    def _report_at(self, step: int, shard: int = 0, batches: range = range(0)) -> None:
+        if self.context.rank == 0:
+            self.context.report(AtStep(**self.context.ids(), step=step, shard=shard, batches=batches))
 
     def _report(self, result: SyncResult, first_batch: int) -> None:
         if self.context.rank == 0:

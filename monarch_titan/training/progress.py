@@ -25,13 +25,17 @@ RECENT_STEPS = 100
 # libraries answers however long its current work takes.
 SILENCE_FACTOR = 3
 
+# A sum counts as unfinished for this many seconds after it was last seen to be.
+SUM_SECONDS = 1.0
+
 
 class Phase(Enum):
     """The activity of a training thread."""
 
     PAUSE = auto()
-    """Between steps: validating or writing a checkpoint. Also compiling, at any time."""
+    """Between steps: validating or writing a checkpoint. Also compiling and a user's code, at any time."""
     STEP = auto()
+    """The passes and the update. Only these take about the same time in each step."""
     DATA = auto()
     """In a step, loading the next batch."""
     PEERS = auto()
@@ -98,6 +102,7 @@ class Progress:
         self._warm = False
         self._compiled_at = -math.inf
         """When the last compilation of the current step or pause began."""
+        self._sum_waited_at = -math.inf
         self._send_heartbeat: Callable[[], None] | None = None
         self._category = (self._phase[0], TimeCategory.USER_CODE)
         self._seconds = dict.fromkeys(TimeCategory, 0.0)
@@ -161,6 +166,28 @@ class Progress:
         finally:
             self._waited += self._begin(before) - begin
 
+    @contextlib.contextmanager
+    def in_users_code(self) -> Generator[None]:
+        """Mark a user's code within a step. Unlike a wait, its time still counts in the duration of the step."""
+        before = self._phase[1]
+        self._begin(Phase.PAUSE)
+        try:
+            yield
+        finally:
+            self._begin(before)
+
+    def begin_passes(self) -> None:
+        """Note that a user's step draws its first batch."""
+        self._begin(Phase.STEP)
+
+    def end_update(self) -> None:
+        """Note that a user's step has updated the parameters."""
+        self._begin(Phase.PAUSE)
+
+    def note_sum_waits(self) -> None:
+        """Note that a sum on the GPU has begun and is unfinished, which can hold up the passes. Thread-safe."""
+        self._sum_waited_at = time.monotonic()
+
     def ignore_step(self) -> None:
         """Keep the current step, which computes nothing, from lowering the time limit."""
         self._warm = False
@@ -205,6 +232,10 @@ class Progress:
     def heartbeat(self) -> Heartbeat:
         """Return a heartbeat with the current phase and limits."""
         since, phase = self._phase
+        if phase is Phase.STEP and self._sum_waited_at > since:  # the timeout of the exchange limits that wait
+            since = self._sum_waited_at
+            if time.monotonic() < since + SUM_SECONDS:
+                phase = Phase.PAUSE
         longest = max(self._recent, default=None)
         pause = self.stall_limit
         measured = self._step_limit()

@@ -252,7 +252,7 @@ class Rank(titan.Adapter):
             self.validator.should_validate = lambda step: not clock.went_back and is_due(step)
         loop.recover()
         # The recovery may have included an outer step. The peers save after it if that is due, so do the same.
-        if loop.sync.window and (clock.committed or clock.interrupted):
+        if context.saves_only or (loop.sync.window and (clock.committed or clock.interrupted)):
             self.save_checkpoint()
         self.callbacks.after("on_begin", loop.sync.outer_step)
         self._restore_late_states(last_chance=False)

@@ -57,6 +57,10 @@ class ReplicaData:
             deque(self.loaders.skip(batches, count, start, self._dataloader.state_dict), maxlen=0)
         train_step(batches)
 
+    def next_batches(self, count: int) -> tuple[int, range]:
+        """Return the shard and the numbers of the next batches. There are none without peers, or at the shard's end."""
+        return 0, range(0)
+
     def report_position(self, outer_step: int, position: Position) -> None:
         """Report a committed position to the controller, for later readers of its shard."""
 
@@ -161,6 +165,12 @@ class SharedData(ReplicaData):
         shard = self.batches.present
         if (count := self.consumed.skip_until[shard.shard] - shard.drawn) > 0:
             yield from self.loaders.skip(batches, count, shard.position(), lambda: shard.position().state)
+
+    def next_batches(self, count: int) -> tuple[int, range]:
+        present = self.batches.present
+        first = max(present.drawn, self.consumed.skip_until[present.shard])
+        has_ended = present.ended or self.consumed.ended[present.shard]
+        return present.shard, range(first, first if has_ended else first + count)
 
     def report_skipped(self, end: Position, reason: str) -> None:
         """Report the uncommitted batches of the present shard up to a position as skipped."""

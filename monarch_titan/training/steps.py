@@ -53,10 +53,14 @@ class Steps:
         self._has_gradients = False
         self._has_drawn = False
         self._draws = 0
+        self._takes_users_step = False
+        """Whether ``take`` gets a user's ``train_step``, which may do anything before and after the passes."""
+        self._awaits_batch = False
 
     def install(self, *, skips_super: bool) -> None:
         """Wrap the trainer's methods. ``skips_super``: its ``train_step`` does not call MonarchTrainer's."""
         rank = self._rank
+        self._takes_users_step = skips_super or (rank.is_plain and "train_step" in rank.methods)
         if skips_super:
             rank.enclose("train_step", self.take)
         rank.enclose("train_step", self._called_by_loop)
@@ -103,6 +107,9 @@ class Steps:
         if rank.methods:  # a user's method may step an optimizer itself
             for optimizer in rank.optimizers.optimizers:
                 stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
+        if self._takes_users_step:
+            last = rank.optimizers.optimizers[-1]
+            stack.enter_context(last.register_step_post_hook(self._after_update))
 
     @property
     def loop_loads(self) -> bool:
@@ -240,8 +247,10 @@ class Steps:
         step = rank.step
         self._has_gradients = False
         self._in_passes = True
+        self._awaits_batch = self._takes_users_step
         try:
-            result = train_step()
+            with rank.progress.in_users_code() if self._takes_users_step else contextlib.nullcontext():
+                result = train_step()
         except titan.Trainer.DataExhausted:
             rank.clock.move_to(step)  # a user's train_step may have decremented the step counter
             # A user's loop may begin another epoch. Only finite data that replicas share ends the run here.
@@ -250,6 +259,7 @@ class Steps:
             raise
         finally:
             self._in_passes = False
+            self._awaits_batch = False
         if rank.loop is not None and rank.dataloader is not rank.followed_dataloader:
             rank.checks.warn("self.dataloader", code_checks.REPLACED)
         if rank.loop is not None and not self._has_gradients:
@@ -288,6 +298,11 @@ class Steps:
             if trains:
                 self._rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
 
+    def _after_update(self, *_: object) -> None:
+        if self._in_passes:
+            self._awaits_batch = False
+            self._rank.progress.end_update()
+
     # Batches ---------------------------------------------------------------------------------------------------------
 
     def _generator(self, data_iterable: Any, *arguments: Any, **keywords: Any) -> Iterator[Any]:
@@ -303,6 +318,9 @@ class Steps:
         if rank.context is None or threading.current_thread() is not self._thread:
             return next_batch()
         self._prepare_next_step()
+        if self._awaits_batch:
+            self._awaits_batch = False
+            rank.progress.begin_passes()
         if self._is_synchronous and not self._in_passes:
             rank.checks.warn("train_step", code_checks.EARLY_DRAW)
         if self._has_drawn or rank.context.idle or not self._checks_batches:

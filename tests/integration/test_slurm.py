@@ -327,3 +327,12 @@ def test_hosts_run_in_a_container_and_the_secret_of_the_setup_is_not_stored(run_
         assert run.finish() == 0, run.terminal()
     assert (tmp_path / "seen").read_text().split() == [f"hf_secret:{run.events(HostsLent)[0].number}", "1", "image"]
     assert not [path for path in run.folder.rglob("*") if path.is_file() and b"hf_secret" in path.read_bytes()]
+
+
+def test_job_that_was_queued_before_a_failure_is_a_retry_and_a_later_one_is_not(cluster, tmp_path):
+    ask = "from monarch_titan.launch.schedulers import own_job; print(own_job.is_retry('0', {}))"
+    now = int(time.time())
+    for name, failed_at in (("before", now + 600), ("after", now - 600)):
+        script = shlex.join([sys.executable, "-c", ask.format(failed_at)])
+        cluster.ask("sbatch", "--wait", f"--output={tmp_path / name}", f"--wrap={script}")
+    assert [(tmp_path / name).read_text(encoding="utf-8") for name in ("before", "after")] == ["True\n", "False\n"]

@@ -1,6 +1,7 @@
 """Plays the histories of a range of seeds, and prints a short form of each that breaks a guarantee.
 
 python -m tests.simulation --minutes 10          from a random seed on
+python -m tests.simulation --planted --count 500 with a cause that the run has to find
 python -m tests.simulation 17 --trace            all that happens in one history
 python -m tests.simulation --history "History(faults=[Fault('kill', 22)])" --trace
 """
@@ -12,10 +13,11 @@ import os
 import random
 import sys
 import time
+from collections import Counter
 
 import monarch_titan.host.preload  # noqa: F401 (it installs the CPU as TorchTitan's device)
+from tests.simulation import generate, planted
 from tests.simulation import history as histories
-from tests.simulation.generate import draw
 from tests.simulation.search import search
 
 
@@ -26,6 +28,7 @@ def arguments():
     parser.add_argument("--count", type=int, help="end after this many seeds")
     parser.add_argument("--minutes", type=float, default=math.inf, help="end after this time")
     parser.add_argument("--faults", type=float, default=math.inf, help="end after this many faults")
+    parser.add_argument("--planted", action="store_true", help="draw histories with a planted cause")
     parser.add_argument("--history", help="play this expression instead")
     parser.add_argument("--trace", action="store_true", help="print all that happens, and do not shrink")
     parser.add_argument("--no-shrink", action="store_true", help="print only the seeds and their violations")
@@ -38,16 +41,20 @@ def arguments():
 def main():
     given = arguments()
     seeds = given.seeds or itertools.islice(itertools.count(given.first), given.count)
+    draw = planted.draw if given.planted else generate.draw
     chosen = [eval(given.history, vars(histories))] if given.history else map(draw, seeds)
     cores = sorted(os.sched_getaffinity(0))
     deadline = time.monotonic() + 60 * given.minutes
     played = faults = broken = 0
     seconds = 0.0
+    outcomes = Counter()
     for history, result, cpu_seconds, short in search(chosen, cores, shrinks=not (given.trace or given.no_shrink)):
         seconds += cpu_seconds
         played += 1
         faults += len(result.struck)
         broken += bool(result.broken)
+        if history.plant is not None:
+            outcomes[history.plant.kind, "broken" if result.broken else result.outcome] += 1
         if given.trace:
             print(history, *result.trace, sep="\n")
         print(f"seed {history.seed}: {len(result.struck)} faults, trace {result.digest}", flush=True)
@@ -57,6 +64,8 @@ def main():
             print(f"  {short}", flush=True)
         if faults >= given.faults or time.monotonic() > deadline:
             break
+    for (kind, outcome), count in sorted(outcomes.items()):
+        print(f"planted {kind}: {count} x {outcome}")
     print(f"{broken} of {played} histories break a guarantee; {faults} faults, {faults / seconds:.1f} per CPU second")
     return 1 if broken else 0
 

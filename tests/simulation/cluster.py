@@ -55,10 +55,12 @@ class Hosts(Allocation):
 
     def __init__(self, host, *, is_shared):
         self.host = host
+        self.names = [host.name]
         self._is_shared = is_shared
         self.is_gone = asyncio.Event()
         self.expires = asyncio.Event()
         self.has_had_sigterm = asyncio.Event()
+        self.is_excluded = False
         self.slow_until = 0.0
         self.disk_full_until = 0.0
         self.note_wrong_numbers = Strikes().add
@@ -73,6 +75,12 @@ class Hosts(Allocation):
 
     async def stopping(self):
         await self.has_had_sigterm.wait()
+
+    def suspect(self, names, reason, *, longer_each_time):
+        self.is_excluded = not self._is_shared
+
+    def readmit(self):
+        self.is_excluded = False
 
     async def release(self, *, bad="", replace=False):
         if self._is_shared:
@@ -147,8 +155,8 @@ class Replica:
         if self.context is not None:
             self.context.on_failure.close()
         self.cluster.watcher.on_end(self, cause)
-        failure = Failure(cause=cause.text, rank=0, state_fault=cause.state_fault, damaged_file=cause.damaged_file)
-        self._end(CAUSE_SECONDS, failure)
+        details = {"kind": cause.kind, "state_fault": cause.state_fault, "damaged_file": cause.damaged_file}
+        self._end(CAUSE_SECONDS, Failure(cause=cause.text, rank=0, **details))
 
     def _build(self):
         """Half of a start passes before the trainer connects to the lighthouse, or all if it has to heal."""
@@ -263,7 +271,7 @@ class Cluster:
         """The exception with which the controller has ended."""
         self.is_over = False
         self._over = Condition(scheduler)
-        self._allocations = []
+        self.allocations = []
         self._received = None
         self._local_store = Store(shared=True, available=lambda: HOST_MEMORY)
         self._local_host = self._new_host(self._local_store) if is_local else None
@@ -354,7 +362,7 @@ class Cluster:
     async def allocate(self, name):
         await asyncio.sleep(self.queue_seconds.pop(name, LAUNCH_SECONDS))
         host = self._local_host or self._new_host(Store(shared=False, available=lambda: HOST_MEMORY))
-        self._allocations.append(hosts := Hosts(host, is_shared=host is self._local_host))
+        self.allocations.append(hosts := Hosts(host, is_shared=host is self._local_host))
         return hosts
 
     async def launch(self, launch, hosts):
@@ -398,6 +406,6 @@ class Cluster:
         await asyncio.sleep(LAUNCH_SECONDS)
         if self._local_host is not None:
             return Hosts(self._local_host, is_shared=True)
-        while not (usable := [each for each in self._allocations if not each.is_gone.is_set()]):
+        while not (usable := [each for each in self.allocations if not each.is_gone.is_set()]):
             await asyncio.sleep(1)
         return usable[-1]

@@ -51,6 +51,29 @@ class Fault(_Brief):
     """The number to scale to, or to resume with after a stop."""
 
 
+@dataclass(frozen=True, repr=False)
+class Plant(_Brief):
+    """A cause that strikes again and again, see ``planted``."""
+
+    kind: str
+    """``batch``, ``step``, ``host``, or an outage of ``storage`` or of the ``network``."""
+    step: int
+    """The step that fails, the one that has the batch, or the one at which the host breaks or the outage begins."""
+    shows: str = "exception"
+    """Or ``crash``, or ``hang``."""
+    _: KW_ONLY
+    at: tuple[str, ...] = ("forward",)
+    """The moments at which it strikes."""
+    of: int = 0
+    """The shard of the batch, or the replica on the host."""
+    seconds: float = 0.0
+    """The length of an outage."""
+    chance: float = 1.0
+    """That a host fails at such a moment."""
+    is_typed: bool = False
+    """Whether an exception has a cause whose type says what it is. Its text never does."""
+
+
 @dataclass(frozen=True, kw_only=True, repr=False)
 class Timing(_Brief):
     """Durations in seconds."""
@@ -75,6 +98,7 @@ class Timing(_Brief):
 class History(_Brief):
     options: dict = field(default_factory=dict)
     faults: list[Fault] = field(default_factory=list)
+    plant: Plant | None = None
     timing: Timing = field(default_factory=Timing)
     is_local: bool = False
     """Whether all replicas share the controller's host."""

@@ -22,6 +22,7 @@ from monarch_titan.control.copies import StateFault
 from monarch_titan.control.events import CheckpointSaved, OuterStep, Quorum, ReplicasDiffer, SourceUsed
 from monarch_titan.errors import RunFailed
 from monarch_titan.prepare import prepare
+from monarch_titan.training.state import rejoin
 from monarch_titan.training.sync.comparison import StateDamaged
 from monarch_titan.training.sync.quorum import StateIsWrong
 from tests.simulation import seams, tally
@@ -29,6 +30,7 @@ from tests.simulation.cluster import Cluster, Watcher
 from tests.simulation.faults import Strikes, Triggers
 from tests.simulation.history import OPTIONS
 from tests.simulation.oracle import Oracle
+from tests.simulation.planted import Planted
 from tests.simulation.reading import WEIGHTS, read
 from tests.simulation.scheduler import Scheduler
 
@@ -44,7 +46,7 @@ SILENT_FAULTS = {"freeze", "kill_controller", "lose_host", "preempt", "cut_link"
 GIVING_UP = ("could not take the state of a peer", "outer steps in a row did not commit")
 TIMEOUTS = ("no connection within", "Timed out")
 
-UNTRACED = {"Step", "Metrics", "WindowTimed", "BatchRead", "StateServed", "QuorumRequested", "QuorumFormed"}
+UNTRACED = {"AtStep", "Step", "Metrics", "WindowTimed", "BatchRead", "StateServed", "QuorumRequested", "QuorumFormed"}
 UNTRACED_FIELDS = {"time", "rank", "bytes", "location", "data", "state", "training_seconds", "time_saved"}
 
 
@@ -56,6 +58,8 @@ class Result:
     """The faults that have had an effect."""
     events: list = field(default_factory=list)
     trace: list = field(default_factory=list)
+    outcome: str = ""
+    """What the run has made of a planted cause."""
 
     @property
     def digest(self):
@@ -96,20 +100,27 @@ class _Run(Watcher):
         self._options = OPTIONS | history.options
         self._oracle = Oracle(self._note_broken, saves=history.option("checkpoint.enable"))
         self._triggers = Triggers(history.faults)
+        self._planted = history.plant and Planted(history.plant, scheduler, self._note_broken)
         self._clusters = []
         self._furthest = 0
         """The highest step that a replica has begun."""
 
     def play(self):
-        with mock.patch.object(tally, "number_pass", self._forward):
+        # Asking a hung peer for its status 20 times a second, for 10 minutes, would take most of the CPU time.
+        poll_seconds = 2.0 if self._planted and self._history.plant.shows == "hang" else rejoin.POLL_SECONDS
+        with (
+            mock.patch.object(tally, "number_pass", self._forward),
+            mock.patch.object(rejoin, "POLL_SECONDS", poll_seconds),
+        ):
             # Each start that does not finish has had a fault.
-            starts = range(len(self._history.faults) + 1)
+            starts = range(len(self._history.faults) + 1 + bool(self._planted))
             if not any(self._start() or self._result.broken or self._has_used_all_weights for _ in starts):
                 self._note_broken("never finishes", "it has needed more starts than it has had faults")
         for error in self._scheduler.errors:
             self._note_broken("error in a thread", error)
         for cluster in self._clusters:
             cluster.clean_up()
+        self._result.outcome = self._planted.outcome if self._planted else ""
         return self._result
 
     # A start ----------------------------------------------------------------------------------------------------------
@@ -136,7 +147,8 @@ class _Run(Watcher):
             self._active_at = self._scheduler.now
             with seams.network_of(cluster):
                 while not cluster.wait(STUCK_SECONDS / 10):
-                    if self._scheduler.now > self._active_at + STUCK_SECONDS:
+                    struck_at = self._planted.struck_at if self._planted else 0.0
+                    if self._scheduler.now > max(self._active_at, struck_at) + STUCK_SECONDS:
                         self._note_broken("stuck", f"at step {self._committed_step}")
         if self._strike.resume_with:  # more replicas than shards would need a dataloader that can reshard
             self._options["monarch.num_replicas"] = min(self._strike.resume_with, plan.config.monarch.data_shards)
@@ -144,6 +156,8 @@ class _Run(Watcher):
 
     def _judge_end(self, error):
         self._trace(f"END {error or ''}")
+        if self._planted and not self._result.broken and self._planted.judge(self._cluster, self._result.events):
+            return False
         if error is not None:
             if not isinstance(error, RunFailed):
                 self._note_broken("error in the controller", "".join(traceback.format_exception(error)))
@@ -182,13 +196,15 @@ class _Run(Watcher):
         number = self._oracle.note_pass(read(replica.trainer), shard, batch)
         self._trace(f"    pass {number}: replica {replica.number} step {replica.step} shard {shard} batch {batch}")
         self._furthest = max(self._furthest, replica.step)
-        self.at_moment("forward", replica)
+        self.at_moment("forward", replica, (shard, batch))
         factor = SLOW_FACTOR if scheduler.now < replica.hosts.slow_until else 1
         scheduler.sleep(factor * self._history.timing.step * scheduler.random.uniform(0.98, 1.02))
         return number
 
-    def at_moment(self, name, replica):
+    def at_moment(self, name, replica, batch=None):
         scheduler = self._scheduler
+        if self._planted:
+            self._planted.strike(name, replica, self._furthest, batch)
         if replica.number is not None and self._trigger(name, replica.number):
             scheduler.sleep(0)
         if name == "disk":
@@ -250,6 +266,8 @@ class _Run(Watcher):
                 self._note_broken("error in a trainer", self._errors.getvalue()[-3000:])
 
     def _is_explained(self, cause):
+        if self._planted and any(text in cause.text for text in self._planted.texts):
+            return True
         if cause.state_fault is StateFault.COPY_LOST:
             return True
         if cause.text.startswith((StateIsWrong.__name__, StateDamaged.__name__)):
@@ -262,6 +280,8 @@ class _Run(Watcher):
 
     def _may_time_out(self):
         """A lighthouse that dies between its answers to two members leaves one of them waiting for the other."""
+        if self._planted and self._planted.strikes:
+            return True
         return self._cluster.network.missing_answers > 0 or not SILENT_FAULTS.isdisjoint(self._kinds)
 
     def on_release(self, replica):

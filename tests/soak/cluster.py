@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import itertools
 import json
 import os
@@ -47,6 +48,7 @@ class Hosts(Allocation):
     """Hosts that only the schedule takes away."""
 
     def __init__(self):
+        self.names = [secrets.token_hex(4)]
         self.gone = asyncio.Event()
         self.note_wrong_numbers = Strikes().add
 
@@ -107,7 +109,7 @@ class Replica:
             case Event() | Report():
                 self._cluster.receive(message)
             case Failure():
-                self._end(Failure(cause=message.cause, rank=number, log=self.token, state_fault=message.state_fault))
+                self._end(dataclasses.replace(message, rank=number, log=self.token))
             case int():
                 self._replies.pop((number, message)).set()
             case None:

@@ -114,7 +114,7 @@ class Rank:
 
     def _train(self):
         cause = self._runner.train(self._build)
-        self.send(cause and Failure(cause=cause.text, rank=self._rank, state_fault=cause.state_fault))
+        self.send(cause and Failure(cause=cause.text, kind=cause.kind, rank=self._rank, state_fault=cause.state_fault))
 
     def _build(self):
         titan.start_logging(self._config)

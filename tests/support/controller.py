@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -25,13 +26,21 @@ from monarch_titan.control.controller import Controller
 from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import Event, OuterStep, ReplicaState, Step
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.reports import OuterStepCommitted, QuorumFormed, QuorumRequested, Report, TrainerFinished
+from monarch_titan.control.reports import (
+    AtStep,
+    OuterStepCommitted,
+    QuorumFormed,
+    QuorumRequested,
+    Report,
+    TrainerFinished,
+)
 from monarch_titan.control.restart import Checkpoint
 from monarch_titan.control.sources import OwnCopy
 from monarch_titan.control.strikes import Strikes
 from monarch_titan.errors import RunFailed
 
 WITHOUT_PLACE = Launch(replica=-1, attempt=-1, action=Action.START, positions={}, lighthouse_attempt=-1)
+HOST_NUMBERS = itertools.count()
 START, RESPAWN, REALLOCATE = Action.START, Action.RESPAWN, Action.REALLOCATE
 
 
@@ -149,10 +158,17 @@ class FakeReplica:
         if not saves:
             self.step(20 * outer_step + 1)
 
+    def begin(self, step: int, batch: int | None = None, shard: int | None = None) -> None:
+        """Begin a step. By default it has the batch before that number, in the replica's own shard."""
+        batch = step - 1 if batch is None else batch
+        shard = self.launch.replica if shard is None else shard
+        self.report(AtStep, 0, step=step, shard=shard, batches=range(batch, batch + 1))
+
     def step(self, step: int) -> None:
+        self.begin(step)
         self._run.controller.receive(Step(replica=self.launch.replica, step=step, loss=1.0, tokens=1, seconds=1.0))
 
-    def tell_outer_step(self, outer_step: int, *, committed: bool, contributed: bool) -> None:
+    def tell_outer_step(self, outer_step: int, *, committed: bool, contributed: bool, **fields: Any) -> None:
         self._run.controller.receive(
             OuterStep(
                 replica=self.launch.replica,
@@ -164,6 +180,7 @@ class FakeReplica:
                 seconds=0.1,
                 bytes=8,
                 training_seconds=1.0,
+                **fields,
             )
         )
 
@@ -201,6 +218,7 @@ class FakeHosts(Allocation):
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.names = [f"host{next(HOST_NUMBERS)}"]
         self.gone: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.old, self.signalled = asyncio.Event(), asyncio.Event()
         self.released = self.bad = False
@@ -219,7 +237,14 @@ class FakeHosts(Allocation):
         await self.signalled.wait()
 
     async def release(self, *, bad: str = "", replace: bool = False) -> None:
-        self.released, self.bad = True, bool(bad)
+        self.released = True
+        self.bad |= bool(bad)
+
+    def suspect(self, names, reason, *, longer_each_time) -> None:
+        self.bad = True
+
+    def readmit(self) -> None:
+        self.bad = False
 
 
 class Run:

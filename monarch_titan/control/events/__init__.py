@@ -70,6 +70,8 @@ from monarch_titan.control.events.replicas import (
     TransportLimited,
 )
 from monarch_titan.control.events.run import (
+    CODE_FAILS,
+    DATA_FAILS,
     TOO_FEW_REPLICAS,
     CodeWarning,
     FaultInjected,
@@ -98,6 +100,8 @@ if not TYPE_CHECKING:  # or it would accept any name
     __getattr__ = moved_names(__name__)
 
 __all__ = [
+    "CODE_FAILS",
+    "DATA_FAILS",
     "HAS_OUTLIER",
     "OWN_STATE",
     "TOO_FEW_REPLICAS",

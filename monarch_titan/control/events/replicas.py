@@ -147,6 +147,10 @@ class ReplicaFailed(Event):
     """Next action: ``respawn``, ``reallocate`` or ``give up``."""
     last_lines: list[str] = field(default_factory=list)
     """Last lines of the log."""
+    blame: str = ""
+    """What this failure and the earlier ones prove: ``code``, ``data``, ``outage`` or ``host``; else empty."""
+    awaits_peer: bool = False
+    """Whether it restarts only once a peer has tried the batch at which it keeps failing."""
 
 
 @event_kind

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from monarch_titan.control.events.base import Event, event_kind
 
 TOO_FEW_REPLICAS = "too few replicas"
-"""The reason of a ``RunEnding`` that no user has asked for."""
+CODE_FAILS = "the code is to blame"
+DATA_FAILS = "the data is to blame"
+"""The three reasons of a ``RunEnding`` that no user has asked for."""
 
 
 @event_kind

@@ -99,6 +99,11 @@ class RunFolder:
         return self.path / "starts.json"
 
     @property
+    def last_failure(self) -> Path:
+        """The failure that has ended the last start, if it may return in the next."""
+        return self.path / "last_failure.json"
+
+    @property
     def _starts_of_0_3(self) -> Path:
         return self.path / "bucket_history.json"
 

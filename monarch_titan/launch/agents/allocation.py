@@ -1,14 +1,13 @@
-"""The hosts that are lent to one replica or spare, and the blame for its failures."""
+"""The hosts that are lent to one replica or spare."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
-from collections import Counter, deque
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
-from monarch_titan.control.causes import REPEATED, Kind
 from monarch_titan.launch.agents.host_table import HostTable, Slot
 from monarch_titan.launch.agents.job_queue import JobQueue
 from monarch_titan.launch.agents.lending import Lending
@@ -19,9 +18,6 @@ from monarch_titan.runtime.tasks import first_result
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
-
-RECENT_FAILURES = 4
-"""Number of a replica's recent failures that decide which of its hosts is blamed."""
 
 
 class LentHosts:
@@ -38,11 +34,13 @@ class LentHosts:
         self._lending = lending
         self._network = network
         self.members = [slot.host for slot in slots if slot.host is not None]
+        self.names: Sequence[str] = [slot.name for slot in slots]
         self.address = self.members[0].address
         self.start = self.members[0].start
         self.probes = [host.probe for host in self.members]
         self._link_fault = ""
-        self._failed: deque[str] = deque(maxlen=RECENT_FAILURES)
+        self._suspected: dict[str, str] = {}
+        """Name -> the reason for which its failures have excluded a host."""
         self._struck_twice: list[str] = []
         self._is_released = False
 
@@ -90,14 +88,31 @@ class LentHosts:
     def hand_over(self, name: str) -> None:
         self._lending.hand_over(self._slots, name)
 
-    def note_failure(self, rank: int, ranks: int, kind: Kind) -> None:
-        name = self._slots[rank * len(self._slots) // ranks].name
-        self._failed.append(name)
-        health = self._table.health[name]
-        health.failures += 1
-        if kind is Kind.GPU_FAULT and health.strikes.add():
-            self._table.suspect([name], "its GPUs have reported a fault twice")
+    def note_failure(self, names: Collection[str], *, is_gpu_fault: bool) -> None:
+        for name in names:
+            health = self._table.health[name]
+            health.failures += 1
+            if is_gpu_fault and health.strikes.add():
+                self._exclude([name], "its GPUs have reported a fault twice")
         self._table.changes.notify()
+
+    def suspect(self, names: Collection[str], reason: str, *, longer_each_time: bool) -> None:
+        if not self._is_explained:
+            self._exclude([name for name in self.names if name in names], reason, longer_each_time=longer_each_time)
+
+    def _exclude(self, names: list[str], reason: str, *, longer_each_time: bool = True) -> None:
+        self._suspected |= dict.fromkeys(names, reason)
+        self._table.suspect(names, reason, longer_each_time=longer_each_time)
+
+    def readmit(self) -> None:
+        for name, reason in self._suspected.items():
+            self._table.readmit(name, reason)
+        self._suspected = {}
+
+    @property
+    def _is_explained(self) -> bool:
+        """Whether a host is already known to be bad or lost."""
+        return any(slot.bad or slot.lost for slot in self._slots)
 
     def note_wrong_numbers(self) -> bool:
         hosts = {slot.name: self._table.health[slot.name] for slot in self._slots}
@@ -121,8 +136,8 @@ class LentHosts:
             return
         self._is_released = True
         name = self._slots[0].owner
-        if bad and not any(slot.bad or slot.lost for slot in self._slots):
-            self._table.suspect(self._blamed(bad), bad, longer_each_time=bad != REPEATED)
+        if bad and not self._is_explained:
+            self._table.suspect(self._struck_twice or list(self.names), bad)
         if name in self._lending.moving:
             self._lending.moving.remove(name)
         if replace:
@@ -130,9 +145,3 @@ class LentHosts:
         self._lending.take_back(self._slots)
         for job in {slot.job for slot in self._slots if slot.lost}:
             self._queue.ask_about(job)
-
-    def _blamed(self, reason: str) -> list[str]:
-        """Return the host of most of the recent failures, those with two strikes, or else all hosts."""
-        if reason == REPEATED and self._failed:
-            return [Counter(self._failed).most_common(1)[0][0]]
-        return self._struck_twice or [slot.name for slot in self._slots]

@@ -224,6 +224,17 @@ class HostTable:
                 slot.retest_at = now() + self.health[slot.name].pause
         self._exclude(names, reason, is_faulty=False)
 
+    def readmit(self, name: str, reason: str) -> None:
+        """End the exclusion of a suspect, unless it has got another reason since."""
+        if self.health[name].reason != reason:
+            return
+        self.health[name].reason = ""
+        for slot in self.slots():
+            if slot.name == name and slot.bad == reason:
+                slot.bad = ""
+                slot.retest_at = 0.0
+        self.changes.notify()
+
     def _exclude(self, names: list[str], reason: str, *, is_faulty: bool) -> None:
         if new := [name for name in names if not self.health[name].reason]:
             self._log(HostsLeftOut(hosts=new, reason=reason))

@@ -55,6 +55,8 @@ LABELS = {"app.kubernetes.io/name": "monarch-titan"}
 
 RUN_LABEL = "monarch-titan/run"
 """The label of all objects of a run whose controller is a Job."""
+JOB_VARIABLE = "MONARCH_TITAN_KUBERNETES_JOB"
+"""Has the uid of the controller's Job, which is the same in each pod that the Job starts."""
 RUN_VARIABLE = "MONARCH_TITAN_KUBERNETES_RUN"
 """The controller's environment variable with the value of ``RUN_LABEL``."""
 

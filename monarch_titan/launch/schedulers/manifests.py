@@ -9,7 +9,15 @@ from typing import Any
 
 import yaml
 
-from monarch_titan.launch.schedulers.kubernetes import LABELS, RUN_LABEL, RUN_VARIABLE, label, pod_template, quantities
+from monarch_titan.launch.schedulers.kubernetes import (
+    JOB_VARIABLE,
+    LABELS,
+    RUN_LABEL,
+    RUN_VARIABLE,
+    label,
+    pod_template,
+    quantities,
+)
 from monarch_titan.options.schedulers import Kubernetes as Options
 
 CONFIG_FOLDER = "/config"
@@ -79,6 +87,8 @@ def _controller_job(options: Options, run: str, config_map: str) -> dict[str, An
     container.pop("args", None)
     pod.pop("resourceClaims", None)
     container.setdefault("env", []).append({"name": RUN_VARIABLE, "value": run})
+    job_uid = {"fieldRef": {"fieldPath": "metadata.labels['controller-uid']"}}
+    container["env"].append({"name": JOB_VARIABLE, "valueFrom": job_uid})
     container.setdefault("volumeMounts", []).append({"name": "config", "mountPath": CONFIG_FOLDER})
     pod.setdefault("volumes", []).append({"name": "config", "configMap": {"name": config_map}})
     pod |= {"restartPolicy": "Never", "serviceAccountName": run, "terminationGracePeriodSeconds": options.grace_seconds}

@@ -126,6 +126,9 @@ class Sync:
     def end_without_commit(self) -> None:
         """After TooFewReplicas, move to a step at which all members can save."""
 
+    def leave_peers(self) -> None:
+        """Prepare to save the state that was loaded as the only replica, without a quorum."""
+
     def help_peer_heal(self) -> bool:
         """After the last step, join one quorum so that a peer can heal. Return True if this replica healed instead."""
         return False
@@ -364,6 +367,9 @@ class PeerSync(Sync):
 
     def steps_before_spikes(self) -> list[int]:
         return self._guard.steps_before_spikes()
+
+    def leave_peers(self) -> None:
+        self._manager.leave_peers()
 
     def help_peer_heal(self) -> bool:
         return self._manager.help_peer_heal(self._stand_ins)

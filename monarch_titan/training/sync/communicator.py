@@ -41,9 +41,11 @@ class Communicator:
     Args:
         group: from ``upstream.connect_nccl``.
         timeout: the longest that one exchange may take, from the moment at which its stream reaches it.
+        on_wait: called again and again, from another thread, while an exchange has begun and is not over.
     """
 
-    def __init__(self, group: ProcessGroup, timeout: timedelta) -> None:
+    def __init__(self, group: ProcessGroup, timeout: timedelta, on_wait: Callable[[], None]) -> None:
+        self._on_wait = on_wait
         self.rank = group.rank()
         self.size = group.size()
         self._group: Any = group
@@ -104,7 +106,9 @@ class Communicator:
         milliseconds = self._timeout // MILLISECOND
         began = time.monotonic()
         while not self.failure and not span.is_over():
-            if not span.has_begun():
+            if span.has_begun():
+                self._on_wait()
+            else:
                 began = time.monotonic()
             if self.lost.is_set():
                 self.abort("a member has failed")

@@ -223,6 +223,8 @@ class AbortableNCCL(ProcessGroup):
         self._timeout = timeout
         self._members = members
         self._communicator: Communicator | None = None
+        self.on_wait: Callable[[], None] = lambda: None
+        """For the communicators of later quorums."""
 
     def configure(
         self,
@@ -244,7 +246,7 @@ class AbortableNCCL(ProcessGroup):
             store = create_store_client(store_addr, timeout)
             name = f"quorum_{quorum_id}_rank_{group_rank}"
             group = upstream.connect_nccl(store, rank, world_size, timeout=timeout, name=name, ranks=global_ranks or [])
-            return Communicator(group, timeout)
+            return Communicator(group, timeout, self.on_wait)
 
         with upstream.nonfatal_nccl_errors():  # not on the thread, which may be abandoned
             new = _connect_unless_lost(self._members, timeout, connect, lambda late: late.abort("abandoned"))

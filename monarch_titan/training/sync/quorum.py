@@ -91,6 +91,8 @@ class ReplicaManager(torchft.Manager):
         # In the vote, ranks whose exchange succeeded wait for ranks whose exchange has to time out.
         self._vote_timeout = 3 * timeout
         self._group = process_group(fault_tolerance, context.members, offloaded=offloaded)
+        if isinstance(self._group, AbortableNCCL):
+            self._group.on_wait = context.progress.note_sum_waits
         self.server = StateServer(SnapshotWriter(context, monarch), context.hostname, timeout, at_end)
         super().__init__(
             pg=self._group,
@@ -115,7 +117,7 @@ class ReplicaManager(torchft.Manager):
         self.attempt = context.attempt
         self.client = upstream.QuorumClient(self, lambda: context.lighthouse_attempt, self._on_formed, self._ask)
         self.alone = False
-        """Whether all ranks have given up their last quorum, see ``host.orphans``."""
+        """Whether all ranks save without a quorum: see ``host.orphans``, and ``Launch.saves_only``."""
         self.members: list[int] = []
         """Replicas of the last quorum in rank order."""
         self.held = False
@@ -205,6 +207,10 @@ class ReplicaManager(torchft.Manager):
         self.alone = True
         self.shutdown(wait=False)  # its request is still with the lighthouse, and no quorum must count on it
         raise TooFewReplicas
+
+    def leave_peers(self) -> None:
+        """Save without a quorum from now on."""
+        self.alone = True
 
     def _require_state(self) -> None:
         if self.discarded:

@@ -1,9 +1,11 @@
 """Replicas, their outer steps and their checkpoints, as the controller sees them. A replica has one rank per host."""
 
 import asyncio
+from dataclasses import replace
 from types import SimpleNamespace
 
 from monarch_titan.control import events, reports
+from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import Failure, SaveNow
 from monarch_titan.control.restart import Checkpoint
 from tests.simulation.clock import now
@@ -18,12 +20,12 @@ PLAYED_WINDOWS = 4
 HEALING_ATTEMPTS = 4
 
 CAUSES = {
-    "gpu": "RuntimeError: CUDA error: unspecified launch failure",
-    "crash": "RuntimeError: CUDA error: unspecified launch failure",
-    "hidden": "killed by SIGSEGV",
-    "hang": "it hung: 100 s in a step",
-    "storage": "OSError: [Errno 116] Stale file handle",
-    "mistake": "KeyError: 'text'",
+    "gpu": Failure(cause="AcceleratorError: CUDA error: unspecified launch failure", kind=Kind.GPU_ERROR),
+    "crash": Failure(cause="AcceleratorError: CUDA error: unspecified launch failure", kind=Kind.GPU_ERROR),
+    "hidden": Failure(cause="killed by SIGSEGV"),
+    "hang": Failure(cause="it hung: 100 s in a step"),
+    "storage": Failure(cause="OSError: [Errno 116] Stale file handle", kind=Kind.OUTAGE),
+    "mistake": Failure(cause="KeyError: 'text'", kind=Kind.MISTAKE),
 }
 
 
@@ -88,14 +90,14 @@ class Replica:
         return False
 
     def strike(self, machine, kind):
+        self.training.wake()
         if kind == "hang":
-            self.training.wake()
             self.is_hung = True
-            later(self.training.case.hang, self._fail, Failure(cause=CAUSES[kind]))
+            later(self.training.case.hang, self._fail, CAUSES[kind])
         elif kind == "dead":
             self._halt()
         else:
-            self._fail(Failure(cause=CAUSES[kind], rank=self.machines.index(machine)))
+            self._fail(replace(CAUSES[kind], rank=self.machines.index(machine)))
 
     def _fail(self, failure):
         self._halt()
@@ -172,7 +174,11 @@ class Training:
         if not self.members:
             self._window_end = now() + self._window
         self.members[replica] = now()
-        self.wake()
+        self._report_step(replica, self.wake() * self.case.sync_steps + 1)
+
+    def _report_step(self, replica, step):
+        """Each replica trains one batch of its shard per step. Only the first step of a window is reported."""
+        replica.report(reports.AtStep, step=step, shard=replica.launch.replica, batches=range(step - 1, step))
 
     def remove(self, replica):
         self.wake()
@@ -222,6 +228,7 @@ class Training:
                 events.OuterStep(replica=number, outer_step=outer_step, step=step, seconds=0, bytes=0, **result)
             )
             self.receive(events.Step(replica=number, step=step + 1, loss=1.0, tokens=1, seconds=1.0))
+            self._report_step(member, step + 1)
         self._window_end = time + self._window
         self.save(outer_step - outer_step % (CHECKPOINT_STEPS // self.case.sync_steps))
 
@@ -262,7 +269,7 @@ class Training:
 
     async def start_lighthouse(self, attempt, replicas_needed):
         if self.everywhere == "storage" and attempt:
-            raise OSError(CAUSES["storage"])
+            raise OSError(CAUSES["storage"].cause)
         self.wake()
         self._quorum = replicas_needed
         return SimpleNamespace(run=asyncio.Future, stop=lambda: asyncio.sleep(0))

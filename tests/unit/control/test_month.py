@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 
 from monarch_titan.control import events
-from monarch_titan.control.causes import Kind, kind_of
 from tests.simulation.month.case import DAY, HOUR, Case
 from tests.simulation.month.faults import Fault, generated, traced
 from tests.simulation.month.replay import Replay
-from tests.simulation.month.rivals import FAST, PLAIN
+from tests.simulation.month.rivals import FAST, PLAIN, fastest
 from tests.simulation.month.site import later
 from tests.simulation.month.storm import Storm
+from tests.simulation.month.training import Training
 
 SITES = {
     "slurm": Case(),
@@ -94,6 +94,23 @@ def test_mistake_or_a_start_that_never_trains_ends_within_minutes(kind, start):
     run = Replay(small(Case()), [fault(kind, 0, start, 99)])
     assert "left to heal from" in run.failure
     assert run.seconds < start * HOUR + 180
+
+
+@pytest.mark.parametrize("replicas", [1, 8])
+@pytest.mark.parametrize("kind", ["mistake", "crash", "hidden", "hang"])
+def test_failure_at_a_step_costs_one_replay_and_no_host(kind, replicas, monkeypatch):
+    report_step = Training._report_step
+
+    def fail_at_741(training, replica, step):
+        report_step(training, replica, step)
+        training._to_play = 2  # the windows up to that step are played, and not only counted
+        if step == 741:
+            later(10, replica.strike, replica.machines[0], kind)
+
+    monkeypatch.setattr(Training, "_report_step", fail_at_741)
+    run = Replay(Case(replicas=replicas, days=1), [])
+    assert "each time at step 741" in run.failure
+    assert len(run.events(events.Restarted)) == 1 and run.events(events.HostsLeftOut) == []
 
 
 def test_waiting_replica_comes_before_a_spare():
@@ -181,21 +198,5 @@ def test_rival_shrinks_for_as_long_as_a_repair_takes():
     hours = 2 * (10 - 0.25 - 0.25) + (10 - 0.25) + 2 * (28 - 0.25)
     assert PLAIN.paid_share(case, [fault("dead", 0, 10, 20)]) == pytest.approx(0.998 * hours / 96, abs=1e-4)
     assert FAST.paid_share(case, [fault("dead", 0, 10, 10)]) > 0.98
-
-
-@pytest.mark.parametrize(
-    ("cause", "kind"),
-    [
-        ("CallbackFailed: a.B.on_step raised OSError: [Errno 5] Input/output error", Kind.OUTAGE),
-        ("HfHubHTTPError: 503 Server Error: Service Temporarily Unavailable", Kind.OUTAGE),
-        ("OSError: image file is truncated", Kind.MISTAKE),
-        ("FileNotFoundError: [Errno 2] No such file or directory: 'plots/1.png'", Kind.MISTAKE),
-        ("AcceleratorError: CUDA error: uncorrectable ECC error encountered", Kind.GPU_FAULT),
-        ("AcceleratorError: HIP error: unspecified launch failure", Kind.GPU_ERROR),
-        ("AcceleratorError: CUDA error: device-side assert triggered", Kind.MISTAKE),
-        ("OutOfMemoryError: HIP out of memory.", Kind.MISTAKE),
-        ("killed by SIGSEGV", Kind.UNCLEAR),
-    ],
-)
-def test_kind_of_a_failure(cause, kind):
-    assert kind_of(cause) is kind
+    lost = 180 + case.step + case.hang + 180  # its start, and one hang
+    assert fastest(case).paid_share(case, [fault("hang", 0, 10, 10)]) == pytest.approx(0.992 * (1 - lost / (2 * DAY)))

@@ -42,7 +42,7 @@ def test_run_fails_when_too_few_replicas_are_left():
         await fail(run, 1)
         run[2].fail("out of memory", rank=5)
 
-    run = train(scenario, policy=policy(max_failures=1))
+    run = train(scenario, policy=policy(max_failures=1), ranks=6)
     assert run.reason == (
         "1 of 3 replicas left, monarch.min_replicas is 2; the last failure: replica 2 rank 5: out of memory"
     )
@@ -126,7 +126,7 @@ def test_failure_names_replica_rank_step_cause_and_log():
         run[1].fail("killed by SIGKILL", rank=1)
         await settle()
 
-    (failed,) = train(scenario).events(ReplicaFailed)
+    (failed,) = train(scenario, ranks=2).events(ReplicaFailed)
     assert dataclasses.replace(failed, time=0.0) == ReplicaFailed(
         time=0.0, replica=1, attempt=0, rank=1, step=7, cause="killed by SIGKILL", log="a.log", action="respawn"
     )

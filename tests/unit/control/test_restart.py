@@ -153,11 +153,13 @@ def test_outer_steps_that_are_repeated_after_a_return_reset_the_failure_count():
 def test_error_that_all_repeat_ends_the_run_after_one_return_to_the_checkpoint():
     async def scenario(run):
         for _ in range(2):
-            run[0].commit(2)
+            for replica in range(2):
+                run[replica].begin(21)
+                run[replica].commit(2)
             await fail_all(run)
 
     run = train(scenario, checkpoints=Saved(), **TWO)
-    assert "left to heal from" in run.reason and len(run.events(Restarted)) == 1
+    assert run.reason.startswith("the code fails each time at step 41: it broke.") and len(run.events(Restarted)) == 1
 
 
 def test_one_lost_host_allows_one_more_return_to_the_checkpoint():

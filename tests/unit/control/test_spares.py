@@ -175,7 +175,7 @@ def test_spare_that_dies_is_replaced_and_told():
         await settle()
         assert [spare.stopped for spare in run.spares] == [True, False]
 
-    run = train(scenario, spares=1)
+    run = train(scenario, spares=1, ranks=2)
     (event,) = run.events(SpareFailed)
     assert (event.spare, event.rank, event.cause, event.log) == (0, 1, "out of memory", "a.log")
     assert event.action == "respawn"
@@ -302,7 +302,7 @@ def test_spare_that_is_being_assigned_outlives_the_request_for_it():
         answered, never = asyncio.Event(), asyncio.Event()
         replica, hosts = Mock(run=never.wait, assign=lambda _: answered.wait(), stop=AsyncMock()), AsyncMock()
         cluster = Mock(launch_spare=AsyncMock(return_value=replica), allocate=AsyncMock(return_value=hosts))
-        spares = Spares(cluster, policy(), ConditionSignal(), lambda _: None)
+        spares = Spares(cluster, policy(), ConditionSignal(), lambda _: None, Mock())
         started = asyncio.create_task(spares.start_once(0))
         await settle()
         taken = asyncio.create_task(spares.take(Mock(), lambda: True))

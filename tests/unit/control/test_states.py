@@ -105,7 +105,8 @@ def test_only_replica_restarts_from_its_checkpoint():
 def test_only_replica_without_outer_steps_is_not_given_up_as_long_as_it_gets_on():
     async def scenario(run):
         for step in (5, 9, 20, 9):
-            run.controller.receive(Step(replica=0, step=step, loss=2.0, tokens=10, seconds=1.0))
+            run[0].begin(1)
+            run[0].step(step)
             await fail(run, 0)
 
     alone = {"num_replicas": 1, "min_replicas": 1, "checkpoints": Saved(), "policy": policy(max_failures=2)}
@@ -114,11 +115,12 @@ def test_only_replica_without_outer_steps_is_not_given_up_as_long_as_it_gets_on(
     assert len(run.actions(0)) == 4
 
 
-def test_only_replica_that_fails_at_the_same_place_each_time_is_given_up():
+def test_only_replica_whose_steps_are_not_new_is_given_up():
     async def scenario(run):
-        for _ in range(3):
+        for step in (45, 43, 42):
             for outer_step in (1, 2):
                 run[0].commit(outer_step)
+            run[0].begin(step)
             await fail(run, 0)
 
     alone = {"num_replicas": 1, "min_replicas": 1, "checkpoints": Saved(), "policy": policy(max_failures=3)}

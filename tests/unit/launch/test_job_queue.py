@@ -6,7 +6,6 @@ import itertools
 
 import pytest
 
-from monarch_titan.control.causes import REPEATED, Kind
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import (
     FallbackUsed,
@@ -247,13 +246,27 @@ def test_pod_with_a_bad_gpu_leaves_alone(make):
     assert [job.size for _, job in cluster.batch.submitted] == [2, 1]
 
 
-def test_host_of_the_failing_rank_is_blamed_alone(make):
+def test_suspect_is_excluded_alone_until_it_is_cleared(make):
     cluster = make("abc", hosts=2, scheduler="ssh")
     cluster.allocate()
-    for rank in (8, 0, 15, 9):
-        cluster.do(cluster.hosts.note_failure, rank, 16, Kind.UNCLEAR)
-    assert cluster.replace(REPEATED) == "ac"
+    first = cluster.hosts
+    cluster.do(lambda: first.suspect(["b"], "it fails", longer_each_time=False))
+    assert cluster.replace() == "ac"
     assert [event.hosts for event in cluster.events(HostsLeftOut)] == [["b"]]
+    assert cluster.states()["b"] == "bad"
+    cluster.do(first.readmit)
+    assert cluster.states()["b"] != "bad"
+    assert cluster.launcher.table.health["b"].reason == ""
+
+
+def test_host_that_has_failed_its_check_is_not_cleared(make):
+    cluster = make("abc", hosts=2, scheduler="ssh")
+    cluster.allocate()
+    cluster.do(lambda: cluster.hosts.suspect(["b"], "it fails", longer_each_time=False))
+    cluster.do(cluster.site.damage, "b", "gpu")
+    assert not cluster.run(cluster.hosts.pass_check())
+    cluster.do(cluster.hosts.readmit)
+    assert cluster.states()["b"] == "bad"
 
 
 def test_strikes_expire_and_exclude_only_the_host_that_has_two(make):
@@ -261,7 +274,7 @@ def test_strikes_expire_and_exclude_only_the_host_that_has_two(make):
     cluster.allocate()
     cluster.do(cluster.hosts.note_wrong_numbers)
     cluster.wait(DAY + 1)
-    cluster.do(cluster.hosts.note_failure, 1, 2, Kind.GPU_FAULT)
+    cluster.do(lambda: cluster.hosts.note_failure(["b"], is_gpu_fault=True))
     assert cluster.events(HostsLeftOut) == []
     cluster.do(cluster.hosts.note_wrong_numbers)
     assert cluster.replace("wrong numbers") == "ac"
@@ -274,7 +287,7 @@ def test_host_whose_gpus_keep_reporting_faults_pauses_ever_longer(make):
     cluster.allocate()
     for pause in (0, SUSPECT_SECONDS, 2 * SUSPECT_SECONDS):
         began = cluster.loop.time()
-        cluster.do(cluster.hosts.note_failure, 0, 1, Kind.GPU_FAULT)
+        cluster.do(lambda: cluster.hosts.note_failure(["a"], is_gpu_fault=True))
         cluster.replace()
         assert pause < cluster.loop.time() - began < pause + 30
 

@@ -129,7 +129,7 @@ def test_network_policy_covers_only_the_pods_of_its_run(options, monkeypatch):
 
     assert covered(run["Job"]) and not covered(Kubernetes(options, "mine").manifest("replica0", 1, []))
     for variable in run["Job"]["spec"]["template"]["spec"]["containers"][0]["env"]:
-        monkeypatch.setenv(variable["name"], variable["value"])
+        monkeypatch.setenv(variable["name"], variable.get("value", "from a label"))
     assert covered(Kubernetes(options, "mine").manifest("replica0", 1, []))
 
 

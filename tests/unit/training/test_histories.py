@@ -27,7 +27,7 @@ from monarch_titan.training.data_position import Batches, Shards
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.process_groups import QuorumPeers, member_numbers
 from tests.simulation.generate import draw
-from tests.simulation.history import ALL, Fault, History, Timing
+from tests.simulation.history import ALL, Fault, History, Plant, Timing
 from tests.simulation.oracle import Oracle
 from tests.simulation.play import play
 from tests.simulation.shrink import shrink
@@ -351,3 +351,33 @@ def test_seed_replays_in_another_process():
     command = [sys.executable, "-m", "tests.simulation", "1"]
     printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "7"}, text=True)
     assert f"trace {play(draw(1)).digest}" in printed
+
+
+# Planted causes. ``python -m tests.simulation --planted`` draws more.
+
+PLANTED = {"fault_tolerance.sync_steps": 6, "training.steps": 30, "checkpoint.interval": 12}
+QUICK_START = Timing(step=4.0, start=2.0, copy=0.02)
+
+
+@pytest.mark.parametrize(
+    ("plant", "options", "outcome"),
+    [
+        (Plant("step", 22, "crash"), PAIR, "code"),
+        (Plant("step", 13), {}, "code"),
+        (Plant("step", 22, "hang"), {"fault_tolerance.semi_sync_method": "none"}, "code"),
+        (Plant("batch", 9, "crash", of=1), PAIR | {"training.steps": 90}, "data"),
+        (Plant("batch", 23, of=1), PAIR, "blocked shard"),
+        (Plant("host", 9, "hang", of=1), PAIR | {"training.steps": 90}, "host"),
+        (Plant("storage", 15, "crash", at=("launched", "forward"), seconds=1800), PAIR, "outage"),
+        (Plant("network", 15, "crash", at=("connect", "sum"), seconds=600), PAIR, "outage"),
+    ],
+    ids=repr,
+)
+def test_run_blames_the_planted_cause(plant, options, outcome):
+    assert holds(History(options=PLANTED | options, plant=plant, timing=QUICK_START)).outcome == outcome
+
+
+def test_planted_outage_finds_a_run_that_ends_needlessly(monkeypatch):
+    monkeypatch.setattr("monarch_titan.control.decision._is_excused", lambda *_: False)
+    plant = Plant("storage", 15, at=("launched", "forward"), seconds=1800)
+    assert "needless end" in play(History(options=PLANTED | PAIR, plant=plant, timing=QUICK_START)).broken

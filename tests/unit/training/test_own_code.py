@@ -280,6 +280,29 @@ def test_batch_that_is_drawn_before_the_load_does_not_lose_the_initial_weights(r
     assert warnings(run) == ""
 
 
+def test_short_hang_limit_covers_only_the_passes_and_the_update_of_a_plain_trainer(run, subclass):
+    phases = []
+
+    class Evaluates(Trainer):
+        def train_step(self, batches):
+            self.note("before")
+            hook = self.optimizers.optimizers[0].register_step_pre_hook(lambda *_: self.note("update"))
+            super().train_step(batches)
+            hook.remove()
+            self.note("after")
+
+        def forward_backward_step(self, **batch):
+            self.note("passes")
+            return super().forward_backward_step(**batch)
+
+        def note(self, moment):
+            phases.append((moment, rank_of(self).progress.heartbeat().phase.name))
+
+    subclass(type("Combined", (MonarchTrainer, Evaluates), {}))
+    run.train(ALONE, "training.steps=4")
+    assert phases == [("before", "PAUSE"), ("passes", "STEP"), ("update", "STEP"), ("after", "PAUSE")] * 4
+
+
 def test_plain_trainer_may_load_in_its_constructor(run, subclass):
     class LoadsEarly(Trainer):
         def __init__(self, config):

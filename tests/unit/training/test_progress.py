@@ -50,6 +50,19 @@ def warm(clock):
 # Limits
 
 
+def test_sum_that_waits_for_a_peer_holds_back_the_limit_of_the_step(clock):
+    made = warm(clock)
+    take_steps(made, clock, 1.0)
+    with made.step():
+        clock.now += 100
+        made.note_sum_waits()
+        assert not made.heartbeat().late and made.heartbeat().may_take_long
+        clock.now += 19
+        assert not made.heartbeat().late and not made.heartbeat().may_take_long
+        clock.now += 2
+        assert made.heartbeat().late
+
+
 def test_nothing_is_usual_before_a_step_after_the_first_has_ended(clock):
     made = Progress(POLICY)
     clock.now += 5

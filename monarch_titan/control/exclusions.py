@@ -1,0 +1,63 @@
+"""Excludes the hosts that a decision suspects, and clears them if the failure turns out to have another cause."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from monarch_titan.control.causes import Kind
+from monarch_titan.control.contracts import Allocation
+from monarch_titan.control.decision import Blame, Decision, Incident
+
+IN_A_ROW = "a replica failed there again and again"
+MOST_OFTEN = "it has failed far more often than other hosts, on different batches"
+
+
+@dataclass(slots=True)
+class _Suspicion:
+    """A failure for which some of its hosts may be excluded."""
+
+    failure: Incident
+    hosts: Allocation
+    is_doubtful: bool
+    """Whether it came during an outage, or the owner's failures have gone on without these hosts."""
+    is_over: bool = False
+    """Whether the owner has made progress since."""
+
+
+class Exclusions:
+    """The suspects of one start. They stay excluded while their owner fails, so that it tries other hosts."""
+
+    def __init__(self) -> None:
+        self._suspicions: list[_Suspicion] = []
+
+    def carry_out(self, failure: Incident, decision: Decision, hosts: Allocation) -> None:
+        """Count a failure against its host, and exclude the suspects of its decision."""
+        for each in self._unsettled(failure.owner):
+            each.is_doubtful |= each.hosts is not hosts
+        is_gpu_fault = failure.kind is Kind.GPU_FAULT
+        is_outage = decision.blame is Blame.OUTAGE and not is_gpu_fault
+        if failure.rank is not None and not is_outage:
+            hosts.note_failure(failure.suspects, is_gpu_fault=is_gpu_fault)
+        if decision.suspects:
+            is_proven = decision.blame is Blame.HOST
+            hosts.suspect(decision.suspects, MOST_OFTEN if is_proven else IN_A_ROW, longer_each_time=is_proven)
+        if decision.suspects or is_gpu_fault:
+            self._suspicions.append(_Suspicion(failure, hosts, is_doubtful=is_outage))
+
+    def settle(self, owner: str) -> None:
+        """Clear the doubtful suspects of an owner whose consecutive failures have ended."""
+        for each in self._unsettled(owner):
+            each.is_over = True
+            if each.is_doubtful and each.failure.kind is not Kind.GPU_FAULT:
+                each.hosts.readmit()
+
+    def clear_for(self, failure: Incident) -> None:
+        """Clear the suspects of a failure that the code or the data has caused, and of its earlier appearances."""
+        for each in self._suspicions:
+            earlier = each.failure
+            at_step = earlier.step == failure.step and not earlier.step_passed
+            if not each.is_over or (at_step and earlier.step is not None) or earlier.has_batch_of(failure):
+                each.hosts.readmit()
+
+    def _unsettled(self, owner: str) -> list[_Suspicion]:
+        return [each for each in self._suspicions if not each.is_over and each.failure.owner == owner]

@@ -1,0 +1,39 @@
+"""The failure that has ended the last start, so that a scheduler's retry does not train up to it again."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+from monarch_titan.runtime.files import write_atomically
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class LastFailure:
+    """The content of ``RunFolder.last_failure``."""
+
+    reason: str
+    step: int | None
+    is_certain: bool
+    """Whether the code or the data is to blame, or two starts in a row have ended at this step."""
+    job: str
+    """The scheduler's job that the controller ran in, if any."""
+    time: float
+    """Seconds since the epoch."""
+
+    @classmethod
+    def read(cls, path: Path) -> Self | None:
+        """Return None if the file is missing or unreadable, because that must not keep a run from starting."""
+        try:
+            return cls(**json.loads(path.read_bytes()))
+        except (OSError, ValueError, TypeError):
+            return None
+
+    def write(self, path: Path) -> None:
+        """Write the file if the disk allows it. An error must not hide the failure itself."""
+        with contextlib.suppress(OSError):
+            write_atomically(path, json.dumps(dataclasses.asdict(self)))

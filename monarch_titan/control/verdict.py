@@ -1,0 +1,79 @@
+"""The message with which a run ends if its code or its data is to blame."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from monarch_titan.control.decision import Blame, Incident
+from monarch_titan.control.folder.checkpoint_files import SKIP_DATA
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The failure that has ended a run. With ``Blame.NOBODY``, it had no repeat that proves its cause."""
+
+    blame: Blame
+    failure: Incident
+
+    @property
+    def may_be_code(self) -> bool:
+        """Whether the same failure in the next start would be a repeat with a control."""
+        return self.failure.may_be_users and self.failure.trained > 0
+
+    def describe(self, saved: int, skips: int | None) -> str:
+        """Return the finding, its proof, and how to go on.
+
+        Args:
+            saved: the step of the newest checkpoint.
+            skips: the steps of data to skip from there to get past the failure, if that can help.
+        """
+        step = self.failure.step
+        if self.blame is Blame.DATA:
+            finding = f"the data fails each time at {batches_of(self.failure)}"
+        elif step is None:
+            finding = "the code fails each time that a replica starts"
+        else:
+            finding = f"the code{' or the data' if skips else ''} fails each time at step {step}"
+        remedy = "Repair it and repeat the command"
+        if saved:
+            remedy += f", which resumes from step {saved}"
+        if saved and skips:
+            remedy += f", or add '{SKIP_DATA}=[{saved},{skips}]' to skip that data"
+        return f"{finding}: {self.failure.cause.rstrip('.')}. {remedy}"
+
+
+def batches_of(failure: Incident) -> str:
+    """Name the batches of a failure, which count from 0 as in ``batches_skipped``."""
+    batches = failure.batches
+    numbers = f"batch {batches[0]}" if len(batches) == 1 else f"batches {batches[0]} to {batches[-1]}"
+    return f"{numbers} of shard {failure.shard}" + ("" if failure.rank is None else f", on rank {failure.rank}")
+
+
+class SavedBatches:
+    """The batches of each shard in the newest checkpoint, and in the outer steps since."""
+
+    def __init__(self) -> None:
+        self._by_step: dict[int, Sequence[int]] = {}
+
+    def note_commit(self, step: int, batches: Sequence[int]) -> None:
+        self._by_step[step] = batches
+
+    def note_saved(self, step: int) -> None:
+        first = self._commit_until(step) or 0
+        self._by_step = {each: batches for each, batches in self._by_step.items() if each >= first}
+
+    def steps_to_skip(self, verdict: Verdict, saved: int, *, is_single: bool) -> int | None:
+        """Return the second number of ``monarch.skip_data``, which counts from the last outer step of a checkpoint."""
+        failure = verdict.failure
+        if failure.step is None or not (is_single or verdict.blame is Blame.DATA):
+            return None
+        commit = self._commit_until(saved)
+        if commit is not None and failure.batches and failure.shard < len(self._by_step[commit]):
+            steps = (failure.batches.start - self._by_step[commit][failure.shard]) // len(failure.batches) + 1
+        else:
+            steps = failure.step - (commit or saved) if is_single else 0
+        return steps if steps > 0 else None
+
+    def _commit_until(self, step: int) -> int | None:
+        return max((each for each in self._by_step if each <= step), default=None)

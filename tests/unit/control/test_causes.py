@@ -1,0 +1,128 @@
+"""The kind of an exception. The errors come from the real libraries wherever that is possible."""
+
+import errno
+import http.server
+import io
+import json
+import multiprocessing.connection
+import os
+import socket
+import tarfile
+import threading
+import urllib.request
+
+import pytest
+import requests
+import torch
+
+from monarch_titan.control.causes import Kind, kind_of
+
+STALE = OSError(errno.ESTALE, "any text")
+
+
+def raised_by(call, *arguments):
+    with pytest.raises(Exception) as caught:
+        call(*arguments)
+    return caught.value
+
+
+def wrapped(error, wrapper=RuntimeError):
+    outer = wrapper("cannot read shard 17")
+    outer.__cause__ = error
+    return outer
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        (STALE, Kind.OUTAGE),
+        (wrapped(wrapped(STALE), ValueError), Kind.OUTAGE),
+        (ExceptionGroup("two reads", [KeyError(1), STALE]), Kind.OUTAGE),
+        (RuntimeError("Error while deserializing: Input/output error (os error 5)"), Kind.OUTAGE),
+        (wrapped(KeyError("text")), Kind.MISTAKE),
+        (ValueError("503 Server Error in line 3 of the ECC manual"), Kind.MISTAKE),
+        (torch.OutOfMemoryError("any text"), Kind.MISTAKE),
+        (torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered"), Kind.GPU_FAULT),
+        (torch.AcceleratorError("HIP error: unspecified launch failure"), Kind.GPU_ERROR),
+        (torch.AcceleratorError("CUDA error: device-side assert triggered"), Kind.GPU_ERROR),
+        (FileNotFoundError(errno.ENOENT, "No such file", "plots/1.png"), Kind.UNCLEAR),
+        (OSError("image file is truncated"), Kind.UNCLEAR),
+        (TimeoutError(), Kind.UNCLEAR),
+    ],
+    ids=repr,
+)
+def test_type_and_error_number_give_the_kind(error, kind):
+    assert kind_of(error) is kind
+
+
+def test_damaged_files_are_no_outage():
+    assert kind_of(raised_by(tarfile.open, None, "r|", io.BytesIO(b"x" * 100))) is Kind.UNCLEAR
+    assert kind_of(raised_by(json.loads, "{")) is Kind.UNCLEAR
+
+
+def test_error_that_is_hidden_on_purpose_does_not_count():
+    def fail(*, hides):
+        try:
+            raise STALE
+        except OSError:
+            if hides:
+                raise RuntimeError from None
+            raise RuntimeError  # noqa: B904 (as many libraries do)
+
+    assert kind_of(raised_by(lambda: fail(hides=False))) is Kind.OUTAGE
+    assert kind_of(raised_by(lambda: fail(hides=True))) is Kind.UNCLEAR
+
+
+def test_cycle_of_causes_ends():
+    error = RuntimeError()
+    error.__cause__ = wrapped(error)
+    assert kind_of(error) is Kind.UNCLEAR
+
+
+@pytest.fixture
+def server():
+    class Answers(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_error(int(self.path[1:]))
+
+        def log_message(self, *_):
+            pass
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Answers) as running:
+        threading.Thread(target=running.serve_forever, args=(0.01,), daemon=True).start()
+        yield f"http://127.0.0.1:{running.server_port}"
+        running.shutdown()
+
+
+def with_requests(url):
+    with requests.Session() as session:
+        session.trust_env = False
+        session.get(url, timeout=10).raise_for_status()
+
+
+def with_urllib(url):
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10)
+
+
+@pytest.mark.parametrize("get", [with_requests, with_urllib])
+def test_servers_own_errors_are_an_outage(server, get):
+    kinds = [kind_of(raised_by(get, f"{server}/{status}")) for status in (503, 429, 404)]
+    assert kinds == [Kind.OUTAGE, Kind.OUTAGE, Kind.UNCLEAR]
+
+
+def test_refused_connection_is_an_outage_unless_a_worker_process_has_died():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = closed.getsockname()
+        assert kind_of(raised_by(with_requests, f"http://127.0.0.1:{address[1]}")) is Kind.OUTAGE
+        assert kind_of(wrapped(raised_by(multiprocessing.connection.Client, address))) is Kind.UNCLEAR
+
+
+class Unreadable(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        raise wrapped(OSError(errno.EIO, os.strerror(errno.EIO)), ValueError)
+
+
+def test_outage_in_a_dataloaders_worker_keeps_its_kind():
+    loader = torch.utils.data.DataLoader(Unreadable(), num_workers=1, timeout=60, multiprocessing_context="fork")
+    assert kind_of(raised_by(next, iter(loader))) is Kind.OUTAGE

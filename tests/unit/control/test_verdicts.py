@@ -1,0 +1,142 @@
+"""How the controller ends a run whose code or data is to blame, and which later starts are refused."""
+
+import os
+import sys
+import time
+
+import pytest
+
+from monarch_titan.control.copies import CopyLocation
+from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, RunEnding
+from monarch_titan.control.folder.last_failure import LastFailure
+from monarch_titan.control.reports import CopyKept
+from monarch_titan.launch.schedulers import own_job
+from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE
+from tests.support.controller import Saved, fail, needs_copy, settle, train
+
+CLUSTER = {"hosted_lighthouse": True, "min_replicas": 1}
+
+
+def save(run, replica, step):
+    cost = {"members": 1, "seconds": 1.0, "paused_seconds": 1.0, "bytes": 1}
+    run.controller.receive(CheckpointSaved(replica=replica, step=step, outer_step=step // 20, **cost))
+
+
+async def fail_at_batch_28(run, times):
+    """Replica 1 fails at the first batch of each attempt, while its peers take an outer step each time."""
+    for replica in range(3):
+        run[replica].commit(1)
+    for outer_step in range(2, 2 + times):
+        run[1].begin(20 * outer_step - 11, batch=28)
+        await fail(run, 1)
+        for peer in (0, 2):
+            run[peer].commit(outer_step)
+        await settle()
+
+
+def test_bad_batch_is_tried_by_a_peer_and_ends_the_run_with_the_option_that_skips_it():
+    async def scenario(run):
+        await fail_at_batch_28(run, 6)
+        assert run[1].stopped and [hosts.bad for hosts in run.hosts].count(True) == 1
+        run[0].tell_outer_step(7, committed=True, contributed=True, seen_batches=[140, 25, 140])
+        run[0].begin(144, batch=28, shard=1)
+        await fail(run, 0)
+        assert run[2].ends and not any(hosts.bad for hosts in run.hosts)
+        save(run, 2, 145)
+
+    run = train(scenario, checkpoints=Saved(), **CLUSTER)
+    assert run.reason == (
+        "the data fails each time at batch 28 of shard 1: it broke. Repair it and repeat the command, which resumes "
+        "from step 145, or add 'monarch.skip_data=[145,4]' to skip that data"
+    )
+    assert len(run.events(RunEnding)) == 1 and run.events(ReplicaFailed)[-1].blame == "data"
+
+
+@pytest.mark.parametrize("event", ["a peer trains the batch", "no peer takes it over", "the peers fail", "they finish"])
+def test_replica_that_waits_for_a_peer_restarts(event):
+    async def scenario(run):
+        await fail_at_batch_28(run, 6)
+        waiting = run[1]
+        if event == "a peer trains the batch":
+            run[0].commit(8, shard=1)
+        elif event == "no peer takes it over":
+            run[0].commit(20)
+        elif event == "they finish":
+            run[0].finish()
+        else:
+            await fail(run, 0)
+            await fail(run, 2)
+        await settle()
+        assert run[1] is not waiting
+
+    train(scenario, checkpoints=Saved(), **CLUSTER)
+
+
+@pytest.mark.parametrize(("times", "is_trained", "fails"), [(3, False, True), (3, True, False), (2, False, False)])
+def test_run_does_not_succeed_with_a_blocked_shard(times, is_trained, fails):
+    async def scenario(run):
+        await fail_at_batch_28(run, times)
+        if is_trained:
+            run[1].begin(99, batch=29)
+
+    blocked = "all steps are trained, but no replica has got past batch 28 of shard 1: it broke"
+    assert train(scenario).reason == (blocked if fails else None)
+
+
+@pytest.mark.parametrize("saves", [True, False])
+def test_code_verdict_restarts_the_last_replica_alone_to_save_its_copy(saves):
+    async def scenario(run):
+        for has_copy in (False, True):
+            for replica in range(2):
+                run[replica].begin(21)
+                run[replica].commit(2)
+                run[replica].begin(45)
+            if has_copy:
+                run[1].report(CopyKept, 0, step=44, location=CopyLocation(writer="a", stores=()), outer_step=2)
+            await fail(run, 0)
+            await fail(run, 1)
+        assert run[1].launch.saves_only and needs_copy(run[1].launch) and run[0].stopped
+        if saves:
+            save(run, 1, 44)
+        else:
+            await fail(run, 1)
+
+    run = train(scenario, num_replicas=2, min_replicas=1, checkpoints=Saved(), load_step=20)
+    assert run.reason == (
+        "the code fails each time at step 45: it broke. "
+        f"Repair it and repeat the command, which resumes from step {44 if saves else 20}"
+    )
+
+
+# Later starts
+
+
+@pytest.mark.parametrize(
+    ("variables", "squeue", "is_retry"),
+    [
+        pytest.param({}, "", False, id="a terminal"),
+        pytest.param({JOB_VARIABLE: "7"}, "", True, id="the next pod of the Job"),
+        pytest.param({JOB_VARIABLE: "8"}, "", False, id="a new Job"),
+        pytest.param({"SKYPILOT_TASK_ID": "7"}, "", True, id="SkyPilot's recovery"),
+        pytest.param({"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "1"}, "", True, id="requeued"),
+        pytest.param({"SLURM_JOB_ID": "7"}, "", False, id="again in one allocation"),
+        pytest.param({"SLURM_JOB_ID": "8"}, "1   999", True, id="queued before"),
+        pytest.param({"SLURM_JOB_ID": "8"}, "1   1001", False, id="submitted afterwards"),
+        pytest.param({"SLURM_JOB_ID": "8"}, "0   999", False, id="an older salloc"),
+        pytest.param({"SLURM_JOB_ID": "8"}, "error", False, id="no answer"),
+    ],
+)
+def test_only_a_job_from_before_the_failure_is_a_retry(variables, squeue, is_retry, monkeypatch, tmp_path):
+    (program := tmp_path / "squeue").write_text(f"#!{sys.executable}\nprint({squeue!r})", encoding="utf-8")
+    program.chmod(0o755)
+    monkeypatch.setattr(os, "environ", {"PATH": str(tmp_path), **variables})
+    assert own_job.is_retry("7", 1000.5) is is_retry
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"step": 3}'])
+def test_damaged_record_of_the_last_failure_is_ignored(text, tmp_path):
+    failure = LastFailure(reason="it broke", step=3, is_certain=True, job="", time=time.time())
+    failure.write(path := tmp_path / "last_failure.json")
+    assert LastFailure.read(path) == failure
+    path.write_text(text, encoding="utf-8")
+    assert LastFailure.read(path) is None
