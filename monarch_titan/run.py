@@ -223,6 +223,7 @@ def build_controller(
         hosted_lighthouse=monarch.scheduler != "local",
         max_replicas=monarch.data_shards,
         ledger=checkpoints.ledger(first),
+        skip_data=monarch.skip_data,
     )
 
 

@@ -123,7 +123,7 @@ class ReplicaProcesses:
             code, cause = await self._exits.exit_of(root.cause, self._hosts)
             may_be_link = code in (HUNG, -signal.SIGABRT)  # NCCL's watchdog ends a process with SIGABRT
             if code == -signal.SIGKILL and root.cause.out_of_memory:
-                kind = Kind.MISTAKE
+                kind = Kind.NO_MEMORY
         if may_be_link and not root.trained:
             cause = await self._hosts.diagnose_links(cause)
         return Failure(

@@ -22,7 +22,9 @@ class Kind(Enum):
     UNCLEAR = auto()
     """A crash, a hang, or an exception whose type says nothing, such as RuntimeError."""
     MISTAKE = auto()
-    """An exception that programs raise for their own mistakes, a lack of memory, or a wrong training state."""
+    """An exception that programs raise for their own mistakes, or a wrong training state."""
+    NO_MEMORY = auto()
+    """A lack of memory, which another process on the host can cause as well."""
     GPU_ERROR = auto()
     """An error of a GPU's runtime, which the host can cause as well as the code or the data."""
     GPU_FAULT = auto()
@@ -31,6 +33,11 @@ class Kind(Enum):
     """An error of storage, of the network or of a service."""
     NO_HOSTS = auto()
     """A lost host, or too few replicas with hosts."""
+
+    @property
+    def always_counts(self) -> bool:
+        """Whether such a failure is never waited out."""
+        return self in (Kind.MISTAKE, Kind.NO_MEMORY)
 
 
 _OUTAGE_NUMBERS = (
@@ -46,11 +53,19 @@ _OUTAGE_CLASSES = {
 
 _MISTAKE_CLASSES = {
     *("ArithmeticError", "AssertionError", "AttributeError", "LookupError", "NameError", "NotImplementedError"),
-    *("RecursionError", "SyntaxError", "TypeError", "MemoryError", "OutOfMemoryError"),
+    *("RecursionError", "SyntaxError", "TypeError"),
 }
 
-_OUTAGE_TEXT = re.compile(rf"\[Errno ({'|'.join(map(str, _OUTAGE_NUMBERS))})\]|Input/output error|Stale file handle")
-"""Dataloader workers and compiled libraries pass an error number on only in the message."""
+_OUTAGE_TEXT = re.compile(
+    rf"\[Errno ({'|'.join(map(str, _OUTAGE_NUMBERS))})\]|Input/output error|Stale file handle"
+    r"|Connect\w*Error|(Connect|Read|FS|Server)Timeout|ChunkedEncoding|IncompleteRead|ProtocolError|ServerDisconnected"
+    r"|Temporary failure in name|Too Many Requests|Server Error|Service ?Unavailable|SlowDown|Bad Gateway|Gateway Time"
+    r"|TimeoutError: timed out"
+)
+"""For errors that have lost their causes: dataloader workers and compiled libraries pass on only a message."""
+
+_WORKERS_TRACEBACK = "in DataLoader worker"
+"""Torch raises a worker's error again with these words, and with its traceback in the message."""
 
 _GPU_FAULT_TEXT = re.compile(
     r"\bECC\b|\bXid\b|\bRAS\b|uncorrectable|fallen off the bus|GPU is lost|GPU Hang|HW Exception"
@@ -64,26 +79,30 @@ def kind_of(error: BaseException) -> Kind:
     errors = list(_with_causes(error, set()))
     if any(map(_is_outage, errors)):
         return Kind.OUTAGE
-    if any(map(_is_mistake, errors)):
-        return Kind.MISTAKE
+    if any(map(_lacks_memory, errors)):
+        return Kind.NO_MEMORY
     if any(isinstance(each, RuntimeError) and _GPU_FAULT_TEXT.search(str(each)) for each in errors):
         return Kind.GPU_FAULT
     if any("AcceleratorError" in _class_names(each) for each in errors):
         return Kind.GPU_ERROR
-    return Kind.UNCLEAR
+    # A KeyError that was being handled is usually a miss in a cache.
+    return Kind.MISTAKE if any(map(_is_mistake, _with_causes(error, set(), implicit=False))) else Kind.UNCLEAR
 
 
-def _with_causes(error: BaseException, seen: set[int]) -> Iterator[BaseException]:
-    """Yield an exception and all that its traceback would show."""
+def _with_causes(error: BaseException, seen: set[int], *, implicit: bool = True) -> Iterator[BaseException]:
+    """Yield an exception and its causes. ``implicit``: also those that were only being handled when it was raised."""
     if id(error) in seen:
         return
     seen.add(id(error))
     yield error
-    if isinstance(error, BaseExceptionGroup):
-        for member in error.exceptions:
-            yield from _with_causes(member, seen)
-    if (cause := error.__cause__ if error.__suppress_context__ else error.__context__) is not None:
-        yield from _with_causes(cause, seen)
+    for cause in _causes_of(error, implicit=implicit):
+        yield from _with_causes(cause, seen, implicit=implicit)
+
+
+def _causes_of(error: BaseException, *, implicit: bool = True) -> list[BaseException]:
+    members = list(error.exceptions) if isinstance(error, BaseExceptionGroup) else []
+    cause = error.__context__ if implicit and not error.__suppress_context__ else error.__cause__
+    return members if cause is None else [*members, cause]
 
 
 def _class_names(error: BaseException) -> set[str]:
@@ -95,14 +114,24 @@ def _is_mistake(error: BaseException) -> bool:
     return type(error) is ValueError or isinstance(error, ConfigError) or bool(_class_names(error) & _MISTAKE_CLASSES)
 
 
+def _lacks_memory(error: BaseException) -> bool:
+    is_untyped = isinstance(error, RuntimeError) and "out of memory" in str(error)  # from the GPU's runtime
+    return is_untyped or isinstance(error, MemoryError) or "OutOfMemoryError" in _class_names(error)
+
+
 def _is_outage(error: BaseException) -> bool:
-    if _OUTAGE_TEXT.search(str(error)) or (isinstance(error, OSError) and error.errno in _OUTAGE_NUMBERS):
+    if isinstance(error, OSError) and error.errno in _OUTAGE_NUMBERS:
         return True
     if (status := _http_status(error)) is not None:
         return status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS
     if _class_names(error) & _OUTAGE_CLASSES:
-        return not _was_raised_in(error, "multiprocessing")  # there it means that a dataloader's worker has died
-    return isinstance(error, TimeoutError) and _was_raised_in(error, "socket", "ssl")
+        is_from_child = isinstance(error, BrokenPipeError) or _was_raised_in(error, "multiprocessing")
+        return not is_from_child  # a process on this host has died, such as a dataloader's worker
+    if isinstance(error, TimeoutError) and _was_raised_in(error, "socket", "ssl"):
+        return True
+    text = str(error)
+    has_only_text = not _causes_of(error) and (not _is_mistake(error) or _WORKERS_TRACEBACK in text)
+    return has_only_text and bool(_OUTAGE_TEXT.search(text))
 
 
 def _http_status(error: BaseException) -> int | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TypeVar
 
 from monarch_titan.control.absent_shards import AbsentShards
@@ -56,6 +56,7 @@ from monarch_titan.control.replica_launcher import ReplicaLauncher
 from monarch_titan.control.replica_record import Attempt, LeaveReason, Origin, ReplicaRecord
 from monarch_titan.control.reports import (
     AtStep,
+    BatchesLoaded,
     BatchRead,
     CodeRefused,
     CopyKept,
@@ -102,6 +103,7 @@ class Controller:
         hosted_lighthouse: whether the lighthouse runs on the replicas' hosts, and so cannot start before them. Such a
             run has a scheduler, which it asks for other hosts if a replica stays slow.
         ledger: data positions of the resumed run.
+        skip_data: ``monarch.skip_data``, for the advice after a failure.
     """
 
     def __init__(
@@ -124,6 +126,7 @@ class Controller:
         hosted_lighthouse: bool = False,
         max_replicas: int | None = None,
         ledger: DataLedger | None = None,
+        skip_data: Sequence[int] = (),
     ) -> None:
         self._hosted_lighthouse = hosted_lighthouse
         self._replicas_needed = replicas_needed
@@ -149,7 +152,7 @@ class Controller:
         self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
         self.patience = Patience(self._records, policy, self._min_replicas, self._changes, log)
         self._num_spares = spares
-        self._saved_batches = SavedBatches()
+        self._saved_batches = SavedBatches(skip_data)
         self._ledger = ledger or DataLedger()
         self._writes_checkpoints = checkpoints is not None and restarts
         self._restart = Restart(
@@ -161,7 +164,7 @@ class Controller:
             self.patience,
             self._barrier,
             self._restart,
-            is_cluster=hosted_lighthouse,
+            is_cluster=hosted_lighthouse,  # only a local run has its lighthouse beside the controller
             load_step=load_step or 0,
             saves=self._writes_checkpoints,
         )
@@ -448,7 +451,7 @@ class Controller:
                 self._records[message.replica].take_outer_step(message.step, contributed=message.contributed)
                 self._note_progress(self._records[message.replica])
                 if self._writes_checkpoints:
-                    self._saved_batches.note_commit(message.step, message.seen_batches)
+                    self._saved_batches.note_committed(message.step, message.seen_batches)
             case ReplicaStarted(attempt=attempt) if attempt != self._records[message.replica].attempt.number:
                 return
             case CopiesOff():
@@ -485,7 +488,10 @@ class Controller:
         if isinstance(report, OuterStepCommitted):
             # Positions are valid even if the attempt has just failed.
             self._ledger.record(report.shard, report.rank, report.batches, report.data, reader=report.replica)
-            self._failures.note_trained(report.shard, report.batches)
+            if report.rank == 0:
+                self._failures.note_trained(report.shard, report.batches)
+        if isinstance(report, BatchesLoaded):
+            self._saved_batches.note_committed(report.step, report.committed)
         if isinstance(report, CopyKept):
             self._ledger.pin(report.replica)
         if isinstance(report, BatchRead):
@@ -604,6 +610,7 @@ class Controller:
         if any(end.interrupted for end in ends) and not self._barrier.ends_early:
             raise RunFailed(f"hosts that could not reach the controller stopped the run at step {ends[0].step}")
         if not ends[0].interrupted and (blocked := self._failures.blocked()) is not None:
+            self.verdict = Verdict(Blame.DATA, blocked)
             self._failures.clear_hosts_of(blocked)
             where = batches_of(blocked)
             raise RunFailed(f"all steps are trained, but no replica has got past {where}: {blocked.cause}")

@@ -126,7 +126,7 @@ class Situation:
     has_hosts: bool = True
     has_copy: bool = False
     """Whether the owner's copy in host memory would make a newer checkpoint."""
-    awaits_peers: bool = False
+    peers_may_load: bool = False
     """Whether the owner lacks hosts while enough peers have theirs, and may still be loading their checkpoint."""
 
     is_cluster: bool = False
@@ -220,9 +220,10 @@ def _returns_at_its_step(failure: Incident, failures: list[Incident], run: Situa
     if host_sets == 1:
         return False
     controlled = [each for each in repeats if each.trained]
-    if _most_of_one_owner(controlled) >= REPEATS or any(map(_is_plain_mistake, repeats)):
+    if _most_of_one_owner(controlled) >= REPEATS or any(map(_is_plain_mistake, controlled)):
         return True
     has_no_control = failure.step is not None and failure.step <= run.saved + 1 and not failure.had_worked
+    has_no_control = has_no_control and failure.kind is not Kind.NO_MEMORY  # another process may free it
     return has_no_control and host_sets >= HOST_SETS and _most_of_one_owner(repeats) >= BLIND_REPEATS
 
 
@@ -272,12 +273,10 @@ def _usual_suspects(failure: Incident, recent: list[Incident]) -> frozenset[str]
 
 
 def _at_step_of(failure: Incident, failures: list[Incident]) -> list[Incident]:
-    """Return the failures that the code may have caused at the same step as this one, or in the same way at a start."""
-    if failure.step is None:
-        alike = [each for each in failures if each.progress == failure.progress and _is_plain_mistake(each)]
-    else:
-        alike = [each for each in failures if each.may_be_users and not each.step_passed]
-    return [each for each in alike if each.step == failure.step] if failure in alike else []
+    """Return the failures that the code may have caused at the step of this one, which no replica has passed since."""
+    if failure.step is None or not failure.may_be_users:
+        return []
+    return [each for each in failures if each.step == failure.step and each.may_be_users and not each.step_passed]
 
 
 def _at_batch_of(failure: Incident, failures: list[Incident]) -> list[Incident]:
@@ -289,13 +288,13 @@ def _most_of_one_owner(failures: list[Incident]) -> int:
 
 
 def _is_plain_mistake(failure: Incident) -> bool:
-    """Return whether the type of the error rules out an outage, so that a repeat needs no control."""
+    """Return whether the type of the error rules out an outage, so that one short replay is enough."""
     return failure.kind is Kind.MISTAKE and failure.fault is None
 
 
 def _breaks_routine(failure: Incident) -> bool:
     """Return whether only a host or an outage explains a failure, because the same has worked before."""
-    return failure.had_worked and failure.kind not in (Kind.MISTAKE, Kind.NO_HOSTS)
+    return failure.had_worked and not failure.kind.always_counts and failure.kind is not Kind.NO_HOSTS
 
 
 def _broken_routines(failure: Incident, failures: list[Incident]) -> list[Incident]:
@@ -316,9 +315,9 @@ def _host_sets(failures: Sequence[Incident]) -> int:
 
 def _is_excused(failure: Incident, in_a_row: list[Incident], run: Situation) -> bool:
     """Return whether waiting or other hosts may help, so that a failure does not count towards ``max_failures``."""
-    if failure.kind is Kind.NO_HOSTS and run.awaits_peers:
+    if failure.kind is Kind.NO_HOSTS and run.peers_may_load:
         return True
-    if not run.has_trained or run.is_stopping or run.is_finishing or failure.kind is Kind.MISTAKE:
+    if not run.has_trained or run.is_stopping or run.is_finishing or failure.kind.always_counts:
         return False
     if failure.kind in (Kind.OUTAGE, Kind.NO_HOSTS):
         return True
@@ -355,7 +354,7 @@ def _may_need_other_hosts(failure: Incident, failures: list[Incident], run: Situ
     if failure.kind is Kind.NO_HOSTS:
         return not run.has_hosts
     if blame is not Blame.OUTAGE:
-        return failure.step is None or _host_sets(_at_step_of(failure, failures)) < HOST_SETS
+        return _host_sets(_at_step_of(failure, failures)) < HOST_SETS
     if failure.kind in (Kind.GPU_ERROR, Kind.GPU_FAULT):
         return True
     if failure.kind is Kind.OUTAGE or not run.is_cluster:
@@ -389,7 +388,7 @@ def _may_return(failure: Incident, earlier: Sequence[Incident], run: Situation, 
         return True
     before_each_return = {each.returns: each for each in recent if each.returns < failure.returns}
     fruitless = len(list(itertools.takewhile(lambda each: each.counted, reversed(before_each_return.values()))))
-    if run.is_stopping or failure.kind is Kind.MISTAKE:
+    if run.is_stopping or failure.kind.always_counts:
         return run.has_trained and not fruitless
     may_be_outage_or_host = run.has_trained or (run.resumes and run.is_cluster)
     return may_be_outage_or_host and fruitless < run.policy.respawns

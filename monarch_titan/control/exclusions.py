@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+from collections import defaultdict
 from dataclasses import dataclass
 
 from monarch_titan.control.causes import Kind
@@ -19,45 +21,50 @@ class _Suspicion:
     failure: Incident
     hosts: Allocation
     is_doubtful: bool
-    """Whether it came during an outage, or the owner's failures have gone on without these hosts."""
-    is_over: bool = False
-    """Whether the owner has made progress since."""
+    """Whether an outage has helped to bring it about, or the owner's failures have gone on without these hosts."""
 
 
 class Exclusions:
     """The suspects of one start. They stay excluded while their owner fails, so that it tries other hosts."""
 
     def __init__(self) -> None:
-        self._suspicions: list[_Suspicion] = []
+        self._open: defaultdict[str, list[_Suspicion]] = defaultdict(list)
+        """Owner -> those since its last progress."""
+        self._in_outage: set[str] = set()
+        """Owners whose consecutive failures include those of an outage."""
+        self._settled: list[_Suspicion] = []
 
     def carry_out(self, failure: Incident, decision: Decision, hosts: Allocation) -> None:
         """Count a failure against its host, and exclude the suspects of its decision."""
-        for each in self._unsettled(failure.owner):
+        for each in self._open[failure.owner]:
             each.is_doubtful |= each.hosts is not hosts
         is_gpu_fault = failure.kind is Kind.GPU_FAULT
         is_outage = decision.blame is Blame.OUTAGE and not is_gpu_fault
-        if failure.rank is not None and not is_outage:
+        if is_outage:
+            self._in_outage.add(failure.owner)
+        elif failure.rank is not None:
             hosts.note_failure(failure.suspects, is_gpu_fault=is_gpu_fault)
         if decision.suspects:
             is_proven = decision.blame is Blame.HOST
             hosts.suspect(decision.suspects, MOST_OFTEN if is_proven else IN_A_ROW, longer_each_time=is_proven)
         if decision.suspects or is_gpu_fault:
-            self._suspicions.append(_Suspicion(failure, hosts, is_doubtful=is_outage))
+            self._open[failure.owner].append(_Suspicion(failure, hosts, is_doubtful=failure.owner in self._in_outage))
 
     def settle(self, owner: str) -> None:
         """Clear the doubtful suspects of an owner whose consecutive failures have ended."""
-        for each in self._unsettled(owner):
-            each.is_over = True
+        self._in_outage.discard(owner)
+        for each in self._open.pop(owner, ()):
             if each.is_doubtful and each.failure.kind is not Kind.GPU_FAULT:
                 each.hosts.readmit()
+            else:
+                self._settled.append(each)
 
     def clear_for(self, failure: Incident) -> None:
         """Clear the suspects of a failure that the code or the data has caused, and of its earlier appearances."""
-        for each in self._suspicions:
+        for each in itertools.chain(*self._open.values()):
+            each.hosts.readmit()
+        for each in self._settled:
             earlier = each.failure
-            at_step = earlier.step == failure.step and not earlier.step_passed
-            if not each.is_over or (at_step and earlier.step is not None) or earlier.has_batch_of(failure):
+            at_step = earlier.step is not None and earlier.step == failure.step and not earlier.step_passed
+            if at_step or earlier.has_batch_of(failure):
                 each.hosts.readmit()
-
-    def _unsettled(self, owner: str) -> list[_Suspicion]:
-        return [each for each in self._suspicions if not each.is_over and each.failure.owner == owner]

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import Allocation, Failure
 from monarch_titan.control.data_positions import AWAY_OUTER_STEPS, AWAY_STEPS
-from monarch_titan.control.decision import REPEATS, Decision, Incident, Situation, decide
+from monarch_titan.control.decision import Decision, Incident, Situation, decide
 from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.exclusions import Exclusions
 from monarch_titan.control.patience import Patience
@@ -94,9 +94,9 @@ class Failures:
         self._exclusions.settle(owner)
 
     def blocked(self) -> Incident | None:
-        """Return the last failure at a batch that has failed again and again, and was never trained."""
+        """Return the last failure at a batch that has failed more than once, and was never trained."""
         untrained = [each for each in self._open if each.batches and not each.batch_passed]
-        return next((each for each in reversed(untrained) if sum(map(each.has_batch_of, untrained)) > REPEATS), None)
+        return next((each for each in reversed(untrained) if sum(map(each.has_batch_of, untrained)) > 1), None)
 
     def clear_hosts_of(self, failure: Incident) -> None:
         """Clear the hosts that were suspected of a failure which the code or the data has caused."""
@@ -134,7 +134,7 @@ class Failures:
             has_hosts=record.hosts is not None,
             has_copy=self._saves and has_newer_copy and record.wanted and not record.attempt.saves_only,
             has_verdict=self._has_verdict,
-            awaits_peers=bool(self._load_step) and record.queued and not self._patience.lacks_hosts(),
+            peers_may_load=bool(self._load_step) and record.queued and not self._patience.lacks_hosts(),
             peers_with_state=frozenset(each.name for each in peers),
             has_healthy_peer=any(not each.failures for each in peers),
             has_advanced=record.failures > 0 and self._patience.furthest > record.run_step_at_failure,
@@ -211,7 +211,7 @@ class Failures:
         kind = failure.kind
         if fault is not None or failure.hopeless:
             kind = Kind.MISTAKE
-        elif (record.hosts is None or waits_for_hosts) and kind is not Kind.MISTAKE:
+        elif (record.hosts is None or waits_for_hosts) and not kind.always_counts:
             kind = Kind.NO_HOSTS
         incident = self._incident(record.name, failure, attempt.hosts if record.hosts is None else record.hosts.names)
         incident = replace(incident, kind=kind, fault=fault, had_begun=attempt.has_begun)

@@ -29,6 +29,14 @@ class AtStep(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
+class BatchesLoaded(Report):
+    """Rank 0 begins with the state of a step, whose global parameters have these batches of each shard."""
+
+    step: int
+    committed: list[int]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
 class QuorumRequested(Report):
     """This rank is about to request a quorum, which peers held at the end must join."""
 

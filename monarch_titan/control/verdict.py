@@ -31,8 +31,6 @@ class Verdict:
         step = self.failure.step
         if self.blame is Blame.DATA:
             finding = f"the data fails each time at {batches_of(self.failure)}"
-        elif step is None:
-            finding = "the code fails each time that a replica starts"
         else:
             finding = f"the code{' or the data' if skips else ''} fails each time at step {step}"
         remedy = "Repair it and repeat the command"
@@ -51,29 +49,38 @@ def batches_of(failure: Incident) -> str:
 
 
 class SavedBatches:
-    """The batches of each shard in the newest checkpoint, and in the outer steps since."""
+    """The committed batches of each shard, from the newest checkpoint on. ``monarch.skip_data`` counts from those.
 
-    def __init__(self) -> None:
+    Args:
+        skip_data: that option in this start.
+    """
+
+    def __init__(self, skip_data: Sequence[int] = ()) -> None:
+        self._skip_data = skip_data
         self._by_step: dict[int, Sequence[int]] = {}
 
-    def note_commit(self, step: int, batches: Sequence[int]) -> None:
+    def note_committed(self, step: int, batches: Sequence[int]) -> None:
         self._by_step[step] = batches
 
     def note_saved(self, step: int) -> None:
-        first = self._commit_until(step) or 0
+        first = self._last_until(step) or 0
         self._by_step = {each: batches for each, batches in self._by_step.items() if each >= first}
 
     def steps_to_skip(self, verdict: Verdict, saved: int, *, is_single: bool) -> int | None:
-        """Return the second number of ``monarch.skip_data``, which counts from the last outer step of a checkpoint."""
+        """Return the second number of ``monarch.skip_data`` that gets past a failure, if the data may be its cause."""
         failure = verdict.failure
         if failure.step is None or not (is_single or verdict.blame is Blame.DATA):
             return None
-        commit = self._commit_until(saved)
-        if commit is not None and failure.batches and failure.shard < len(self._by_step[commit]):
-            steps = (failure.batches.start - self._by_step[commit][failure.shard]) // len(failure.batches) + 1
+        known = self._last_until(saved)
+        committed = () if known is None else self._by_step[known]
+        if failure.batches and failure.shard < len(committed):
+            steps = (failure.batches.start - committed[failure.shard]) // len(failure.batches) + 1
+        elif is_single and not committed:  # it takes no outer steps
+            skipped = self._skip_data[1] if self._skip_data and self._skip_data[0] == saved else 0
+            steps = skipped + failure.step - saved
         else:
-            steps = failure.step - (commit or saved) if is_single else 0
+            return None
         return steps if steps > 0 else None
 
-    def _commit_until(self, step: int) -> int | None:
+    def _last_until(self, step: int) -> int | None:
         return max((each for each in self._by_step if each <= step), default=None)

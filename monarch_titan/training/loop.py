@@ -15,7 +15,7 @@ import torch
 
 from monarch_titan import titan, upstream
 from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState
-from monarch_titan.control.reports import AtStep, TrainerFinished
+from monarch_titan.control.reports import AtStep, BatchesLoaded, TrainerFinished
 from monarch_titan.options.sections import Monarch
 from monarch_titan.store.host_memory import return_free_memory
 from monarch_titan.training.clock import Clock
@@ -70,6 +70,9 @@ class Loop:
         is_ahead_of_checkpoint = self.clock.step > (self.context.sources.load_step or 0)
         if not sync.needs_peer_state and is_ahead_of_checkpoint:
             self.context.note_work()  # this state is worth saving
+        if self.context.rank == 0 and not self.context.sources.heals:
+            loaded = {"step": self.clock.step, "committed": self.data.committed_batches}
+            self.context.report(BatchesLoaded(**self.context.ids(), **loaded))
         if self.context.saves_only:
             sync.leave_peers()
             self.clock.end_without_commit()

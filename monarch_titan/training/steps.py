@@ -158,7 +158,8 @@ class Steps:
                 rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
         self._has_finished = True
         rank.wait_for_checkpoint()
-        rank.callbacks.call("on_end")
+        if rank.context is None or not rank.context.saves_only:
+            rank.callbacks.call("on_end")
         if rank.loop is not None:
             rank.loop.finish()
             self._is_released = True

@@ -77,6 +77,10 @@ class Planted:
         self._host = None
         self._is_repaired = False
         self._places = set()
+        self._is_skipped = False
+        """Whether a replica has got past a step that hangs, by skipping to that of its hung peers."""
+        self._last_struck = None
+        """The name of a host."""
         self.strikes = 0
         self.struck_at = 0.0
         self.texts = set()
@@ -89,13 +93,16 @@ class Planted:
         if self._since is None and furthest >= plant.step and (plant.kind != "host" or replica.number == plant.of):
             self._since = scheduler.now
             self._host = replica.hosts.host
+        if plant.kind == "step" and moment == "forward" and not self._is_repaired:
+            self._is_skipped |= replica.step > plant.step
         if self._is_repaired or moment not in plant.at or not self._applies(replica, batch):
             return
         scheduler.sleep(NOTICE_SECONDS)
         self.strikes += 1
         self.struck_at = scheduler.now
         self._places.add(batch)
-        if self.strikes > MAX_STRIKES:
+        self._last_struck = replica.hosts.host.name
+        if self.strikes > MAX_STRIKES and plant.kind not in OUTAGES:
             self._note_broken("no verdict", f"after {MAX_STRIKES} failures")
         text = "".join(scheduler.random.choices(string.ascii_letters, k=12))
         self.texts.add(text)
@@ -132,8 +139,16 @@ class Planted:
         plant = self._plant
         excluded = [hosts for hosts in cluster.allocations if hosts.is_excluded]
         is_host = plant.kind == "host"
-        if healthy := [each.host.name for each in excluded if not (is_host and each.host is self._host)]:
+        is_single = cluster.plan.config.monarch.num_replicas == 1
+        healthy = [each.host.name for each in excluded if not (is_host and each.host is self._host)]
+        if is_single and plant.kind in OUTAGES and healthy == [self._last_struck] and cluster.error is None:
+            self.outcome = "over with the only replica's move, and so taken for its host's"
+            return False
+        if healthy:
             self._note_broken("healthy host excluded", healthy)
+        if self._is_skipped and cluster.error is None:
+            self.outcome = "skipped by a returning replica"
+            return False
         if self._is_repaired or plant.kind in (*OUTAGES, "host") or not self.strikes:
             if cluster.error is not None:
                 self._note_broken("needless end", cluster.error)
@@ -142,7 +157,7 @@ class Planted:
             return False
         self._is_repaired = True
         verdict = cluster.controller.verdict
-        if plant.kind == "step" or cluster.plan.config.monarch.num_replicas == 1:  # its steps and batches are one
+        if plant.kind == "step" or is_single:  # its steps and batches are one
             self.outcome = "code"
             is_right = verdict is not None and (verdict.blame, verdict.failure.step) == (Blame.CODE, plant.step)
         else:

@@ -20,6 +20,7 @@ import numpy
 from monarch_titan.config.loader import load
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.events import CheckpointSaved, OuterStep, Quorum, ReplicasDiffer, SourceUsed
+from monarch_titan.control.reports import AtStep
 from monarch_titan.errors import RunFailed
 from monarch_titan.prepare import prepare
 from monarch_titan.training.state import rejoin
@@ -46,7 +47,10 @@ SILENT_FAULTS = {"freeze", "kill_controller", "lose_host", "preempt", "cut_link"
 GIVING_UP = ("could not take the state of a peer", "outer steps in a row did not commit")
 TIMEOUTS = ("no connection within", "Timed out")
 
-UNTRACED = {"AtStep", "Step", "Metrics", "WindowTimed", "BatchRead", "StateServed", "QuorumRequested", "QuorumFormed"}
+UNTRACED = {
+    *("AtStep", "BatchesLoaded", "Step", "Metrics", "WindowTimed", "BatchRead", "StateServed", "QuorumRequested"),
+    "QuorumFormed",
+}
 UNTRACED_FIELDS = {"time", "rank", "bytes", "location", "data", "state", "training_seconds", "time_saved"}
 
 
@@ -101,6 +105,8 @@ class _Run(Watcher):
         self._oracle = Oracle(self._note_broken, saves=history.option("checkpoint.enable"))
         self._triggers = Triggers(history.faults)
         self._planted = history.plant and Planted(history.plant, scheduler, self._note_broken)
+        self._begun = Counter()
+        """A shard and a batch -> the steps that were to train it."""
         self._clusters = []
         self._furthest = 0
         """The highest step that a replica has begun."""
@@ -161,7 +167,7 @@ class _Run(Watcher):
         if error is not None:
             if not isinstance(error, RunFailed):
                 self._note_broken("error in the controller", "".join(traceback.format_exception(error)))
-            elif not self._may_fail():
+            elif not (self._may_fail() or self._has_blocked_shard()):
                 self._note_broken("run failed", error)
             return False
         if not self._finished or self._result.broken:
@@ -171,6 +177,13 @@ class _Run(Watcher):
         self._oracle.note_end(finished, self._cluster.plan.saved.folder, self._history.option("dataloader.lengths"))
         self._trace(hashlib.sha256(finished[0].own.tobytes()).hexdigest())
         return not finished[0].is_interrupted
+
+    def _has_blocked_shard(self):
+        """Return whether the run has ended for a batch that it has begun twice, with all steps trained."""
+        verdict = self._cluster.controller.verdict
+        if verdict is None or not str(self._cluster.error).startswith("all steps are trained"):
+            return False
+        return sum(self._begun[verdict.failure.shard, batch] for batch in verdict.failure.batches) > 1
 
     def _may_fail(self):
         """Return whether "When all replicas fail" in docs/failures.md allows the run to fail now."""
@@ -222,6 +235,8 @@ class _Run(Watcher):
             shown = (f"{key}={value}" for key, value in values if key not in UNTRACED_FIELDS)
             self._trace(f"{name} {' '.join(shown)}")
         match message:
+            case AtStep():
+                self._begun.update((message.shard, batch) for batch in message.batches)
             case OuterStep(committed=True):
                 alive = (each for owner, each in self._outer_steps.items() if owner.process.is_alive)
                 self._oracle.note_commit(read(replica.trainer), max(alive, default=0))

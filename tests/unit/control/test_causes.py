@@ -1,6 +1,7 @@
 """The kind of an exception. The errors come from the real libraries wherever that is possible."""
 
 import errno
+import functools
 import http.server
 import io
 import json
@@ -41,7 +42,11 @@ def wrapped(error, wrapper=RuntimeError):
         (RuntimeError("Error while deserializing: Input/output error (os error 5)"), Kind.OUTAGE),
         (wrapped(KeyError("text")), Kind.MISTAKE),
         (ValueError("503 Server Error in line 3 of the ECC manual"), Kind.MISTAKE),
-        (torch.OutOfMemoryError("any text"), Kind.MISTAKE),
+        (torch.OutOfMemoryError("any text"), Kind.NO_MEMORY),
+        (RuntimeError("CUDA error: out of memory"), Kind.NO_MEMORY),
+        (OSError("AWS Error SLOW_DOWN during GetObject: SlowDown"), Kind.OUTAGE),
+        (BrokenPipeError(errno.EPIPE, "Broken pipe"), Kind.UNCLEAR),
+        (wrapped(ValueError("no row has the words Server Error")), Kind.MISTAKE),
         (torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered"), Kind.GPU_FAULT),
         (torch.AcceleratorError("HIP error: unspecified launch failure"), Kind.GPU_ERROR),
         (torch.AcceleratorError("CUDA error: device-side assert triggered"), Kind.GPU_ERROR),
@@ -71,6 +76,16 @@ def test_error_that_is_hidden_on_purpose_does_not_count():
 
     assert kind_of(raised_by(lambda: fail(hides=False))) is Kind.OUTAGE
     assert kind_of(raised_by(lambda: fail(hides=True))) is Kind.UNCLEAR
+
+
+def test_mistake_that_was_only_being_handled_does_not_count():
+    def miss_the_cache():
+        try:
+            return {}["kernel"]
+        except KeyError:
+            raise RuntimeError("any text")  # noqa: B904 (the fault of a call in that block)
+
+    assert kind_of(raised_by(miss_the_cache)) is Kind.UNCLEAR
 
 
 def test_cycle_of_causes_ends():
@@ -118,11 +133,24 @@ def test_refused_connection_is_an_outage_unless_a_worker_process_has_died():
         assert kind_of(wrapped(raised_by(multiprocessing.connection.Client, address))) is Kind.UNCLEAR
 
 
-class Unreadable(torch.utils.data.IterableDataset):
+class Failing(torch.utils.data.IterableDataset):
+    def __init__(self, read):
+        self._read = read
+
     def __iter__(self):
+        yield self._read()
+
+
+def in_worker(read):
+    loader = torch.utils.data.DataLoader(Failing(read), num_workers=1, timeout=60, multiprocessing_context="fork")
+    return raised_by(next, iter(loader))
+
+
+def test_outage_in_a_dataloaders_worker_keeps_its_kind(server):
+    def read():
         raise wrapped(OSError(errno.EIO, os.strerror(errno.EIO)), ValueError)
 
-
-def test_outage_in_a_dataloaders_worker_keeps_its_kind():
-    loader = torch.utils.data.DataLoader(Unreadable(), num_workers=1, timeout=60, multiprocessing_context="fork")
-    assert kind_of(raised_by(next, iter(loader))) is Kind.OUTAGE
+    assert kind_of(in_worker(read)) is Kind.OUTAGE
+    for get in (with_requests, with_urllib):
+        assert kind_of(in_worker(functools.partial(get, f"{server}/429"))) is Kind.OUTAGE
+    assert kind_of(in_worker(lambda: {}["text"])) is Kind.MISTAKE

@@ -54,7 +54,7 @@ def in_all(step, hosts, **fields):
 # The code
 
 
-@pytest.mark.parametrize("kind", [Kind.UNCLEAR, Kind.MISTAKE, Kind.GPU_ERROR, Kind.GPU_FAULT, Kind.NO_HOSTS])
+@pytest.mark.parametrize("kind", [kind for kind in Kind if kind is not Kind.OUTAGE])
 def test_one_replay_proves_the_code_whatever_the_error(kind):
     assert blames(at(741, "a", trained=740, kind=kind), at(741, "a", trained=240, kind=kind)) == ".c"
 
@@ -67,8 +67,9 @@ def test_one_replay_proves_the_code_whatever_the_error(kind):
         pytest.param([at(741, "a", trained=740, step_passed=True), at(741, "a", trained=240)], "..", id="passed since"),
         pytest.param([at(741, "a", trained=2)] * 4 + [at(741, "b", trained=2)], "....c", id="short replays need hosts"),
         pytest.param(in_all(741, "ab", trained=2) * 3, "....cc", id="and two repeats"),
-        pytest.param(in_all(741, "ab", kind=Kind.MISTAKE) * 2, "..cc", id="a type needs no control"),
-        pytest.param(in_all(None, "ab", kind=Kind.MISTAKE) * 2, "..cc", id="also at the start"),
+        pytest.param(in_all(741, "ab", trained=2, kind=Kind.MISTAKE) * 2, "..cc", id="a type saves one of them"),
+        pytest.param(in_all(741, "ab", kind=Kind.MISTAKE) * 3, "......", id="but not the control"),
+        pytest.param(in_all(1, "abc", kind=Kind.NO_MEMORY) * 5, "." * 15, id="another process holds the memory"),
         pytest.param(in_all(741, "abc") * 5, "." * 15, id="restarts from copies are no control"),
         pytest.param([at(741, "a", trained=240, kind=Kind.OUTAGE)] * 3, "ooo", id="an error of storage"),
         pytest.param([at(741, "a", trained=240, fault=StateFault.DIFFERS)] * 3, "...", id="a wrong state"),

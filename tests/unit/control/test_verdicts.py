@@ -7,9 +7,11 @@ import time
 import pytest
 
 from monarch_titan.control.copies import CopyLocation
+from monarch_titan.control.decision import Blame, Incident
 from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, RunEnding
 from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.reports import CopyKept
+from monarch_titan.control.verdict import SavedBatches, Verdict
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE
 from tests.support.controller import Saved, fail, needs_copy, settle, train
@@ -72,7 +74,7 @@ def test_replica_that_waits_for_a_peer_restarts(event):
     train(scenario, checkpoints=Saved(), **CLUSTER)
 
 
-@pytest.mark.parametrize(("times", "is_trained", "fails"), [(3, False, True), (3, True, False), (2, False, False)])
+@pytest.mark.parametrize(("times", "is_trained", "fails"), [(2, False, True), (2, True, False), (1, False, False)])
 def test_run_does_not_succeed_with_a_blocked_shard(times, is_trained, fails):
     async def scenario(run):
         await fail_at_batch_28(run, times)
@@ -80,7 +82,26 @@ def test_run_does_not_succeed_with_a_blocked_shard(times, is_trained, fails):
             run[1].begin(99, batch=29)
 
     blocked = "all steps are trained, but no replica has got past batch 28 of shard 1: it broke"
-    assert train(scenario).reason == (blocked if fails else None)
+    run = train(scenario)
+    assert run.reason == (blocked if fails else None)
+    assert (run.controller.verdict is not None) == fails, "a scheduler's retry would succeed"
+
+
+@pytest.mark.parametrize(
+    ("committed", "skip_data", "batches", "steps"),
+    [
+        pytest.param({14: [0]}, (), range(14, 15), 15, id="a checkpoint within the first window"),
+        pytest.param({0: [0], 10: [20], 20: [40]}, (), range(28, 30), 5, id="two batches in a step"),
+        pytest.param({14: []}, (), range(0), 1, id="no outer steps"),
+        pytest.param({14: []}, (14, 3), range(0), 4, id="a skip that was too short"),
+    ],
+)
+def test_steps_to_skip_count_from_the_checkpoints_last_outer_step(committed, skip_data, batches, steps):
+    saved = SavedBatches(skip_data)
+    for step, counts in committed.items():
+        saved.note_committed(step, counts)
+    verdict = Verdict(Blame.CODE, Incident(owner="replica0", step=15, batches=batches))
+    assert saved.steps_to_skip(verdict, 14, is_single=True) == steps
 
 
 @pytest.mark.parametrize("saves", [True, False])
