@@ -222,8 +222,9 @@ def _returns_at_its_step(failure: Incident, failures: list[Incident], run: Situa
     controlled = [each for each in repeats if each.trained]
     if _most_of_one_owner(controlled) >= REPEATS or any(map(_is_plain_mistake, controlled)):
         return True
-    has_no_control = failure.step is not None and failure.step <= run.saved + 1 and not failure.had_worked
-    has_no_control = has_no_control and failure.kind is not Kind.NO_MEMORY  # another process may free it
+    if failure.had_worked or failure.kind is Kind.NO_MEMORY:  # another process may hold the memory for a while
+        return False
+    has_no_control = failure.step is not None and failure.step <= run.saved + 1
     return has_no_control and host_sets >= HOST_SETS and _most_of_one_owner(repeats) >= BLIND_REPEATS
 
 

@@ -418,6 +418,8 @@ class Shards:
         if not trained:
             self.present.seek(max(loader_states.get(self.present.shard, [self.present.drawn])))
         self.present.began = self._consumed.counts[self.present.shard]
+        if not self._consumed.reads(self.present.shard):  # see ``rejoin``
+            self._needs_seek.add(self.present.shard)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the exact position within the current window."""

@@ -42,6 +42,8 @@ def draw(seed):
         options["fault_tolerance.semi_sync_method"] = "none"
     elif replicas > 1 or kind == "network" or rng.random() < 0.5:
         options |= {"fault_tolerance.enable": True, "fault_tolerance.sync_steps": window}
+    else:
+        options["fault_tolerance.enable"] = False
     if rng.random() < 0.3:
         options["monarch.recovery.copy_interval"] = 0
     if rng.random() < 0.15:
@@ -149,6 +151,10 @@ class Planted:
         if self._is_skipped and cluster.error is None:
             self.outcome = "skipped by a returning replica"
             return False
+        if is_host and str(cluster.error).startswith("all steps are trained") and not self._is_repaired:
+            self._is_repaired = True
+            self.outcome = "its shard was still blocked at the last step"
+            return True
         if self._is_repaired or plant.kind in (*OUTAGES, "host") or not self.strikes:
             if cluster.error is not None:
                 self._note_broken("needless end", cluster.error)
@@ -161,7 +167,7 @@ class Planted:
             self.outcome = "code"
             is_right = verdict is not None and (verdict.blame, verdict.failure.step) == (Blame.CODE, plant.step)
         else:
-            self.outcome = "data" if verdict is not None and verdict.blame is Blame.DATA else "blocked shard"
+            self.outcome = "blocked shard" if str(cluster.error).startswith("all steps are trained") else "data"
             is_right = f"batch {plant.step - 1} of shard {plant.of}" in str(cluster.error)
         if not is_right:
             self._note_broken("wrong verdict", cluster.error)

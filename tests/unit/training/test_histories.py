@@ -377,6 +377,13 @@ def test_run_blames_the_planted_cause(plant, options, outcome):
     assert holds(History(options=PLANTED | options, plant=plant, timing=QUICK_START)).outcome == outcome
 
 
+def test_replica_that_resumes_without_its_shard_loses_no_batch():
+    """It heals while the run ends, and saves before an outer step has given its shard back."""
+    options = {"fault_tolerance.semi_sync_method": "none", "training.steps": 70, "checkpoint.interval": 12}
+    history = History(options=options, plant=Plant("batch", 10, "crash"), timing=Timing(step=4.0, copy=0.02))
+    assert holds(history).outcome == "data"
+
+
 def test_planted_outage_finds_a_run_that_ends_needlessly(monkeypatch):
     monkeypatch.setattr("monarch_titan.control.decision._is_excused", lambda *_: False)
     plant = Plant("storage", 15, at=("launched", "forward"), seconds=1800)
