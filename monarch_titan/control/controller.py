@@ -551,7 +551,12 @@ class Controller:
         raise RunFailed(self._describe_verdict() or self._fatal)
 
     async def _fail_once_copy_is_saved(self) -> None:
-        await self._changes.until(lambda: any(each.attempt.saves_only and each.held for each in self._records))
+        """The peers keep their hosts meanwhile, so the run does not wait in a queue for that copy."""
+
+        def is_over(record: ReplicaRecord) -> bool:
+            return record.attempt.saves_only and (record.held or record.queued)
+
+        await self._changes.until(lambda: any(map(is_over, self._records)))
         raise RunFailed(self._describe_verdict())
 
     def _describe_verdict(self) -> str:

@@ -104,8 +104,8 @@ def test_steps_to_skip_count_from_the_checkpoints_last_outer_step(committed, ski
     assert saved.steps_to_skip(verdict, 14, is_single=True) == steps
 
 
-@pytest.mark.parametrize("saves", [True, False])
-def test_code_verdict_restarts_the_last_replica_alone_to_save_its_copy(saves):
+@pytest.mark.parametrize("end", ["saves", "fails", "needs hosts"])
+def test_code_verdict_restarts_the_last_replica_alone_to_save_its_copy(end):
     async def scenario(run):
         for has_copy in (False, True):
             for replica in range(2):
@@ -117,15 +117,19 @@ def test_code_verdict_restarts_the_last_replica_alone_to_save_its_copy(saves):
             await fail(run, 0)
             await fail(run, 1)
         assert run[1].launch.saves_only and needs_copy(run[1].launch) and run[0].stopped
-        if saves:
+        if end == "saves":
             save(run, 1, 44)
-        else:
+        elif end == "fails":
             await fail(run, 1)
+        else:
+            run.controller._records[1].enter_queue()
+            await settle()
+            assert run.task.done()
 
     run = train(scenario, num_replicas=2, min_replicas=1, checkpoints=Saved(), load_step=20)
     assert run.reason == (
         "the code fails each time at step 45: it broke. "
-        f"Repair it and repeat the command, which resumes from step {44 if saves else 20}"
+        f"Repair it and repeat the command, which resumes from step {44 if end == 'saves' else 20}"
     )
 
 
