@@ -220,7 +220,8 @@ def _returns_at_its_step(failure: Incident, failures: list[Incident], run: Situa
     if host_sets == 1:
         return False
     controlled = [each for each in repeats if each.trained]
-    if _most_of_one_owner(controlled) >= REPEATS or any(map(_is_plain_mistake, controlled)):
+    replayed = [each for each in controlled if each.returns > at_step[0].returns]
+    if _most_of_one_owner(controlled) >= REPEATS or any(map(_is_plain_mistake, replayed)):
         return True
     if failure.had_worked or failure.kind is Kind.NO_MEMORY:  # another process may hold the memory for a while
         return False
@@ -289,7 +290,7 @@ def _most_of_one_owner(failures: list[Incident]) -> int:
 
 
 def _is_plain_mistake(failure: Incident) -> bool:
-    """Return whether the type of the error rules out an outage, so that one short replay is enough."""
+    """Return whether the type of the error rules out an outage, so that one replay from a checkpoint is enough."""
     return failure.kind is Kind.MISTAKE and failure.fault is None
 
 

@@ -67,7 +67,12 @@ def test_one_replay_proves_the_code_whatever_the_error(kind):
         pytest.param([at(741, "a", trained=740, step_passed=True), at(741, "a", trained=240)], "..", id="passed since"),
         pytest.param([at(741, "a", trained=2)] * 4 + [at(741, "b", trained=2)], "....c", id="short replays need hosts"),
         pytest.param(in_all(741, "ab", trained=2) * 3, "....cc", id="and two repeats"),
-        pytest.param(in_all(741, "ab", trained=2, kind=Kind.MISTAKE) * 2, "..cc", id="a type saves one of them"),
+        pytest.param(in_all(741, "ab", trained=2, kind=Kind.MISTAKE) * 2, "....", id="also with a type"),
+        pytest.param(
+            [each for n in range(2) for each in in_all(741, "ab", trained=2, kind=Kind.MISTAKE, returns=n)],
+            "..cc",
+            id="which saves one after a return to the checkpoint",
+        ),
         pytest.param(in_all(741, "ab", kind=Kind.MISTAKE) * 3, "......", id="but not the control"),
         pytest.param(in_all(1, "abc", kind=Kind.NO_MEMORY) * 5, "." * 15, id="another process holds the memory"),
         pytest.param(in_all(741, "abc") * 5, "." * 15, id="restarts from copies are no control"),
