@@ -273,7 +273,7 @@ class Controller:
 
         if (delay := self._policy.delay(record.failures)) > 0:
             await self._changes.until(is_urgent, within=delay)
-        await self._changes.until(lambda: is_urgent() or self._failures.may_restart(record))
+        await self._changes.until(lambda: is_urgent() or self._failures.wait_is_over(record))
 
     async def _attempt(self, record: ReplicaRecord, action: Action) -> Action:
         """Run one attempt of a replica, from launch to cleanup, and return the next action."""
@@ -616,7 +616,7 @@ class Controller:
             raise RunFailed(f"hosts that could not reach the controller stopped the run at step {ends[0].step}")
         if not ends[0].interrupted and (blocked := self._failures.blocked()) is not None:
             self.verdict = Verdict(Blame.DATA, blocked)
-            self._failures.clear_hosts_of(blocked)
+            self._failures.readmit_hosts_of(blocked)
             where = batches_of(blocked)
             raise RunFailed(f"all steps are trained, but no replica has got past {where}: {blocked.cause}")
         self._run_is_over = True

@@ -41,7 +41,7 @@ NO_BATCHES = range(0)
 
 
 class Blame(Enum):
-    NOBODY = ""
+    UNKNOWN = ""
     """Nothing is proven yet."""
     CODE = "code"
     DATA = "data"
@@ -186,7 +186,7 @@ def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> De
     elif bad_hosts := _hosts_that_fail_most(failure, failures, run):
         blame = Blame.HOST
     else:
-        blame = Blame.NOBODY
+        blame = Blame.UNKNOWN
 
     action = _action(failure, failures, run, blame, excused=excused)
     moves = action is Action.REALLOCATE and run.has_hosts and failure.fault is not StateFault.BAD_HOST
@@ -199,7 +199,7 @@ def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> De
         counts=not excused,
         doubts_copy=not (is_innocent or ends_run),
         saves_only=ends_run and action is Action.RESPAWN,
-        awaits_peer=blame is Blame.NOBODY and action is not Action.GIVE_UP and _needs_control(failure, failures, run),
+        awaits_peer=blame is Blame.UNKNOWN and action is not Action.GIVE_UP and _needs_control(failure, failures, run),
         may_return=not ends_run and _may_return(failure, earlier, run, excused=excused),
     )
 

@@ -1,4 +1,4 @@
-"""Excludes the hosts that a decision suspects, and clears them if the failure turns out to have another cause."""
+"""Excludes the hosts that a decision suspects, and readmits them if the failure turns out to have another cause."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Exclusions:
             self._open[failure.owner].append(_Suspicion(failure, hosts, is_doubtful=failure.owner in self._in_outage))
 
     def settle(self, owner: str) -> None:
-        """Clear the doubtful suspects of an owner whose consecutive failures have ended."""
+        """Readmit the doubtful suspects of an owner whose consecutive failures have ended."""
         self._in_outage.discard(owner)
         for each in self._open.pop(owner, ()):
             if each.is_doubtful and each.failure.kind is not Kind.GPU_FAULT:
@@ -59,8 +59,8 @@ class Exclusions:
             else:
                 self._settled.append(each)
 
-    def clear_for(self, failure: Incident) -> None:
-        """Clear the suspects of a failure that the code or the data has caused, and of its earlier appearances."""
+    def readmit_for(self, failure: Incident) -> None:
+        """Readmit the suspects of a failure that the code or the data has caused, and of its earlier appearances."""
         for each in itertools.chain(*self._open.values()):
             each.hosts.readmit()
         for each in self._settled:

@@ -1,4 +1,4 @@
-"""Gathers the facts about each failure, asks ``control.decision``, and excludes or clears the hosts that it names."""
+"""Gathers the facts about each failure, asks ``control.decision``, and excludes or readmits the hosts that it names."""
 
 from __future__ import annotations
 
@@ -98,11 +98,11 @@ class Failures:
         untrained = [each for each in self._open if each.batches and not each.batch_passed]
         return next((each for each in reversed(untrained) if sum(map(each.has_batch_of, untrained)) > 1), None)
 
-    def clear_hosts_of(self, failure: Incident) -> None:
-        """Clear the hosts that were suspected of a failure which the code or the data has caused."""
-        self._exclusions.clear_for(failure)
+    def readmit_hosts_of(self, failure: Incident) -> None:
+        """Readmit the hosts that were suspected of a failure which the code or the data has caused."""
+        self._exclusions.readmit_for(failure)
 
-    def may_restart(self, record: ReplicaRecord) -> bool:
+    def wait_is_over(self, record: ReplicaRecord) -> bool:
         """Return False while a replica carries out ``Decision.awaits_peer``, and its peers can do without it."""
         if (wait := self._waits.get(record.name)) is None:
             return True
@@ -177,7 +177,7 @@ class Failures:
             self._exclusions.carry_out(incident, decision, hosts)
         if decision.blame.ends_run:
             self._has_verdict = True
-            self.clear_hosts_of(incident)
+            self.readmit_hosts_of(incident)
         return decision
 
     def _advice(self, failures: int, cause: str) -> tuple[Action, str]:
@@ -239,5 +239,5 @@ class Failures:
             suspects=frozenset(suspects),
             had_worked=True,
             progress=self._patience.furthest,
-            returns=self._restart.returns,
+            returns=self._restart.return_count,
         )

@@ -11,7 +11,7 @@ from monarch_titan.control.folder.checkpoint_files import SKIP_DATA
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The failure that has ended a run. With ``Blame.NOBODY``, it had no repeat that proves its cause."""
+    """The failure that has ended a run. With ``Blame.UNKNOWN``, it had no repeat that proves its cause."""
 
     blame: Blame
     failure: Incident
@@ -22,7 +22,7 @@ class Verdict:
         return self.failure.may_be_users and self.failure.trained > 0
 
     def describe(self, saved: int, skips: int | None) -> str:
-        """Return the finding, its proof, and how to go on.
+        """Return the place of the failure, its error, and how to go on.
 
         Args:
             saved: the step of the newest checkpoint.

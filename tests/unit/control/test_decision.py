@@ -86,7 +86,7 @@ def test_code_needs_a_repeat_and_a_control(failures, expected):
 
 def test_first_step_after_a_checkpoint_is_the_codes_without_a_control():
     results = decisions(*in_all(501, "abc") * 4, saved=500)
-    assert [each.blame for each in results] == [Blame.NOBODY] * 9 + [Blame.CODE] * 3
+    assert [each.blame for each in results] == [Blame.UNKNOWN] * 9 + [Blame.CODE] * 3
     assert not any(each.suspects for each in results)
 
 
@@ -112,7 +112,7 @@ def test_batch_that_fails_twice_on_other_hosts_which_train_is_the_datas():
 def test_two_bad_hosts_in_a_row_are_not_the_data_and_a_peer_decides():
     failures = [at(29 + number, host, batch=28) for number, host in enumerate("aaaabb")]
     results = decisions(*failures, at(121, "p", owner="peer", trained=120, batch=28), **PEERS_TRAIN)
-    assert [each.blame for each in results] == [Blame.NOBODY] * 6 + [Blame.DATA]
+    assert [each.blame for each in results] == [Blame.UNKNOWN] * 6 + [Blame.DATA]
     assert [each.awaits_peer for each in results] == [False] * 5 + [True, False]
 
 
@@ -143,7 +143,7 @@ def test_starts_that_fail_everywhere_are_an_outage_that_costs_no_host_and_no_cop
 def test_only_replica_tries_other_hosts_before_it_stays():
     results = decisions(*(at(None, host) for host in "aaaabbbbcccccccc"), is_single=True)
     assert [each.suspects for each in results if each.action is Action.REALLOCATE] == [{"a"}, {"b"}]
-    assert [each.blame for each in results] == [Blame.NOBODY] * 4 + [Blame.OUTAGE] * 12
+    assert [each.blame for each in results] == [Blame.UNKNOWN] * 4 + [Blame.OUTAGE] * 12
 
 
 @pytest.mark.parametrize("situation", [{"has_trained": False}, {"is_stopping": True}, {"is_finishing": True}])
@@ -172,7 +172,7 @@ def spread(hosts, **fields):
 
 def test_host_that_keeps_failing_is_excluded_whatever_progress_lies_between():
     results = decisions(*spread(["ab"] * 4, rank=1), failures=1)
-    assert [each.blame for each in results] == [Blame.NOBODY] * 3 + [Blame.HOST]
+    assert [each.blame for each in results] == [Blame.UNKNOWN] * 3 + [Blame.HOST]
     assert (results[-1].action, results[-1].suspects) == (Action.REALLOCATE, {"b"})
 
 
