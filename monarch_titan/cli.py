@@ -71,6 +71,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         arguments = sys.argv[1:]
     if arguments and arguments[0] in RENAMED_COMMANDS:
         arguments = [RENAMED_COMMANDS[arguments[0]], *arguments[1:]]
+    sys.path.insert(0, os.getcwd())  # like python -m, to find the user's configuration functions and TorchTitan
     parser = _parser()
     if "_ARGCOMPLETE" in os.environ:
         import argcomplete
@@ -88,7 +89,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if names_a_run and (untested_packages := versions.untried()):
         print(f"{PROGRAM}: {versions.repair(untested_packages)}", file=sys.stderr)
     set_gpu_environment()
-    sys.path.insert(0, os.getcwd())  # like python -m, to find the user's configuration functions
     # Keep library logs off the terminal until the run has opened its log files.
     logging.getLogger().addHandler(logging.NullHandler())
     # On torch 2.13, importing torchao triggers a warning of this logger.

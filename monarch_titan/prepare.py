@@ -58,6 +58,7 @@ from monarch_titan.titan.changed_defaults import with_version
 from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.export import is_exportable
 from monarch_titan.titan.tokenizer import is_stock
+from monarch_titan.titan.user_code.calls import keeping_run_folder
 from monarch_titan.titan.user_code.packing import require_packable
 from monarch_titan.training.trainer import MonarchTrainer
 
@@ -110,6 +111,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
     saved = saved_run(unresolved)
     folder = saved.folder
     with _lock_folder(unresolved, folder), contextlib.closing(saved), contextlib.ExitStack() as stack:
+        stack.enter_context(keeping_run_folder(folder.path))
         with keeping_hosts(folder.path):
             last_failure = LastFailure.read(folder.last_failure)
             _require_no_retry(last_failure, folder)

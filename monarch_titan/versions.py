@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib.metadata
+import importlib.util
 import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -14,8 +15,11 @@ from packaging.version import Version
 
 from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.released import VERSION
+from monarch_titan.stock import file_hash, releases
 
 NAME = "monarch-titan"
+
+TORCHTITAN = "torchtitan"
 
 NIGHTLY = "torchft-nightly"
 """TorchFT's development builds, which have a name of their own."""
@@ -99,12 +103,50 @@ def check_working_directory() -> None:
     )
 
 
+def torchtitan_folder() -> Path | None:
+    """Return the folder from which TorchTitan is imported."""
+    spec = importlib.util.find_spec(TORCHTITAN)
+    return Path(spec.origin).parent if spec is not None and spec.origin else None
+
+
+def torchtitan_clone() -> Path | None:
+    """Return that folder if it is not the installed package, whose metadata then says nothing about it."""
+    folder = torchtitan_folder()
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        if folder == importlib.metadata.distribution(TORCHTITAN).locate_file(TORCHTITAN):
+            return None
+    return folder
+
+
+def _nearest_release(folder: Path) -> str:
+    """Return the supported release whose top-level modules differ least from those in a folder."""
+    present = {f"torchtitan.{each.stem}" for each in folder.iterdir()}
+
+    def differences(version: str) -> int:
+        release = releases()[version]
+        return len(present ^ {name for name in (*release.stock, *release.others) if name.count(".") == 1})
+
+    return min(releases(), key=differences)
+
+
+def torchtitan_fork() -> Path | None:
+    """Return that folder if a stock module of the nearest release is missing or edited there."""
+    if (folder := torchtitan_folder()) is None:
+        return None
+    for module, released in releases()[_nearest_release(folder)].stock.items():
+        package, *names = module.split(".")
+        path = folder.joinpath(*names)
+        if package == TORCHTITAN and file_hash(path / "__init__.py" if path.is_dir() else f"{path}.py") != released:
+            return folder
+    return None
+
+
 def torchtitan() -> int:
-    """Return 3 or 4, for the supported version of TorchTitan that is nearest to the installed one.
+    """Return 3 or 4, for the supported version of TorchTitan that is nearest to the imported one.
 
     Raises ConfigError if TorchTitan cannot run on the installed torch.
     """
-    titan = _installed("torchtitan")
+    titan = _nearest_release(clone) if (clone := torchtitan_clone()) else _installed("torchtitan")
     torch = _installed("torch")
     if titan is None or Version(titan).release < (0, 4):
         return 3

@@ -18,9 +18,9 @@ from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
 from monarch_titan.actors.replica_processes import ReplicaProcesses
-from monarch_titan.actors.trainer import Setup
+from monarch_titan.actors.trainer import Question, Setup
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
-from monarch_titan.control.events import Event, FallbackUsed, LighthouseStarted, Step
+from monarch_titan.control.events import CodeWarning, Event, FallbackUsed, LighthouseStarted, Step
 from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.control.reports import Report
 from monarch_titan.host.forkserver import PRELOADED, bootstrap_command
@@ -31,6 +31,8 @@ from monarch_titan.runtime import stop_signals
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.titan import installed
+from monarch_titan.titan.user_code.agreement import FileScan, FileVersions, LoadedFiles, RankValues
+from monarch_titan.titan.user_code.calls import drawn_paths
 from monarch_titan.titan.user_code.packing import Program, pack
 
 if TYPE_CHECKING:
@@ -77,6 +79,9 @@ class MonarchCluster:
         self._log = log
         self._program = Program.running()
         self._pickled = pack(config, self._program)
+        self._values = RankValues(drawn_paths(config))
+        self._files = FileVersions()
+        self._files.warning(FileScan(config.torchtitan.module).new_files())
         self._modules = PRELOADED if preload else ()
         self._local: HostServices | None = None
         """The services of a local run. On a cluster, each host's agent has its own."""
@@ -116,10 +121,18 @@ class MonarchCluster:
     async def forward_reports(self, receive: Callable[[Event | Report], None]) -> None:
         """Call ``receive`` with every message of the trainers; never returns."""
         while True:
-            message = await self._reports.recv()
-            if isinstance(message, Step):
-                self._grace.note_step(message.step)
-            receive(message)
+            match message := await self._reports.recv():
+                case Question(report, port):
+                    port.return_undeliverable = False  # the rank may have died meanwhile
+                    self._values.ask(report, port.send)
+                case LoadedFiles():
+                    if warning := self._files.warning(message):
+                        receive(CodeWarning(reason=warning))
+                case Step():
+                    self._grace.note_step(message.step)
+                    receive(message)
+                case _:
+                    receive(message)
 
     # Calls from the controller ---------------------------------------------------------------------------------------
 

@@ -12,9 +12,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from monarch.actor import Actor, Port, concurrent_endpoint, current_rank
+from monarch.actor import Actor, Channel, Port, concurrent_endpoint, current_rank
 from setproctitle import setproctitle
 
 from monarch_titan import upstream
@@ -38,6 +38,9 @@ from monarch_titan.runtime.rotation import Log
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import RETRANSMIT_SECONDS
 from monarch_titan.titan import compat, installed
+
+if TYPE_CHECKING:
+    from monarch_titan.titan.user_code.agreement import FileScan, OwnValues, Values
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -68,6 +71,14 @@ class Setup:
         return run.spare(self.spare or 0) if launch is None else run.replica(launch.replica)
 
 
+@dataclass(frozen=True, slots=True)
+class Question:
+    """A rank's report of its values, with the port for the controller's answer."""
+
+    report: OwnValues
+    port: Port[Any]
+
+
 def log_path(folder: Path, rank: int) -> Path:
     """Return the path of a rank's log."""
     return folder / f"rank_{rank}.log"
@@ -87,6 +98,8 @@ class TrainerActor(Actor):
         self.actor_context: contextvars.Context | None = None
         """The context variables of the endpoint that trains."""
         self.log: Log | None = None
+        self.files: FileScan | None = None
+        """Only the first rank of each host has one."""
         self.backlog = EventBacklog(setup.dump_folder, setup.controller_timeout_seconds + RETRANSMIT_SECONDS)
         # build() and train() must share one thread: torch keeps modes of autograd and of device meshes per thread.
         self.thread = ThreadPoolExecutor(1, thread_name_prefix="trainer")
@@ -100,6 +113,7 @@ class TrainerActor(Actor):
     async def train(self) -> Cause | None:
         """Train until released. Return the cause of a failure, or None on success."""
         self.actor_context = contextvars.copy_context()
+        self.answer_port, self.answers = Channel.open()
         if AGENT_SOCKET in os.environ:
             self.following = asyncio.create_task(follow_agent(os.environ[AGENT_SOCKET], self._end_as_orphan))
         with upstream.signal_handlers_skipped(self._warn_of_handler):
@@ -115,6 +129,7 @@ class TrainerActor(Actor):
     def _build(self, folder: Path) -> Any:
         import monarch_titan.host.preload  # noqa: F401
         from monarch_titan.titan.observability import limit_structured_log, number_traces_by
+        from monarch_titan.titan.user_code.agreement import FileScan
         from monarch_titan.titan.user_code.calls import ELASTIC
         from monarch_titan.titan.user_code.unpacking import check_patches, unpack
         from monarch_titan.training.trainer import rank_of
@@ -130,7 +145,9 @@ class TrainerActor(Actor):
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(0 if launch is None else launch.attempt)
         installed.compat().start_logging()
         limit_structured_log(self.setup.log_bytes)
-        config = unpack(self.setup.config, self._warn)
+        config = unpack(self.setup.config, self.setup.dump_folder, self._agree, self._warn)
+        if os.environ["LOCAL_RANK"] == "0":
+            self.files = FileScan(config.torchtitan.module)
         config.dump_folder = str(folder)
         compat.start_structured_log(config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
@@ -142,6 +159,10 @@ class TrainerActor(Actor):
         check_patches(self.setup.config, self._warn)
         number_traces_by(lambda: rank_of(trainer).step, config)
         return trainer
+
+    def _agree(self, report: OwnValues) -> Values:
+        self._send(Question(report, self.answer_port))
+        return self.answers.recv().get()
 
     def _warn(self, reason: str) -> None:
         logging.getLogger(__name__).warning(reason)
@@ -176,10 +197,20 @@ class TrainerActor(Actor):
 
     def _report(self, message: Event | Report) -> None:
         """Send a message to the controller, from any thread. Monarch queues it while the controller is away."""
-        with self.port_lock:
-            self.port.send(message)
+        self._send(message)
         if isinstance(message, Event):
             self.backlog.add(message)
+
+    def _send(self, message: object) -> None:
+        with self.port_lock:
+            self.port.send(message)
+
+    async def _report_files(self, files: FileScan, interval: float) -> None:
+        """Report the user's files as they are imported. Reading them may block, so it is apart from the heartbeats."""
+        while True:
+            if files.is_due and (report := await run_in_thread(files.new_files)).hashes:
+                self._send(report)
+            await asyncio.sleep(interval)
 
     async def _end_as_orphan(self) -> bool:
         busy = self.runner.end_as_orphan()
@@ -221,6 +252,8 @@ class TrainerActor(Actor):
                 port.send(progress.heartbeat())
 
         progress.announce_with(send)
+        if self.files is not None:
+            self.reporting_files = asyncio.create_task(self._report_files(self.files, interval))
         while True:
             send()
             if self.log is not None:

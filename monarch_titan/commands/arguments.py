@@ -19,6 +19,7 @@ from typing import Any, NoReturn
 from monarch_titan import versions
 from monarch_titan.errors import ConfigError, RunFailed, message_of
 from monarch_titan.runtime.files import escape_unencodable
+from monarch_titan.titan import installed
 
 PROGRAM = "monarch-titan"
 
@@ -43,7 +44,8 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
     """Call a command and return its exit code, reporting expected errors in one line."""
     escape_unencodable()
     try:
-        return function(argument)
+        with installed.explaining_forks():
+            return function(argument)
     except ConfigError as error:
         return fail(error, 2)
     except RunFailed as failure:

@@ -257,7 +257,9 @@ def print_validation(result: Validation, source: str, console: Console, *, all_k
     console.print(Text(f"written for {result.dialect}{model}"), soft_wrap=True)
     if options is not None:
         batch = f": {options.step_batch} sequences of {options.seq_len:,} tokens per step and replica"
-        line = f"runs on TorchTitan {versions.running('torchtitan')}{batch if options.is_language_model else ''}"
+        clone = versions.torchtitan_clone()
+        release = f"from {clone}" if clone else versions.running("torchtitan")
+        line = f"runs on TorchTitan {release}{batch if options.is_language_model else ''}"
         console.print(Text(line), soft_wrap=True)
     shown = [row for row in result.rows if all_keys or row.status != "applied" or row.reason]
     for row in sorted(shown, key=lambda row: row.status in ("not applied", "refused")):

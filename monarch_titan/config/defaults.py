@@ -7,7 +7,16 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan.config.legacy import LEGACY_SOURCE
-from monarch_titan.config.origins import CHECKPOINTS, FUNCTION, NESTEROV, RANKS, REPEATED, SYNC_STEPS, VALIDATION
+from monarch_titan.config.origins import (
+    CALLBACKS,
+    CHECKPOINTS,
+    FUNCTION,
+    NESTEROV,
+    RANKS,
+    REPEATED,
+    SYNC_STEPS,
+    VALIDATION,
+)
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import DAY, SECTIONS, FaultTolerance, Monarch
@@ -40,8 +49,9 @@ def derive_defaults(config: MonarchTrainer.Config, sources: Mapping[str, str]) -
 
 
 def has_replica_options(config: MonarchTrainer.Config) -> bool:
-    """Return whether an option of ``REPLICA_SECTIONS`` is changed."""
-    return (config.monarch, config.fault_tolerance) != (Monarch(), FaultTolerance())
+    """Return whether an option of ``REPLICA_SECTIONS`` other than ``CALLBACKS`` is changed."""
+    default = Monarch(**{name: getattr(config.monarch, name) for name in CALLBACKS})
+    return (config.monarch, config.fault_tolerance) != (default, FaultTolerance())
 
 
 def needs_checkpoints(config: MonarchTrainer.Config, sources: Mapping[str, str]) -> bool:

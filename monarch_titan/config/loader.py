@@ -19,7 +19,7 @@ from monarch_titan.config import legacy, published
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options, needs_checkpoints
 from monarch_titan.config.notes import notes
-from monarch_titan.config.origins import REPLICA_SECTIONS, record_loading, sources_in, values_of
+from monarch_titan.config.origins import CALLBACKS, REPLICA_SECTIONS, record_loading, sources_in, values_of
 from monarch_titan.config.previous import previous_in
 from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
 from monarch_titan.errors import ConfigError, WrongKey
@@ -120,6 +120,7 @@ def _resumes_uncompiled(given: SourcedValue) -> bool:
     return run is not None and not run.value(COMPILE)
 
 
+@installed.explaining_forks()
 def load_given(given: SourcedValue) -> Loaded:
     """Build the configuration from options with native or legacy names."""
     reinterpreted = [item.note for _, item in leaves(given) if item.note]
@@ -234,7 +235,11 @@ def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
     expect_replica(base, given)
     with _located_in(given.value["torchtitan"]):
         config = base_config(base)
-    if not (given.value.keys() & REPLICA_SECTIONS or has_replica_options(config)):
+    sections = given.value.keys() & REPLICA_SECTIONS
+    table = given.value["monarch"].value if "monarch" in sections else None
+    if isinstance(table, dict) and table and table.keys() <= set(CALLBACKS):
+        sections.remove("monarch")
+    if not (sections or has_replica_options(config)):
         config.fault_tolerance = FaultTolerance(enable=False)  # no replica option is set: plain TorchTitan
         config.torchtitan = base.with_origins(Origins(enabling=REPLICA_SECTIONS))
     return config

@@ -14,7 +14,7 @@ from monarch_titan.config.timeouts import contradictions
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.schedulers import kubernetes, skypilot
 from monarch_titan.options.given import lookup
-from monarch_titan.titan import installed
+from monarch_titan.titan import installed, torchft_trainer
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -41,6 +41,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *checkpoint_delay_notes(config),
         *installed.rules().notes(config),
         *titan.published_notes(config),
+        *torchft_trainer.notes(),
         *download_notes(config),
         *dataset_notes(config),
         *validation_notes(config),

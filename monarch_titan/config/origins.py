@@ -30,6 +30,9 @@ VALIDATION = "validator.freq"
 REPLICA_SECTIONS = ("fault_tolerance", "monarch")
 """Sections in which any option enables fault tolerance."""
 
+CALLBACKS = ("callbacks", "callback_options")
+"""The options of ``[monarch]`` that are exempt from that: a callback must not change the optimizer."""
+
 TITAN_OPTIONS = COLLECTIVE_TIMEOUTS | {
     ASSETS: "tokenizer_folder",
     CHECKPOINTS: "checkpoints",

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan.config.defaults import FOLLOWS, derive_defaults, has_replica_options, needed_ranks
 from monarch_titan.config.origins import (
     ASSETS,
+    CALLBACKS,
     CORRECTED,
     ENABLE,
     PYTHON,
@@ -92,12 +93,15 @@ def _choose_fault_tolerance(config: MonarchTrainer.Config, by_program: set[str],
     origins = config.torchtitan.origins
     section = config.fault_tolerance
     before = section.enable
-    causes = [option for option in by_program if option.partition(".")[0] in (origins.enabling or REPLICA_SECTIONS)]
+    enabling = by_program - {f"monarch.{name}" for name in CALLBACKS}
+    causes = [option for option in enabling if option.partition(".")[0] in (origins.enabling or REPLICA_SECTIONS)]
     enable = bool(causes) or (not origins.loaded and has_replica_options(config))
-    if enable != before and previous.step:
+    if (enable != before or config.monarch.callbacks) and previous.step:  # a callback has enabled it before 0.5.0
         enable = lookup(previous.config(), ENABLE, before)
     section.enable = enable or config.monarch.data_shards > 1
     if section.enable == before or config.monarch.data_shards > 1:
+        return []
+    if section.enable and not causes:
         return []
     if section.enable:
         return [f"{ENABLE} = true, because {min(causes)} is set; to train like plain TorchTitan, set it to false"]

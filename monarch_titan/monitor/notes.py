@@ -287,7 +287,8 @@ def skip_option(checkpoint: int, step: int) -> str:
 def _outer_step(event: events.OuterStep, run: RunState) -> Lines:
     replica = _replica(run, event.replica)
     if is_refused(event):
-        if event.error != events.HAS_OUTLIER and run.outliers.is_new(event):  # an outlier has its own line
+        has_other_line = event.error in (events.HAS_OUTLIER, events.OTHER_STEPS)  # of the outlier, or of the save
+        if not has_other_line and run.outliers.is_new(event):
             yield "warning", f"the sum at step {event.step} is repeated, and no work is lost: {event.error}"
         return
     if not event.committed:
@@ -322,9 +323,10 @@ def _resumed(event: events.Resumed, run: RunState) -> Lines:
 def _replica_started(event: events.ReplicaStarted, run: RunState) -> Lines:
     first = not any(replica.attempts for replica in run.replicas.values())
     if first and run.started is not None and (tokens := run.started.rank_tokens):  # the first step may take minutes
+        total = tokens * run.started.ranks_per_replica * run.started.num_replicas
         slow = run.started.device == "cpu" and tokens >= SLOW_CPU_TOKENS
         hint = "; on a CPU, a smaller training.local_batch_size or training.seq_len makes it faster" if slow else ""
-        yield "info", f"training started, {tokens:,} tokens per rank and step{hint}"
+        yield "info", f"training started, {total:,} tokens per step of all replicas, {tokens:,} per rank{hint}"
     if event.spare is not None:
         yield "good", f"spare {event.spare} replaces replica {event.replica}"
 

@@ -1,19 +1,15 @@
-"""Tell TorchTitan's code from a project's own, about which this package's rules and estimates may be wrong."""
+"""Keeps this package's rules and estimates away from a project's own code, about which they may be wrong."""
 
 from __future__ import annotations
 
 import contextlib
-import inspect
 import traceback
 from collections.abc import Generator
 from typing import Any
 
 from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.runtime.user_code import is_users
+from monarch_titan.stock import is_stock, is_stock_module
 from monarch_titan.titan.compat import owner
-
-EXPERIMENTS = "torchtitan.experiments."
-"""The prefix of TorchTitan's experiments. They shard and train in their own ways, so they count as a user's code."""
 
 
 class InspectionFailed(ConfigError):
@@ -34,23 +30,10 @@ def inspecting(consequence: str = "") -> Generator[None]:
         raise InspectionFailed(f"{start}{one_line(error)}") from error
 
 
-def _is_known_module(name: str) -> bool:
-    return not (is_users(name) or name.startswith((EXPERIMENTS, "torchtitan_recipes.")))
-
-
-def is_known(code: Any) -> bool:
-    """Return whether a function or a class is TorchTitan's or this package's, and none of its methods is patched."""
-    if not isinstance(code, type):
-        return inspect.isfunction(code) and _is_known_module(code.__globals__.get("__name__", ""))
-    bases = [base for base in code.__mro__ if base.__module__.startswith("torchtitan.")]
-    members = [getattr(member, "__func__", member) for base in bases for member in vars(base).values()]
-    return _is_known_module(code.__module__) and all(map(is_known, filter(inspect.isfunction, members)))
-
-
-def builds_known(section: Any) -> bool:
-    """Return ``is_known`` for the class that a configuration builds."""
+def builds_stock(section: Any) -> bool:
+    """Return ``is_stock`` for the class that a configuration builds."""
     try:
-        return is_known(owner(type(section)))
+        return is_stock(owner(type(section)))
     except AttributeError:  # TorchTitan takes any object with a method build
         return False
 
@@ -63,6 +46,6 @@ def has_own_overrides(config: Any) -> bool:
 def may_work_in_trainer(error: BaseException) -> bool:
     """Return whether an error, or its cause, was raised below a project's own code or for lack of a GPU."""
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if "torch.cuda" in modules or not all(map(_is_known_module, modules)):
+    if "torch.cuda" in modules or not all(map(is_stock_module, modules)):
         return True
     return error.__cause__ is not None and may_work_in_trainer(error.__cause__)

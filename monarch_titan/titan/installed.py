@@ -6,12 +6,16 @@ Each module is imported on first use, because TorchTitan takes seconds to load.
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable, Iterable, Mapping
+import sys
+from collections.abc import Callable, Generator, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from monarch_titan import versions
+from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.stock import releases
 from monarch_titan.titan.names import name_in_0_4
 
 if TYPE_CHECKING:
@@ -27,6 +31,29 @@ if TYPE_CHECKING:
 def version() -> str:
     """Return the folder for the installed TorchTitan: ``v3`` or ``v4``."""
     return f"v{versions.torchtitan()}"
+
+
+@contextlib.contextmanager
+def explaining_forks() -> Generator[None]:
+    """Replace any error by a ConfigError that says so, if this package cannot work with the imported TorchTitan."""
+    try:
+        yield
+    except Exception:
+        if "torchtitan" in sys.modules and (folder := versions.torchtitan_fork()):
+            _require_adapter(folder)
+        raise
+
+
+def _require_adapter(fork: Path) -> None:
+    try:
+        trainer()
+        options()
+        rules()
+    except ConfigError:
+        raise
+    except Exception as error:
+        rule = f"must be release {' or '.join(releases())}, or a fork of one"
+        raise ConfigError(f"the TorchTitan in {fork} {rule}; here its import fails with {one_line(error)}") from error
 
 
 def option_name(option: str) -> str:

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan.runtime.user_code import users_methods
+from monarch_titan.stock import users_methods
 from monarch_titan.titan import installed
 from monarch_titan.titan.warm_up import replaced
 

@@ -13,9 +13,10 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError, did_you_mean, message_of, one_line
 from monarch_titan.options.given import SourcedValue, leaves, lookup
-from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm
+from monarch_titan.options.sections import Base
 from monarch_titan.released import MOVED_CONFIGS
-from monarch_titan.runtime.user_code import is_users
+from monarch_titan.stock import is_stock_module
+from monarch_titan.titan import torchft_trainer
 from monarch_titan.titan.user_code.calls import Call, can_be_repeated, user_module
 from monarch_titan.versions import running
 
@@ -24,8 +25,6 @@ BYTE_TOKENIZER = "byte_tokenizer"
 
 LOCAL_TEXT = "local_text"
 """The dataset name that selects the loader of local text files."""
-
-TORCHFT_TRAINER = "torchtitan.experiments.torchft.trainer"
 
 
 def with_current_module(base: Base) -> Base:
@@ -62,11 +61,10 @@ def find_module(module: str, prefixes: Iterable[str]) -> ModuleType:
 
 
 def _import(name: str) -> ModuleType:
-    if not can_be_repeated(name):
-        return importlib.import_module(name)
     record = user_module(name)
     module = record.run(lambda: importlib.import_module(name))
-    record.imported = name
+    if can_be_repeated(name):
+        record.imported = name
     return module
 
 
@@ -75,8 +73,9 @@ def call_function(
 ) -> Any:
     """Call a configuration function inside ``context()``, with those of the offered arguments that it accepts."""
     module = registry.__name__
-    function: Any = getattr(registry, name, None) if is_users(module) else vars(registry).get(name)
-    if not (_needs_no_arguments(function) if is_users(module) else makes_config(function)):
+    is_stock = is_stock_module(module)
+    function: Any = vars(registry).get(name) if is_stock else getattr(registry, name, None)
+    if not (makes_config(function) if is_stock else _needs_no_arguments(function)):
         functions = [name for name, member in vars(registry).items() if makes_config(member)]
         raise ConfigError.about("torchtitan.config", f"{module} has no function {name!r}{nearest(name, functions)}")
     accepted = inspect.signature(function).parameters
@@ -143,25 +142,17 @@ def extended(
         owner: returns the trainer class of a configuration class.
         without_torchft: returns the sections to replace in a configuration of TorchTitan's TorchFT trainer.
     """
-    from torchtitan.config.override import derive
     from torchtitan.trainer import Trainer
 
     require_trainer_config(config)
     trainer = owner(type(config))
-    if trainer.__module__ != TORCHFT_TRAINER:
-        cls = extend(trainer, type(config)).Config
-        if isinstance(config, cls):
-            return config
-        return cls(**{f.name: getattr(config, f.name) for f in dataclasses.fields(config) if f.init})
-    torchft = config.fault_tolerance
-    shared = {each.name for each in dataclasses.fields(FaultTolerance)} & {f.name for f in dataclasses.fields(torchft)}
-    return derive(
-        config,
-        extend(Trainer, Trainer.Config).Config,
-        **without_torchft(config),
-        fault_tolerance=FaultTolerance(**{name: getattr(torchft, name) for name in shared - {"process_group"}}),
-        float8_comm=Float8Comm(between_replicas=torchft.should_quantize),
-    )
+    values = {each.name: getattr(config, each.name) for each in dataclasses.fields(config) if each.init}
+    if torchft_trainer.is_used_by(config):
+        kind = Trainer.Config if torchft_trainer.is_part(type(config)) else type(config)
+        values |= without_torchft(config) | torchft_trainer.our_sections(config)
+        return extend(Trainer, kind).Config(**values)
+    cls = extend(trainer, type(config)).Config
+    return config if isinstance(config, cls) else cls(**values)
 
 
 def for_debugging(config: Any) -> Any:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.runtime.user_code import is_users, package_of
+from monarch_titan.stock import is_stock_module, package_of
 from monarch_titan.titan import compat, installed
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.user_code.patches import find_patches, modules_in
@@ -53,7 +53,7 @@ def _need_for_fsdp(trainer: Any, config: TrainerConfig) -> str | None:
     groups = trainer.recorded_options["optimizer"]["param_groups"]
     overrides = [entry if isinstance(entry, str) else entry[0] for entry in config.override.imports]
     modules = {*_modules(trainer.trainer), *_modules(config), *overrides}
-    foreign = sorted(name for name in modules if is_users(name) or package_of(name) in UNTESTED)
+    foreign = sorted(name for name in modules if not is_stock_module(name) or package_of(name) in UNTESTED)
     reasons = {
         "its model": not type(options.model).__module__.startswith(MODELS),
         "training.dtype": config.training.dtype != "float32",  # FSDP casts to float32 for the computation

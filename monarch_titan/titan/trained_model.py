@@ -17,6 +17,7 @@ from torchtitan.config import Configurable
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
+from monarch_titan.stock import has_released_name, is_stock_module
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.hf.backend import is_backend
@@ -26,9 +27,6 @@ from monarch_titan.titan.hf.transformers_config import try_describe
 
 RECORD = "trained_model"
 """The key among a checkpoint's options."""
-
-STOCK_PACKAGES = frozenset({"torchtitan", "torch", "torchao", "monarch_titan", "abc", "builtins", "typing"})
-"""The packages whose modules compute what ``transformers`` does for the same weights."""
 
 
 FORMULAS = re.compile("Norm|RoPE|Sigmoid|Softmax|GLU|SiLU|GELU")
@@ -88,7 +86,7 @@ def model_record(model: Any) -> dict[str, Any]:
 def _own_modules(modules: Mapping[str, tuple[Any, type]]) -> Iterator[str]:
     for name, (_, kind) in modules.items():
         for base in kind.__mro__:
-            if base.__module__.partition(".")[0] not in STOCK_PACKAGES:
+            if not (is_stock_module(base.__module__) or has_released_name(base.__module__)):
                 yield f"{name or 'the model'} is a {base.__module__}.{base.__qualname__}, which transformers lacks"
 
 

@@ -16,7 +16,7 @@ from torchtitan.components.loss import CrossEntropyLoss
 
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
-from monarch_titan.runtime.user_code import users_methods
+from monarch_titan.stock import users_methods
 from monarch_titan.titan import compat, cpu, installed
 from monarch_titan.titan.contract import BuildShard, ModelExport
 from monarch_titan.titan.hf.export import Export
@@ -169,7 +169,7 @@ class BaseAdapter:
         """Note that the forward and backward passes of a step begin."""
         self._rank_loss = None
 
-    def check_last_step(self) -> None:
+    def check_last_step(self, *, is_last: bool) -> None:
         """Raise FloatingPointError between two steps if one is known to have diverged."""
 
     def users_methods(self) -> dict[str, str]:
@@ -177,7 +177,7 @@ class BaseAdapter:
         return users_methods(type(self.trainer))
 
     def unused_methods(self) -> dict[str, str]:
-        """Return name -> successor for the methods of a plain trainer that were written for another TorchTitan."""
+        """Return name -> successor for a plain trainer's methods for another TorchTitan that have not run."""
         return {}
 
     def train_state(self) -> Any:

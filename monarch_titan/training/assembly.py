@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan.runtime.user_code import users_methods
+from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Exporter, TrainerConfig
 from monarch_titan.titan.local_text import FINGERPRINTS
@@ -100,6 +100,7 @@ def build_loop(
         if from_step == context.sources.load_step:
             data.skip(skipped_steps * built.step_batches)
     may_cut = bool(sync.window and monarch.recovery.window_factor and monarch.global_batch != "fixed")
+    may_cut = may_cut and not clock.passes_all_steps
     return Loop(
         context=context,
         monarch=monarch,
@@ -148,7 +149,7 @@ def _peer_sync(
     guard = None if config.monarch.recovery.outliers == "off" else _guard(config, manager, clock, data, built)
     frozen = frozen_parameters(built.model_parts, built.optimizers)
     layers = {type(module) for model in built.model_parts for module in model.modules()}
-    has_user_code = built.has_user_code or any(map(users_methods, layers))
+    has_user_code = built.has_user_code or not all(map(is_stock, layers))
     if config.fault_tolerance.semi_sync_method == "none":
         return GradientSync(
             manager,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -32,11 +32,26 @@ class StepCounter(Protocol):
 
 
 class Clock:
-    """Moves the step and the end of one rank. All ranks of a replica make the same calls, except ``request``."""
+    """Moves the step and the end of one rank. All ranks of a replica make the same calls, except ``request``.
 
-    def __init__(self, counter: StepCounter, options: TitanOptions) -> None:
+    Args:
+        on_skip: given for a trainer that has to pass every step number, and called if it cannot.
+        hides_stop: whether ``training.steps`` keeps its value at an interruption, as under torchrun.
+    """
+
+    def __init__(
+        self,
+        counter: StepCounter,
+        options: TitanOptions,
+        *,
+        on_skip: Callable[[], None] | None = None,
+        hides_stop: bool = False,
+    ) -> None:
         self._counter = counter
         self._options = options
+        self._on_skip = on_skip
+        self.hides_stop = hides_stop
+        self._hidden_end: int | None = None
         self.schedule_steps = 0
         """Length of the learning-rate schedule. An early end does not change it."""
         self.interrupted = False
@@ -95,8 +110,15 @@ class Clock:
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
             self._counter.lr_schedulers.step()
 
+    @property
+    def passes_all_steps(self) -> bool:
+        """Whether the replica must wait, train or take a peer's state where it would skip steps."""
+        return self._on_skip is not None
+
     def skip(self, steps: int) -> None:
         """Advance by steps that this replica does not train."""
+        if steps > 0 and self._on_skip is not None:
+            self._on_skip()
         for _ in range(steps):
             self._counter.step += 1
             self.pass_step()
@@ -105,7 +127,7 @@ class Clock:
 
     @property
     def last_step(self) -> int:
-        return self._options.steps
+        return self._options.steps if self._hidden_end is None else self._hidden_end
 
     @property
     def at_end(self) -> bool:
@@ -114,7 +136,9 @@ class Clock:
 
     def end_at(self, step: int, *, interrupted: bool) -> None:
         """Set the last step of this start, and ``interrupted``."""
-        self._options.steps = step
+        self._hidden_end = step if interrupted and self.hides_stop else None
+        if self._hidden_end is None:
+            self._options.steps = step
         self.interrupted = interrupted
 
     def end_here(self, *, interrupted: bool) -> None:

@@ -55,6 +55,11 @@ REPLACED = (
     "was replaced during training, so its position is lost in a failure: change the data inside the first dataloader"
 )
 BEYOND_END = "continues beyond training.steps, where each step is treated as the last and is slow: raise training.steps"
+OUTSIDE_UPDATE = "steps an optimizer outside self.train_step(), where no replica averages or counts that update"
+LATE_WEIGHTS = "loads its initial weights after it has begun, so the callbacks' on_begin has seen others: load first"
+MISSED_STEPS = (
+    "has missed step numbers in a replica that had no data or had to follow its peers: test self.step with >=, not =="
+)
 NO_POSITION = "is empty, so the data begins anew after each failure: return the position"
 
 

@@ -137,6 +137,11 @@ class CommittedBatches:
             if ended:
                 rows[shard, COLUMNS] = 1
 
+    def requests(self, tail: torch.Tensor) -> list[GlobalRequest]:
+        """Return the members' requests in the summed tails."""
+        rows = tail.view(len(self.counts), -1).tolist()
+        return [GlobalRequest.merge([(code, lr_factor)]) for _, _, code, lr_factor, *_ in rows if code]
+
     def read(self, tail: torch.Tensor, skipped: Collection[int] = (), *, undone: bool = False) -> GlobalRequest:
         """Update counts and owners from the summed tails of a committed outer step, and return its merged request.
 

@@ -145,9 +145,11 @@ class Progress:
         self._waited = 0.0
         self._compiled_at = -math.inf
         begin = self._begin(Phase.STEP)
-        with self.spending(TimeCategory.TRAINING):
-            yield
-        duration = self._begin(Phase.PAUSE) - begin - self._waited
+        try:
+            with self.spending(TimeCategory.TRAINING):
+                yield
+        finally:
+            duration = self._begin(Phase.PAUSE) - begin - self._waited
         limit = self._step_limit()
         is_usual = self._warm and self._compiled_at < begin
         if is_usual and (limit is None or duration <= limit):  # a stalled step must not raise the limit

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -21,18 +21,27 @@ from monarch_titan import titan, upstream
 from monarch_titan.control.copies import CopyLost, StateFault
 from monarch_titan.control.events import WriteFailed
 from monarch_titan.errors import one_line
-from monarch_titan.runtime.user_code import users_methods
+from monarch_titan.stock import is_stock, users_methods
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import BuildShard, TitanOptions, TrainerConfig
 from monarch_titan.titan.precision import keep_precision
 from monarch_titan.titan.trainer import TITAN_STATES
 from monarch_titan.training.assembly import Components, build_loop
+from monarch_titan.training.batch_feed import BatchFeed
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints.background import REPLICA
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.checkpoints.user_classes import for_replica, unused_methods
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.code_checks import BEYOND_END, NO_LOSS, NOT_BUILT, OTHER_CHECKPOINTER, CodeChecks
+from monarch_titan.training.code_checks import (
+    BEYOND_END,
+    LATE_WEIGHTS,
+    MISSED_STEPS,
+    NO_LOSS,
+    NOT_BUILT,
+    OTHER_CHECKPOINTER,
+    CodeChecks,
+)
 from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.data_shards import (
     Loaders,
@@ -49,7 +58,6 @@ from monarch_titan.training.replica_data import TrainStep
 from monarch_titan.training.state.healing import trainer_parts
 from monarch_titan.training.state.registered import Registered
 from monarch_titan.training.step_vote import StepVote
-from monarch_titan.training.steps import Steps
 from monarch_titan.training.sync.base import NO_TOKENS, StepTokens
 from monarch_titan.training.sync.quorum import ReplicaManager, StateIsWrong
 from monarch_titan.training.tensors import on_all_ranks
@@ -57,8 +65,16 @@ from monarch_titan.training.validation import divide_validation
 
 logger = logging.getLogger(__name__)
 
-STEP_METHODS = {"train_step", "forward_backward_step", "forward_backward"}
+STEP_METHODS = {"train", "train_step", "forward_backward_step", "forward_backward"}
 """A user's version of these may change the weights before the optimizer does."""
+
+
+class StepHooks(Protocol):
+    """What a rank needs of ``training.steps.Steps``, which calls it."""
+
+    feed: BatchFeed
+
+    def note_gradients(self) -> None: ...
 
 
 class Rank(titan.Adapter):
@@ -70,16 +86,28 @@ class Rank(titan.Adapter):
         place: tells this rank which replica it belongs to. None under torchrun, which trains a single replica.
         is_plain: whether the trainer is a *plain trainer*: a subclass of TorchTitan's that is not written for this
             package.
+        extends_ours: whether it is a subclass that is written for this package.
     """
 
-    def __init__(self, trainer: Any, config: TrainerConfig, place: Assignment | None, *, is_plain: bool) -> None:
+    steps: StepHooks
+
+    def __init__(
+        self, trainer: Any, config: TrainerConfig, place: Assignment | None, *, is_plain: bool, extends_ours: bool
+    ) -> None:
         super().__init__(trainer, is_plain=is_plain)
+        self._extends_ours = extends_ours
         self.place = place
         self.context: ReplicaContext | None = None
         self.manager: ReplicaManager | None = None
         self.loop: Loop | None = None
         self.methods = self.users_methods()
         """The trainer's methods that the user has written, by name."""
+        classes = type(trainer).__mro__
+        below_ours = classes[classes.index(titan.Trainer) + 1 :]
+        self.plain_methods = {name for base in below_ours for name in users_methods(base)}
+        """Those that MonarchTrainer's methods call: of a plain trainer, of a fork, and patches."""
+        self.is_stock = not (is_plain or self.methods or "build" in users_methods(type(config)))
+        """Whether the trainer is exactly the code that this package is tested with. Only that gets shortcuts."""
         self.checks = CodeChecks(None, self.methods)
         self.is_built = False
         """Whether ``build`` has finished. A plain trainer's constructor may take a warm-up step before that."""
@@ -95,7 +123,6 @@ class Rank(titan.Adapter):
         self._reporter: StepReporter | None = None
         self._missed_logs = 0
         self._has_begun = False
-        self.steps = Steps(self)
 
     @functools.cached_property
     def options(self) -> TitanOptions:
@@ -104,7 +131,13 @@ class Rank(titan.Adapter):
 
     @functools.cached_property
     def clock(self) -> Clock:
-        return Clock(self, self.options)
+        if self.is_stock:
+            return Clock(self, self.options)
+
+        def warn() -> None:
+            self.checks.warn("train_step", MISSED_STEPS)
+
+        return Clock(self, self.options, on_skip=warn, hides_stop=not self._extends_ours)
 
     def build(self, construct: Callable[[], None], config: TrainerConfig) -> None:
         """Run the trainer's constructor. For a replica, that calls ``_on_process_group`` and then ``_open_data``."""
@@ -191,10 +224,10 @@ class Rank(titan.Adapter):
     def _compile_kernels(self, build: BuildShard, place: Assignment) -> None:
         """Take the slow part of the first step before any peer waits for this replica.
 
-        A subclass is not built yet at this point, so its first step stays slow.
+        A user's trainer is not built yet at this point, so its first step stays slow.
         """
         compiles = upstream.accelerator() is not None or self.options.compiled
-        if self._has_custom_trainer or not (compiles and self.config.fault_tolerance.enable):
+        if not self.is_stock or not (compiles and self.config.fault_tolerance.enable):
             return
         # The ranks of a spare get their assignment at different times, but must all take the same decision.
         no_rank_has_connected = on_all_ranks(self.context is None, self.device)
@@ -230,7 +263,7 @@ class Rank(titan.Adapter):
             return
         self._has_begun = True
         clock = self.clock
-        self._check_components()
+        has_not_loaded = self._check_components()
         self.follow_schedules()
         clock.start()
         if (context := self.context) is None:
@@ -251,6 +284,8 @@ class Rank(titan.Adapter):
             is_due = self.validator.should_validate
             self.validator.should_validate = lambda step: not clock.went_back and is_due(step)
         loop.recover()
+        if has_not_loaded and self.replica_checkpoints is not None:
+            self._expect_late_load(self.replica_checkpoints, loop)
         # The recovery may have included an outer step. The peers save after it if that is due, so do the same.
         if context.saves_only or (loop.sync.window and (clock.committed or clock.interrupted)):
             self.save_checkpoint()
@@ -261,17 +296,26 @@ class Rank(titan.Adapter):
         seed_step = -context.attempt if loop.sync.needs_peer_state else self.step
         self._randomness.begin(context.replica, seed_step)
 
-    def _check_components(self) -> None:
-        """Load the checkpoint if the trainer has not, and warn about the user's methods that will not run."""
-        for method, successor in self.unused_methods().items():
-            self.checks.warn(method, f"is never called by TorchTitan 0.4: override {successor} instead")
+    def _check_components(self) -> bool:
+        """Warn about the checkpointer's methods that will not run. Returns whether the loop has not loaded yet."""
         if self.context is None or not self.options.checkpoints:
-            return
+            return False
         if self.replica_checkpoints is None:
             self.checks.refuse("__init__", OTHER_CHECKPOINTER)
         for method in unused_methods(self.replica_checkpoints):
             self.checks.warn(method, "is not used for a replica's checkpoints, which have their own writer")
-        self.replica_checkpoints.load_if_skipped(loop_loads=self.steps.loop_loads)
+        return self.replica_checkpoints.load_if_skipped()
+
+    def _expect_late_load(self, checkpoints: ReplicaCheckpoints, loop: Loop) -> None:
+        """Let a ``load`` between now and the first step act as under torchrun: set the initial weights, or the data."""
+
+        def take_initial_weights() -> None:
+            if checkpoints.load_initial_weights():
+                loop.sync.start_from_parameters()
+                if self.config.monarch.callbacks:
+                    self.checks.warn("train", LATE_WEIGHTS)
+
+        checkpoints.expect_late_load(loop.data.bookmark() if self.step else take_initial_weights)
 
     def _components(self) -> Components:
         in_use = [(dataloader, loaders) for dataloader, loaders in self._opened if dataloader is self.dataloader]
@@ -313,7 +357,8 @@ class Rank(titan.Adapter):
         Args:
             wanted: the result of this trainer's own ``should_continue_training``.
         """
-        self.check_last_step()
+        self.check_last_step(is_last=self.clock.at_end)
+        wanted = wanted and not (self.clock.interrupted and self.clock.at_end)
         if self.stepped and self.replica_checkpoints is not None:
             self.replica_checkpoints.save_if_skipped()
         if "should_continue_training" in self.methods and not self.has_peers:
@@ -356,6 +401,8 @@ class Rank(titan.Adapter):
             self.stepped = True
             # TorchTitan recognizes its first step by the number, so it would miss that step after healing.
             self.use_training_timeouts()
+            for method, successor in self.unused_methods().items():
+                self.checks.warn(method, f"is never called by TorchTitan 0.4: override {successor} instead")
 
     def _inner_step(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
         monarch = self.config.monarch
@@ -379,7 +426,7 @@ class Rank(titan.Adapter):
         assert self.loop is not None
         # A user's step may have changed the state by now, and so may any hook of a registered object.
         overrides_step = any(name in self.methods for name in STEP_METHODS)
-        may_have_changed = overrides_step or self.steps.has_own_loop or bool(self._user_states.names())
+        may_have_changed = overrides_step or bool(self._user_states.names())
         loss = StepLoss(self.loss_share(), self.loss_tokens)
         self.loop.after_backward(self._step_tokens(), loss, state_is_unchanged=not may_have_changed)
 
@@ -424,13 +471,9 @@ class Rank(titan.Adapter):
     @property
     def has_user_code(self) -> bool:
         """Whether a user's trainer, callback, optimizer or validator may read or change the state after a step."""
-        validator = self.options.validates and not type(self.validator).__module__.startswith("torchtitan.")
-        optimizers = any(users_methods(type(each)) for each in (self.optimizers, *self.optimizers.optimizers))
-        return self._has_custom_trainer or bool(self.config.monarch.callbacks) or validator or optimizers
-
-    @property
-    def _has_custom_trainer(self) -> bool:
-        return self.is_plain or bool(self.methods)
+        parts = [self.optimizers, *self.optimizers.optimizers, *([self.validator] if self.options.validates else [])]
+        is_all_stock = self.is_stock and all(is_stock(type(each)) for each in parts)
+        return not is_all_stock or bool(self.config.monarch.callbacks)
 
     def _overridable(self, method: str) -> Any:
         """Return a method of this class, or the version that a subclass of MonarchTrainer has."""

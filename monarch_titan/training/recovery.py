@@ -28,6 +28,7 @@ from monarch_titan.training.state.peer_status import (
     SHARD_TAKEN,
     WINDOW_OVER,
     PeerStatus,
+    is_worth_waiting,
     obstacle,
     slowest,
     snapshot_step,
@@ -41,6 +42,7 @@ logger = logging.getLogger(__name__)
 
 EVERY_STEP = "the peers average their gradients at every step"
 NO_ANSWER = "no running peer answers"
+ALL_STEPS = "a trainer with its own code skips no steps, and the peers would wait too long"
 LEFT = "the peers have taken an outer step since"
 
 Reading = Callable[[], contextlib.AbstractContextManager[Received]]
@@ -152,9 +154,12 @@ class Recovery:
         self._slots.protect(_newest(places).slot)  # a state that is received must not overwrite the newest copy
         if not (labels := [label for label in places if label.step >= source.min_step]):
             raise Unusable("older than the checkpoint")
-        if heals and not (labels := _with_state_of(self._rejoin().settled_peer(), labels)):
+        peer = self._rejoin().settled_peer() if heals else None
+        if heals and not (labels := _with_state_of(peer, labels)):
             raise Unusable(LEFT)
         label = _newest(labels)
+        if peer is not None and self._clock.passes_all_steps and not is_worth_waiting(peer, label.step):
+            raise Unusable(ALL_STEPS)
         with self._on_all_ranks(functools.partial(self._slots.read, places[label])) as received:
             self._table.load(Use.OWN_COPY, received.parts)
         self._slots.protect(label.slot)
@@ -211,6 +216,8 @@ class Recovery:
     def _rejoin(self, *, heals: bool = False) -> Rejoin:
         if self._window is None:
             raise Unusable(EVERY_STEP)
+        if heals and self._clock.passes_all_steps:
+            raise Unusable(ALL_STEPS)
         if heals and not self._monarch.recovery.heal_within_window:
             raise Unusable("monarch.recovery.heal_within_window is false")
         return self._window

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -56,6 +57,10 @@ class ReplicaData:
             start = Position(shard=0, drawn=0, state=self._dataloader.state_dict())
             deque(self.loaders.skip(batches, count, start, self._dataloader.state_dict), maxlen=0)
         train_step(batches)
+
+    def bookmark(self) -> Callable[[], None]:
+        """Return a function that goes back to the present position."""
+        return functools.partial(self._dataloader.load_state_dict, copy.deepcopy(self._dataloader.state_dict()))
 
     def next_batches(self, count: int) -> tuple[int, range]:
         """Return the shard and the numbers of the next batches. There are none without peers, or at the shard's end."""
@@ -157,6 +162,10 @@ class SharedData(ReplicaData):
     def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
         deque(self._skip_ahead(self.batches), maxlen=0)
         train_step(self.batches)
+
+    def bookmark(self) -> Callable[[], None]:
+        shard = self.batches.present
+        return functools.partial(shard.return_to, shard.position())
 
     def skip(self, batches: int) -> None:
         self.consumed.skip_until = [count + batches for count in self.consumed.counts]

@@ -2,6 +2,9 @@
 
 That order is: ``should_continue_training``, count the step, ``train_step`` with its batches and its gradients, save. A
 user's loop or step may leave out any of these calls but ``train_step``. The next call then makes up for it.
+
+Nothing here reads a user's code. Any ``train`` that is not stock is followed like a loop of the user's own, and an
+overridden ``train_step`` counts as the whole inner step until it is seen to call ``MonarchTrainer``'s.
 """
 
 from __future__ import annotations
@@ -10,32 +13,38 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from typing import Any
 
 import torch
 
 from monarch_titan import titan
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
-from monarch_titan.runtime.user_code import is_users_function, names_in, replaces, users_methods
+from monarch_titan.stock import is_running, is_stock
 from monarch_titan.training import code_checks
 from monarch_titan.training.batch_feed import BatchFeed
 from monarch_titan.training.own_loop import OwnCount
+from monarch_titan.training.rank import Rank
 
 
 class _Ended(BaseException):
-    """Raised to break out of a user's loop that would train beyond the last step."""
+    """Raised to break out of a user's loop that would train beyond the last step, or take a stop for the end."""
 
 
 class _EpochEnded(Exception):
     """Carries the end of the data to a user's loop, which may begin another epoch."""
 
 
-class Steps:
-    """The hooks in the loop of one trainer. ``rank`` is its ``training.rank.Rank``."""
+class _TakenInside(BaseException):
+    """Leaves the inner step around a user's ``train_step``, which has taken a whole one through ours."""
 
-    def __init__(self, rank: Any) -> None:
+
+class Steps:
+    """The hooks in the loop of one trainer."""
+
+    def __init__(self, rank: Rank) -> None:
         self._rank = rank
-        self.has_own_loop = replaces(type(rank.trainer).__mro__, "train")
+        self._has_own_train = "train" in rank.methods
         self._generate = getattr(rank.trainer, rank.generator_names()[0])
         self.feed = BatchFeed(self._generate, rank.progress, rank.open_iterator, self._draw)
         self._count: OwnCount | None = None
@@ -53,16 +62,22 @@ class Steps:
         self._has_gradients = False
         self._has_drawn = False
         self._draws = 0
-        self._takes_users_step = False
-        """Whether ``take`` gets a user's ``train_step``, which may do anything before and after the passes."""
+        self._in_users_step = False
+        """Whether the passes are in a user's ``train_step``, which may do anything before and after them."""
         self._awaits_batch = False
+        self._awaits_super = False
+        """Whether a subclass's ``train_step`` is running as the inner step."""
+        self._calls_super = False
+        """Whether that method has been seen to call MonarchTrainer's."""
+        self._outside_update: int | None = None
+        """The step number at which ``train`` has stepped an optimizer itself, since the last ``train_step``."""
+        self._was_idle = False
 
-    def install(self, *, skips_super: bool) -> None:
-        """Wrap the trainer's methods. ``skips_super``: its ``train_step`` does not call MonarchTrainer's."""
+    def install(self, *, is_overridden: bool) -> None:
+        """Wrap the trainer's methods. ``is_overridden``: its ``train_step`` is not MonarchTrainer's."""
         rank = self._rank
-        self._takes_users_step = skips_super or (rank.is_plain and "train_step" in rank.methods)
-        if skips_super:
-            rank.enclose("train_step", self.take)
+        if is_overridden:
+            rank.enclose("train_step", self._take_whole)
         rank.enclose("train_step", self._called_by_loop)
         rank.enclose("train", self.train)
         rank.enclose("should_continue_training", self._should_continue)
@@ -101,41 +116,28 @@ class Steps:
         stack.callback(setattr, self, "_thread", None)
         if rank.context is None:
             return
-        if self.has_own_loop:
-            self._follow_own_loop()
+        if self._has_own_train:
+            loaded = rank.context.sources.load_step or 0
+            self._count = OwnCount(rank.clock, rank.checks, rank.loop_step_increment, loaded)
             stack.enter_context(self.feed.serving(rank.dataloader))
         if rank.methods:  # a user's method may step an optimizer itself
             for optimizer in rank.optimizers.optimizers:
                 stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
-        if self._takes_users_step:
+        if "train_step" in rank.methods:
             last = rank.optimizers.optimizers[-1]
             stack.enter_context(last.register_step_post_hook(self._after_update))
 
-    @property
-    def loop_loads(self) -> bool:
-        """Whether the loop loads a checkpoint as TorchTitan's does, judging by the names that its code uses."""
-        rank = self._rank
-        overridden = users_methods(type(rank.checkpointer))
-        if "load_checkpoint" in rank.methods or "load" in overridden or "_load" in overridden:
-            return False
-        loops = (vars(kind).get("train") for kind in type(rank.trainer).__mro__)
-        names = {name for loop in loops if is_users_function(loop) for name in names_in(loop)}
-        calls_load = "load_checkpoint" in names or names.issuperset(["checkpointer", "load"])
-        return calls_load or not self.has_own_loop
-
-    def _follow_own_loop(self) -> None:
-        rank = self._rank
-        self.has_own_loop = True
-        self._count = OwnCount(rank.clock, rank.checks, rank.loop_step_increment, rank.context.sources.load_step or 0)
-
     def _should_continue(self, method: Callable[[], bool]) -> bool:
+        clock = self._rank.clock
         if self._thread is None or self._in_step:
             return method()
-        if self._step_follows is not None:
-            wanted = method()
-            # A replica with peers cannot stop alone, so the earlier decision stands.
-            return self._step_follows and (wanted or self._rank.has_peers)
-        return self._prepare_next_step(method)
+        if self._step_follows is None:
+            follows = self._prepare_next_step(method)
+        else:  # a replica with peers cannot stop alone, so the earlier decision stands
+            follows = (method() or self._rank.has_peers) and self._step_follows
+        if not follows and clock.hides_stop and clock.interrupted and not self._has_finished:
+            raise _Ended
+        return follows
 
     def _prepare_next_step(self, is_wanted: Callable[[], bool] | None = None) -> bool:
         """Return whether another step follows, and prepare it, once."""
@@ -145,7 +147,7 @@ class Steps:
             with self._count.between_steps() if self._count else contextlib.nullcontext():
                 rank.begin_training()
                 self._step_follows = rank.continues(wanted=is_wanted() if is_wanted else not rank.clock.at_end)
-        return bool(self._step_follows)
+        return self._step_follows
 
     def _finish(self) -> None:
         rank = self._rank
@@ -171,11 +173,13 @@ class Steps:
             raise titan.Trainer.DataExhausted
 
         def count_idle_step(_: Iterator[Any]) -> None:
-            rank.context.idle = True
-            rank.clock.pass_step()
+            loop.context.idle = True
+            clock.pass_step()
 
         rank = self._rank
         clock = rank.clock
+        assert rank.loop is not None
+        loop = rank.loop
         if rank.has_peers:
             rank.checks.warn("train", code_checks.EARLY_RETURN)
         clock.request(ends=True)
@@ -187,12 +191,10 @@ class Steps:
         clock.move_to(self._last_finished_step)
         while not clock.at_end:
             # An outer step needs at least one inner step in its window.
-            needs_step = rank.loop.sync.window and not rank.loop.sync.has_local_steps
+            needs_step = loop.sync.window and not loop.sync.has_local_steps
             clock.move_to(clock.step + rank.loop_step_increment)
             with rank.counting_step():
-                rank.loop.step(
-                    count_idle_step if needs_step else end_the_data, self.feed.own, must_save_now=lambda: True
-                )
+                loop.step(count_idle_step if needs_step else end_the_data, self.feed.own, must_save_now=lambda: True)
         rank.save_checkpoint()
 
     # A step ----------------------------------------------------------------------------------------------------------
@@ -202,15 +204,12 @@ class Steps:
         if self._in_step or not rank.is_built:
             return train_step(*arguments, **keywords)
         is_replica = rank.context is not None and self._thread is not None
-        # TorchTitan's loop asks whether to continue before its first step. A loop that has not asked is a user's.
-        has_not_asked = self._step_follows is None and not rank.stepped
-        if is_replica and has_not_asked and not self.has_own_loop:
-            self._follow_own_loop()
         if is_replica and not self._prepare_next_step():
             if rank.stepped and not rank.clock.interrupted:
                 rank.checks.warn("train", code_checks.OWN_COUNT)
             raise _Ended
         self.feed.open()
+        self._outside_update = None
         taken = self._steps_begun
         self._in_step = True
         try:
@@ -226,41 +225,83 @@ class Steps:
         self._has_drawn = False
         return result
 
+    def _take_whole(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Call a subclass's ``train_step`` as the inner step, unless it is known to take that through ``take``.
+
+        If it turns out to do so now, that call is the inner step, with any outer step, and this one is given up.
+        """
+        if self._calls_super or self._in_passes or not self._rank.is_built:
+            return train_step(*arguments, **keywords)
+        outcome: Future[Any] = Future()
+
+        def observed() -> Any:
+            self._awaits_super = True
+            try:
+                result = train_step(*arguments, **keywords)
+            except Exception as error:
+                if not self._calls_super:
+                    raise
+                outcome.set_exception(error)
+                raise _TakenInside from None
+            finally:
+                self._awaits_super = False
+            if not self._calls_super:
+                return result
+            outcome.set_result(result)
+            raise _TakenInside
+
+        with contextlib.suppress(_TakenInside):
+            return self._take(observed, is_users=True)
+        return outcome.result()
+
     def take(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Call TorchTitan's or a plain trainer's ``train_step`` as the inner step. Returns its result or None."""
+        # Gradients that the peers have averaged cannot be taken back.
+        if self._awaits_super and not (self._has_gradients and self._is_synchronous):
+            self._awaits_super = self._in_passes = False
+            self._calls_super = True
         if self._in_passes or not self._rank.is_built:
             return train_step(*arguments, **keywords)
+        is_users = "train_step" in self._rank.plain_methods
+        return self._take(functools.partial(train_step, *arguments, **keywords), is_users=is_users)
+
+    def _take(self, train_step: Callable[[], Any], *, is_users: bool) -> Any:
         self._steps_begun += 1
         results = [None]
 
         def inner_step(batches: Iterator[Any]) -> None:
             with self.feed.drawing_from(batches):
-                results.append(self._passes(functools.partial(train_step, *arguments, **keywords)))
+                results.append(self._passes(train_step, is_users=is_users))
 
         try:
             self._rank.take_step(inner_step)
         except _EpochEnded:
             raise titan.Trainer.DataExhausted from None
+        context = self._rank.context
+        self._was_idle = context is not None and context.idle and not self._is_synchronous
         return results[-1]
 
-    def _passes(self, train_step: Callable[[], Any]) -> Any:
+    def _passes(self, train_step: Callable[[], Any], *, is_users: bool) -> Any:
         rank = self._rank
         step = rank.step
         self._has_gradients = False
         self._in_passes = True
-        self._awaits_batch = self._takes_users_step
+        self._in_users_step = self._awaits_batch = is_users
         try:
-            with rank.progress.in_users_code() if self._takes_users_step else contextlib.nullcontext():
+            with rank.progress.in_users_code() if is_users else contextlib.nullcontext():
                 result = train_step()
         except titan.Trainer.DataExhausted:
             rank.clock.move_to(step)  # a user's train_step may have decremented the step counter
             # A user's loop may begin another epoch. Only finite data that replicas share ends the run here.
-            if self.has_own_loop and (rank.options.data.infinite or not rank.has_peers):
+            is_users_loop = self._has_own_train and not is_running("Trainer.train")
+            if is_users_loop and (rank.options.data.infinite or not rank.has_peers):
                 raise _EpochEnded from None
             raise
         finally:
             self._in_passes = False
             self._awaits_batch = False
+        if self._was_idle and rank.clock.passes_all_steps:
+            rank.checks.warn("train_step", code_checks.MISSED_STEPS)
         if rank.loop is not None and rank.dataloader is not rank.followed_dataloader:
             rank.checks.warn("self.dataloader", code_checks.REPLACED)
         if rank.loop is not None and not self._has_gradients:
@@ -293,14 +334,22 @@ class Steps:
             if self._is_synchronous:
                 self._rank.checks.warn("train_step", code_checks.LATE_AVERAGE)
             self.note_gradients()
-        elif self.has_own_loop and not self._in_step:
+        elif self._has_own_train and not self._in_step and self._step_follows is not False:
             # Loading an optimizer's state takes a step with lr = 0, which is no training.
             trains = any(group.get("lr") for group in optimizer.param_groups)
             if trains:
-                self._rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
+                self._note_outside_update()
+
+    def _note_outside_update(self) -> None:
+        """Refuse a loop that counts steps without ``train_step``. Other updates may only prepare the training."""
+        rank = self._rank
+        if self._outside_update not in (None, rank.step):
+            rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
+        self._outside_update = rank.step
+        rank.checks.warn("train", code_checks.OUTSIDE_UPDATE)
 
     def _after_update(self, *_: object) -> None:
-        if self._in_passes:
+        if self._in_passes and self._in_users_step:
             self._awaits_batch = False
             self._rank.progress.end_update()
 
@@ -334,7 +383,7 @@ class Steps:
     @functools.cached_property
     def _users_data(self) -> bool:
         rank = self._rank
-        return bool(users_methods(type(rank.dataloader)) or rank.methods.keys() & rank.generator_names())
+        return not is_stock(type(rank.dataloader)) or not rank.methods.keys().isdisjoint(rank.generator_names())
 
     @property
     def _checks_batches(self) -> bool:
@@ -343,6 +392,7 @@ class Steps:
     def _check(self, batch: Any) -> None:
         rank = self._rank
         name = type(rank.dataloader).__name__
+        assert rank.loop is not None
         if (shards := rank.loop.data.shared_batches) is None:
             rank.checks.report_batch(batch, 0, rank.step, name, is_users=self._users_data)
         else:

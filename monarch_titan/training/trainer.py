@@ -21,13 +21,13 @@ from monarch_titan import plugin, titan
 from monarch_titan.bucket.run_bucket import require_no_run
 from monarch_titan.control.copies import StateFault
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.runtime.user_code import replaces
-from monarch_titan.titan import compat, installed
-from monarch_titan.titan.registry import TORCHFT_TRAINER
+from monarch_titan.stock import is_stock_module
+from monarch_titan.titan import compat, installed, torchft_trainer
 from monarch_titan.titan.trainer import ADAPTER, adapter_of, forwarded
 from monarch_titan.training.code_checks import NOT_BUILT, CodeChecks
 from monarch_titan.training.context import Assignment
 from monarch_titan.training.rank import Rank
+from monarch_titan.training.steps import Steps
 
 ONE_REPLICA = (
     "monarch-titan: monarch.num_replicas = {} is ignored under torchrun, which trains one replica without fault "
@@ -68,7 +68,7 @@ class MonarchTrainer(titan.Trainer):
 
             The result keeps the trainer of ``base`` and its fields, besides those of this class.
             """
-            if compat.owner(type(base)).__module__ == TORCHFT_TRAINER:
+            if torchft_trainer.is_used_by(base):
                 base = as_monarch(base)
             kind = _combined_config(cls, type(base))
             return kind(**{each.name: getattr(base, each.name) for each in fields(base) if each.init} | options)
@@ -119,19 +119,20 @@ class MonarchTrainer(titan.Trainer):
     def __init__(self, config: Config, *arguments: Any, place: Assignment | None = None, **keywords: Any) -> None:
         classes = type(self).__mro__
         subclasses = classes[: classes.index(MonarchTrainer)]
-        rank = Rank(
-            self, config, place or _assignment.get(), is_plain=subclasses == (type(self),) and _is_mixed(classes)
-        )
-        rank.steps.install(skips_super=replaces(subclasses, "train_step"))
+        is_plain = subclasses == (type(self),) and _is_mixed(classes)
+        extends_ours = not is_plain and not all(is_stock_module(each.__module__) for each in subclasses)
+        rank = Rank(self, config, place or _assignment.get(), is_plain=is_plain, extends_ours=extends_ours)
+        rank.steps = steps = Steps(rank)
+        steps.install(is_overridden=type(self).train_step is not _OWN_STEP)
         rank.build(functools.partial(super().__init__, config, *arguments, **keywords), config)
 
     def train(self, *arguments: Any, **keywords: Any) -> Any:
         """Train all steps, then wait for the peers, so that a lagging replica can still heal from this one."""
-        return rank_of(self).steps.train(super().train, *arguments, **keywords)
+        return _steps_of(self).train(super().train, *arguments, **keywords)
 
     def train_step(self, *arguments: Any, **keywords: Any) -> Any:
         """Take one inner step, and the outer step if it completes a window."""
-        return rank_of(self).steps.take(super().train_step, *arguments, **keywords)
+        return _steps_of(self).take(super().train_step, *arguments, **keywords)
 
     def close(self) -> None:
         super().close()
@@ -162,9 +163,16 @@ class MonarchTrainer(titan.Trainer):
         return rank_of(self).state_fault(error)
 
 
+_OWN_STEP = MonarchTrainer.train_step
+
+
 def rank_of(trainer: MonarchTrainer) -> Rank:
     """Return the object that has this package's state of a trainer."""
     return adapter_of(trainer)
+
+
+def _steps_of(trainer: MonarchTrainer) -> Steps:
+    return adapter_of(trainer).steps
 
 
 # The classes of other trainers ---------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from monarch_titan.control.events import ValidationSkipped
 from monarch_titan.errors import one_line
-from monarch_titan.runtime.user_code import is_users_function, names_in
+from monarch_titan.stock import is_stock_module, users_methods
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.trainer import BaseAdapter
@@ -30,6 +30,9 @@ from monarch_titan.training.tensors import from_all_ranks, rank_count
 
 THROUGHPUT = ("ntokens_since_last_log", "time_last_log")
 """The metrics processor's throughput counters. A validation uses them too, and resets them only if it finishes."""
+
+AROUND_LOOP = "_monarch_titan"
+"""The attribute of a validator with the function that runs TorchTitan's loop."""
 
 logger = logging.getLogger(__name__)
 
@@ -48,30 +51,34 @@ def divide_validation(
     is_share = manager is not None
     if manager is not None:
         validator.dl_config = QuorumShardedConfig(validator.dl_config, manager)
-    loop = _module_of_loop(validator)
-    if not loop.startswith("torchtitan."):
-        if options.validation_steps == -1:
-            validator.dl_config = LockstepConfig(validator.dl_config, device)
+    if "validate" in users_methods(type(validator)) and options.validation_steps == -1:
+        validator.dl_config = LockstepConfig(validator.dl_config, device)
+    stock = (base for base in type(validator).__mro__ if "validate" in vars(base) and is_stock_module(base.__module__))
+    if (loop := next(stock, None)) is None:
         return None
-    validations = Validations(adapter, options, device, has_tokens=loop.startswith("torchtitan.components."))
+    validations = Validations(adapter, options, device, has_tokens=loop.__module__.startswith("torchtitan.components."))
 
     def report(step: int, error: str) -> None:
         if context is not None and adapter.reports_loss():
             context.report(ValidationSkipped(replica=context.replica, step=step, error=error, is_share=is_share))
 
-    validator.validate = functools.partial(validations.run, validator.validate, report)
+    _observe(loop)
+    setattr(validator, AROUND_LOOP, functools.partial(validations.run, report))
     return validations if is_share else None
 
 
-def _module_of_loop(validator: Any) -> str:
-    """Return the module of the ``validate`` that reads the batches. A user's method may only call that of its base."""
-    for base in type(validator).__mro__:
-        if (method := vars(base).get("validate")) is None:
-            continue
-        names = names_in(method) if is_users_function(method) else ()
-        if "validate" not in names or "dl_config" in names:
-            return base.__module__
-    return ""
+@functools.cache
+def _observe(stock: Any) -> None:
+    """Enclose the ``validate`` of a stock class, which a user's method may call in any way, or not at all."""
+    validate = stock.validate
+
+    @functools.wraps(validate)
+    def observed(validator: Any, *given: Any, **named: Any) -> Any:
+        call = functools.partial(validate, validator, *given, **named)
+        around = vars(validator).get(AROUND_LOOP)
+        return call() if around is None else around(call)
+
+    stock.validate = observed
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,15 +114,17 @@ class Validations:
         self.tokens = 0
         """The replica's tokens in the loss of its last validation, which TorchTitan's validator does not tell."""
 
-    def run(self, validate: Callable[..., Any], report: Callable[[int, str], None], *given: Any, **named: Any) -> Any:
+    def run(self, report: Callable[[int, str], None], validate: Callable[[], Any]) -> Any:
         """Call the validator's method. If it gets no result, ``report`` the step and the error, and keep training."""
         adapter = self._adapter
         metrics = adapter.metrics_processor
         window = {name: value for name, value in vars(metrics).items() if name in THROUGHPUT}
         modes = {module: module.training for model in adapter.trainer.model_parts for module in model.modules()}
+        config = adapter.validator.dl_config
+        agreed = _AgreedConfig(config.config if isinstance(config, LockstepConfig) else config, self)
         try:
-            with replaced(adapter.validator, dl_config=_AgreedConfig(adapter.validator.dl_config, self)):
-                return validate(*given, **named)
+            with replaced(adapter.validator, dl_config=agreed):
+                return validate()
         except NotValidated as error:
             vars(metrics).update(window)
             for module, training in modes.items():

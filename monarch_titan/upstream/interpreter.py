@@ -16,8 +16,8 @@ _TIMERS = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
 
 
 @contextlib.contextmanager
-def variables_read_through(read: Callable[[str, str | None, str], str | None]) -> Generator[None]:
-    """Answer each look-up in ``os.environ`` with ``read(name, value, reading module)``. None means unset.
+def variables_read_through(read: Callable[[str, str | None, str, object], str | None]) -> Generator[None]:
+    """Answer each look-up in ``os.environ`` with ``read(name, value, reading module, default)``. None means unset.
 
     Python has no hook for this. A copy of the whole environment does not count as a look-up.
     """
@@ -34,12 +34,13 @@ def variables_read_through(read: Callable[[str, str | None, str], str | None]) -
             if listed.get(name) is name:
                 return super().__getitem__(name)
             frame = sys._getframe(1)
+            default = frame.f_locals["default"] if frame.f_code.co_qualname == "Mapping.get" else None
             while frame.f_back and frame.f_code.co_qualname in ("Mapping.get", "Mapping.__contains__", "getenv"):
                 frame = frame.f_back
             value = None
             with contextlib.suppress(KeyError):
                 value = super().__getitem__(name)
-            if (value := read(name, value, frame.f_globals.get("__name__", ""))) is None:
+            if (value := read(name, value, frame.f_globals.get("__name__", ""), default)) is None:
                 raise KeyError(name)
             return value
 

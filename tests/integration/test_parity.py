@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
 
 PROJECTS = {
     "subclasses": """extended_step any_names state_loaded_in_place registered_state wrapped_generator own_build own_loss
-        own_metrics own_checkpointer distributed_sampler second_dataloader""",
+        own_metrics own_checkpointer distributed_sampler second_dataloader wrapped_loop""",
     "own_loop": "own_step_with_metrics while_loop own_optimizer workers_with_a_closure variables_and_a_lock",
     "bare_loop": "own_passes loop_over_the_dataloader state_that_is_shared_with_the_loader",
     "epochs": "epochs own_end",

@@ -156,6 +156,16 @@ def own_end(config):
 # Loops ---------------------------------------------------------------------------------------------------------------
 
 
+def wrapped_loop(config):
+    class Wrapping:
+        def train(self):
+            note("wrapped_loop", kit.finished_steps(self))
+            super().train()
+            note("wrapped_loop", kit.finished_steps(self))
+
+    return extended(config, Wrapping)
+
+
 def while_loop(config):
     """It neither loads nor saves, and its step has another signature."""
 

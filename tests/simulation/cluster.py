@@ -5,6 +5,8 @@ import pickle
 import queue
 from types import SimpleNamespace
 
+import cloudpickle
+
 from monarch_titan.actors.rank_runner import RankRunner
 from monarch_titan.config.run_checkpoints import RunCheckpoints
 from monarch_titan.control.contracts import Allocation, Failure, Leave
@@ -348,7 +350,7 @@ class Cluster:
         await self.controller.run()
 
     def _pack_config(self):
-        self.packed_config = pickle.dumps(self.plan.config)
+        self.packed_config = cloudpickle.dumps(self.plan.config)
 
     # Calls from the controller ----------------------------------------------------------------------------------------
 

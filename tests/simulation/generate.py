@@ -62,6 +62,8 @@ def draw(seed):
     faults = _faults(rng, options, timing, is_local=is_local)
     if "dataloader.lengths" in options:
         options["training.steps"] *= 6  # the data ends the run
+    if rng.random() < 0.2:
+        options["torchtitan.config"] = "plain_job"
     return History(options=options, faults=faults, timing=timing, is_local=is_local, seed=seed)
 
 

@@ -19,7 +19,7 @@ import numpy
 
 from monarch_titan.config.loader import load
 from monarch_titan.control.copies import StateFault
-from monarch_titan.control.events import CheckpointSaved, OuterStep, Quorum, ReplicasDiffer, SourceUsed
+from monarch_titan.control.events import CheckpointSaved, CodeWarning, OuterStep, Quorum, ReplicasDiffer, SourceUsed
 from monarch_titan.control.reports import AtStep
 from monarch_titan.errors import RunFailed
 from monarch_titan.prepare import prepare
@@ -116,6 +116,7 @@ class _Run(Watcher):
         poll_seconds = 2.0 if self._planted and self._history.plant.shows == "hang" else rejoin.POLL_SECONDS
         with (
             mock.patch.object(tally, "number_pass", self._forward),
+            mock.patch.object(tally, "note_gap", self._note_gap),
             mock.patch.object(rejoin, "POLL_SECONDS", poll_seconds),
         ):
             # Each start that does not finish has had a fault.
@@ -213,6 +214,11 @@ class _Run(Watcher):
         factor = SLOW_FACTOR if scheduler.now < replica.hosts.slow_until else 1
         scheduler.sleep(factor * self._history.timing.step * scheduler.random.uniform(0.98, 1.02))
         return number
+
+    def _note_gap(self, passed, step):
+        """Steps without data do not reach a user's step. The run warns of them once the replica trains again."""
+        if not (self._history.option("dataloader.lengths") or self._result.of(CodeWarning)):
+            self._note_broken("missed steps", f"a plain trainer went from step {passed} to {step} without a warning")
 
     def at_moment(self, name, replica, batch=None):
         scheduler = self._scheduler

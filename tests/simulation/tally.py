@@ -5,10 +5,11 @@ inner optimizer has no momentum and no decay. So a weight differs from 0 exactly
 the run has counted. Weight 0 belongs to no pass.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 
 import torch
 from torchtitan.components.loss import CrossEntropyLoss
+from torchtitan.trainer import Trainer
 
 from monarch_titan import Callback
 from tests.simulation.reading import WEIGHTS
@@ -110,15 +111,59 @@ class Idle(Callback):
     """Makes a run one with a user's code, which takes fewer shortcuts."""
 
 
+class _Passed:
+    """Keeps the last step number that the trainer, or one whose state it has taken, has seen."""
+
+    passed = 0
+
+    def state_dict(self):
+        return super().state_dict() | {"passed": self.passed}
+
+    def load_state_dict(self, state):
+        self.passed = state["passed"]
+        super().load_state_dict(state)
+
+
+def note_gap(passed, step):
+    """A plain trainer has missed step numbers. ``play`` replaces this function."""
+    raise RuntimeError("this trainer trains only in the simulator")
+
+
+class Plain(*([_Passed] if IS_0_3 else []), Trainer):
+    """Written for torchrun, where it sees every step number."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Trainer.Config):
+        pass
+
+    if not IS_0_3:
+
+        class engine_cls(_Passed, Trainer.engine_cls):  # noqa: N801
+            pass
+
+    def train_step(self, batches):
+        state = self if IS_0_3 else self.engine
+        step = self.step if IS_0_3 else self.engine.num_completed_steps + 1
+        if step > state.passed + 1:
+            note_gap(state.passed, step)
+        super().train_step(batches)
+        state.passed = step
+
+
+def plain_job():
+    config = job()
+    return Plain.Config(**{each.name: getattr(config, each.name) for each in fields(Plain.Config)})
+
+
 def job():
     config = own_models.with_model(Tally.Config())
     config.loss = CrossEntropyLoss.Config()
     config.dataloader = Batches.Config()
     if IS_0_3:
-        config.model_spec = type(config.model_spec)("tally", "", Tally.Config(), _unchanged, None, None, None)
+        config.model_spec = type(config.model_spec)("tally", "", Tally.Config(), unchanged, None, None, None)
         config.validator.dataloader = Batches.Config()
     return config
 
 
-def _unchanged(model, **_):
+def unchanged(model, **_):
     return model

@@ -28,5 +28,5 @@ LAYERS = [
     ["options"],
     ["control"],
     ["runtime"],
-    ["upstream", "versions", "kernels", "errors", "released", "titan_flags", "plugin"],
+    ["upstream", "versions", "kernels", "errors", "released", "stock", "titan_flags", "plugin"],
 ]

@@ -142,6 +142,7 @@ class _Clock:
     def __init__(self, replica):
         self._replica = replica
 
+    passes_all_steps = False
     step = property(lambda self: self._replica.progress[0])
     schedule_steps = property(lambda self: self._replica.progress[1])
     at_end = property(lambda self: self._replica.at_end)

@@ -39,6 +39,7 @@ from monarch_titan.control.events.hosts import (
 )
 from monarch_titan.control.events.outer_steps import (
     HAS_OUTLIER,
+    OTHER_STEPS,
     WRONG_SUM,
     BatchesCleared,
     BatchesSkipped,
@@ -103,6 +104,7 @@ __all__ = [
     "CODE_FAILS",
     "DATA_FAILS",
     "HAS_OUTLIER",
+    "OTHER_STEPS",
     "OWN_STATE",
     "TOO_FEW_REPLICAS",
     "WRONG_SUM",

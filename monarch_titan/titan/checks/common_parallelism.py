@@ -8,7 +8,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TitanOptions, blocks_of
-from monarch_titan.titan.inspection import builds_known
+from monarch_titan.titan.inspection import builds_stock
 from monarch_titan.titan.trained_model import own_parts
 
 
@@ -105,7 +105,7 @@ def loss_chunks(config: Any) -> int | None:
 
     Returns None for a loss without chunks, and for a user's loss, which may accept uneven chunks.
     """
-    return getattr(config.loss, "num_chunks", None) if builds_known(config.loss) else None
+    return getattr(config.loss, "num_chunks", None) if builds_stock(config.loss) else None
 
 
 def check_chunked_loss(config: Any) -> None:

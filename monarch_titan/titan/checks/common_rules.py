@@ -17,11 +17,12 @@ from monarch_titan.bucket.objects import check_url
 from monarch_titan.control.folder.checkpoint_files import MODELS
 from monarch_titan.errors import ConfigError, message_of, reason_of
 from monarch_titan.options.given import at_least, lookup, positive, require
+from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
 from monarch_titan.titan.hf.transformers_config import class_name
-from monarch_titan.titan.inspection import builds_known, inspecting, is_known
+from monarch_titan.titan.inspection import builds_stock, inspecting
 from monarch_titan.titan.registry import BYTE_TOKENIZER
 
 FLOAT8_BLOCK = 128
@@ -38,7 +39,7 @@ def check_intervals(options: TitanOptions) -> None:
     config = options.config
     at_least(1, config.metrics, "metrics", "log_freq")
     positive(config.comm, "comm", "init_timeout_seconds", "train_timeout_seconds")
-    if not builds_known(options.schedule):
+    if not builds_stock(options.schedule):
         return
     schedule = options.schedule
     path = installed.option_name("lr_scheduler")
@@ -80,7 +81,7 @@ def check_max_norm(config: TrainerConfig, section: str) -> None:
     The check is skipped if a user's trainer has its own ``train_step``, which may read 0 as "no clipping".
     """
     trainers = [base for base in owner(type(config)).__mro__ if "train_step" in vars(base)]
-    if all(map(is_known, trainers)):
+    if all(map(is_stock, trainers)):
         positive(getattr(config, section), section, "max_norm")
 
 
@@ -138,12 +139,12 @@ def check_vocabulary(options: TitanOptions) -> None:
         configured_template(options.config)
     if _has_known_tokens(options.config):
         _require_fitting_tokenizer(options)
-    elif builds_known(options.config.tokenizer):
+    elif builds_stock(options.config.tokenizer):
         build_tokenizer(options.config)
 
 
 def _has_known_tokens(config: TrainerConfig) -> bool:
-    return builds_known(config.tokenizer) and builds_known(config.dataloader)
+    return builds_stock(config.tokenizer) and builds_stock(config.dataloader)
 
 
 def _require_fitting_tokenizer(options: TitanOptions) -> None:
@@ -161,7 +162,7 @@ def check_ids(config: TrainerConfig) -> None:
     """Raise ConfigError if a new run's token ids may differ from those that ``transformers`` gives."""
     from monarch_titan.titan.tokenizer import require_known_ids
 
-    if builds_known(config.tokenizer):
+    if builds_stock(config.tokenizer):
         require_known_ids(build_tokenizer(config))
 
 
@@ -185,7 +186,7 @@ def build_tokenizer(config: TrainerConfig) -> Any:
         return None
     path = config.hf_assets_path
     rule = f'be a folder that exists, for the tokenizer, or "{BYTE_TOKENIZER}", which needs none'
-    if builds_known(config.tokenizer) and not os.path.exists(config.torchtitan.start.tokenizer_copy or path):
+    if builds_stock(config.tokenizer) and not os.path.exists(config.torchtitan.start.tokenizer_copy or path):
         raise ConfigError.must("hf_assets_path", rule, f'"{path}". Download it', cause=_download_command(path))
     try:
         return tokenizer_config(config).build(tokenizer_path=path)
@@ -199,7 +200,7 @@ def check_test_data(config: TrainerConfig) -> None:
     """Raise ConfigError if a dataloader reads TorchTitan's test data, and the working folder does not have it."""
     options = installed.titan_options(config)
     for data in (options.data, options.validation_data if options.validates else None):
-        if data is None or not builds_known(data.loader):
+        if data is None or not builds_stock(data.loader):
             continue
         if data.name == "c4_test" and not (data.path or os.path.exists(TEST_DATA)):
             remedy = f'set {data.section}.dataset_path to that folder, or use "local_text"'
@@ -209,7 +210,7 @@ def check_test_data(config: TrainerConfig) -> None:
 
 def schedule_notes(options: TitanOptions) -> list[str]:
     """Return a note if the warm-up takes the whole run or shortens the decay."""
-    if not builds_known(options.schedule):
+    if not builds_stock(options.schedule):
         return []
     schedule = options.schedule
     steps = options.steps

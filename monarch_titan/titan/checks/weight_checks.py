@@ -11,6 +11,7 @@ from monarch_titan import versions
 from monarch_titan.control.folder.checkpoint_files import read_options
 from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.checkpoint_reader import Reader, written_by
 from monarch_titan.titan.checks.checkpoint_checks import recorded
@@ -18,7 +19,7 @@ from monarch_titan.titan.contract import TrainerConfig, blocks_of
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import read_json
 from monarch_titan.titan.hf.safetensors_folder import SINGLE, Stored, indexed_names, stored_tensors
-from monarch_titan.titan.inspection import InspectionFailed, inspecting, is_known
+from monarch_titan.titan.inspection import InspectionFailed, inspecting
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.lora import model_to_train
 from monarch_titan.titan.routing import check_routing
@@ -159,7 +160,7 @@ def _compare(config: TrainerConfig, folder: str, *, in_hf: bool) -> str:
         if (shape := getattr(stored.get(name), "size", None)) != tensor.shape:
             problem = "is missing" if shape is None else f"is {list(shape)} and not {list(tensor.shape)}"
             return f"{name} {problem}"
-    if not in_hf or not is_known(type(view.adapter())):  # a project's adapter may leave tensors out on purpose
+    if not in_hf or not is_stock(type(view.adapter())):  # a project's adapter may leave tensors out on purpose
         return ""
     return next(_misread(Path(folder), expected, quantized=view.options.initial_load_in_hf_quantized), "")
 

@@ -35,6 +35,7 @@ from monarch_titan.control.folder.checkpoint_files import PARTIAL, read_options
 from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.runtime.files import sync_paths
+from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.changed_defaults import ROUTING
 from monarch_titan.titan.checkpoint_reader import Reader, written_by
@@ -45,7 +46,7 @@ from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import complete, for_transformers, write_json
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
 from monarch_titan.titan.hf.transformers_config import try_describe
-from monarch_titan.titan.inspection import InspectionFailed, inspecting, is_known
+from monarch_titan.titan.inspection import InspectionFailed, inspecting
 from monarch_titan.titan.local_text import SPECIAL_INPUTS
 from monarch_titan.titan.precision import Precision
 from monarch_titan.titan.routing import record_routing, routing_matters
@@ -333,7 +334,7 @@ def _is_own(config: Any, export: Export) -> bool:
     Always False with ``torchtitan.model``, because a published model must be exported as that model.
     """
     own_modules, _ = own_parts(export.model)
-    return not config.torchtitan.model and (bool(own_modules) or not is_known(type(export.adapter)))
+    return not config.torchtitan.model and (bool(own_modules) or not is_stock(type(export.adapter)))
 
 
 def _distinct_layers(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from monarch_titan.stock import is_experiment
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.hf.architecture import FIXED, FULL, SLIDING
 from monarch_titan.titan.hf.backend import describe_backend, is_backend
-from monarch_titan.titan.inspection import EXPERIMENTS
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ def describe(model: Any) -> dict[str, Any] | None:
     }
     # An experiment derives a class that trains in another way, and computes the same.
     bases = getattr(owner(type(model)), "__mro__", ())
-    make = describers.get(next((base.__name__ for base in bases if not base.__module__.startswith(EXPERIMENTS)), ""))
+    make = describers.get(next((base.__name__ for base in bases if not is_experiment(base.__module__)), ""))
     return None if make is None else make(model)
 
 

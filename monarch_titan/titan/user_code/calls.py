@@ -6,20 +6,20 @@ import collections
 import contextlib
 import functools
 import importlib
-import io
 import os
 import sys
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
-from types import FunctionType, MethodType
+from pathlib import Path
+from types import FunctionType
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from monarch_titan import plugin, upstream
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.options.sections import SECTIONS
-from monarch_titan.runtime.user_code import is_users, package_of
+from monarch_titan.stock import is_stock, is_stock_module, package_of
 from monarch_titan.titan import compat
-from monarch_titan.titan.user_code import tree
+from monarch_titan.titan.user_code import live_folder, tree
 from monarch_titan.titan.user_code.patches import is_installed
 
 T = TypeVar("T")
@@ -60,6 +60,9 @@ class Call:
         with self.context():
             return function(**self.arguments)
 
+    def equals(self, other: Call) -> bool:
+        return repr(self) == repr(other)  # partial functions compare by identity
+
 
 class Reference(NamedTuple):
     """The place of an object in a function's result."""
@@ -77,7 +80,7 @@ class Result:
     call: Call
     config: Any
     sizes: dict[str, str]
-    variables: dict[str, str | None]
+    variables: Variables
     fingerprints: dict[tree.Keys, str]
     objects: list[tuple[Reference, Any]]
 
@@ -91,12 +94,11 @@ def objects_of(node: Any) -> dict[str, Any]:
     if isinstance(node, tree.PLAIN):
         return {}
     if isinstance(node, FunctionType):
-        return {"value": node} if tree.is_local(node) and is_users(node.__globals__.get("__name__", "")) else {}
+        return {"value": node} if tree.is_local(node) and not is_stock(node) else {}
     if isinstance(node, type):
         return {"value": node} if tree.is_local(node) else {}
     if tree.children(node) is None:
-        is_own = is_users(kind.__module__) or isinstance(node, MethodType | io.IOBase) or not tree.pickled(node)
-        return {"value": node} if is_own else {}
+        return {"value": node}
     if not tree.is_local(kind):
         return {}
     with contextlib.suppress(AttributeError):
@@ -105,15 +107,29 @@ def objects_of(node: Any) -> dict[str, Any]:
     return {"class": kind}
 
 
+@dataclass(frozen=True, slots=True)
+class Variables:
+    """The environment variables that a user's code has looked up."""
+
+    values: dict[str, str | None] = field(default_factory=dict)
+    answers: dict[str, str] = field(default_factory=dict)
+    """What it has got for those of ``RANKS`` and ``SIZES``, which is its own default if one is unset."""
+
+    def copy(self) -> Variables:
+        return Variables(dict(self.values), dict(self.answers))
+
+
 @contextlib.contextmanager
-def reading_variables(module: str, read: dict[str, str | None], defaults: dict[str, str | None]) -> Generator[None]:
+def reading_variables(module: str, read: Variables, defaults: dict[str, str | None]) -> Generator[None]:
     """Collect in ``read`` the variables that a module's project looks up. Only that project sees ``defaults``."""
 
-    def look_up(name: str, value: str | None, reader: str) -> str | None:
+    def look_up(name: str, value: str | None, reader: str, own_default: object) -> str | None:
         is_project = package_of(reader) == package_of(module) or not is_installed(reader)
-        if is_users(reader) and (is_project or name in STAND_INS):
+        if (is_project or name in STAND_INS) and not is_stock_module(reader):
             value = defaults.get(name) if value is None else value
-            read[name] = value
+            read.values[name] = value
+            if name in RANKS or name in SIZES:
+                read.answers[name] = str(own_default if value is None else value)
         return value
 
     with upstream.variables_read_through(look_up):
@@ -126,13 +142,15 @@ class UserModule:
     entry_point: ClassVar[Call | None] = None
     """The call that TorchTitan's entry point has made. Its result may name another function in ``[torchtitan]``."""
 
+    run_folder: ClassVar[Path | None] = None
+    """The folder that this process has locked for a run."""
+
     def __init__(self, name: str) -> None:
         self.name = name
         self.imported = ""
         """The full name of the imported module, if it is a user's."""
         self.sizes: dict[str, str] = {}
-        self.variables: dict[str, str | None] = {}
-        """The environment variables that it has looked up."""
+        self.variables = Variables()
         self._results: collections.deque[Result] = collections.deque(maxlen=KEPT_CALLS)
 
     def expect_replica(self, hosts: int | None, procs_per_host: int | None) -> None:
@@ -144,12 +162,13 @@ class UserModule:
 
     def run(self, code: Callable[[], T]) -> T:
         """Import or call with a replica's sizes in the environment."""
-        with _environment(self.sizes), reading_variables(self.name, self.variables, {}):
+        keeping = contextlib.nullcontext() if self.run_folder is None else live_folder.kept(self.run_folder)
+        with _environment(self.sizes), reading_variables(self.name, self.variables, {}), keeping:
             missing = {name: value for name, value in STAND_INS.items() if name not in os.environ}
             try:
                 return code()
             except (Exception, SystemExit):
-                if not missing.keys() & self.variables.keys():
+                if not missing.keys() & self.variables.values.keys():
                     raise
             with _environment(missing):
                 return code()
@@ -160,8 +179,7 @@ class UserModule:
             config = self.run(call)
         except Exception:
             for earlier in self.results(call.function):
-                is_same_call = repr(earlier.call) == repr(call)  # partial functions compare by identity
-                if is_same_call and earlier.variables.items() <= self.variables.items():
+                if earlier.call.equals(call) and earlier.variables.values.items() <= self.variables.values.items():
                     return earlier.config
             raise
         self.record(call, config, {path: tree.fingerprint(node) for path, node in tree.walk(config)})
@@ -178,7 +196,7 @@ class UserModule:
                 call=call,
                 config=config,
                 sizes=self.sizes,
-                variables=dict(self.variables),
+                variables=self.variables.copy(),
                 fingerprints=fingerprints,
                 objects=objects,
             )
@@ -198,8 +216,18 @@ def user_module(name: str) -> UserModule:
 
 
 def can_be_repeated(module: str) -> bool:
-    """Return whether a module is a user's, and not the running program."""
-    return is_users(module) and module != "__main__"
+    """Return whether an imported module is a user's, and not the running program."""
+    return not is_stock_module(module) and module != "__main__"
+
+
+@contextlib.contextmanager
+def keeping_run_folder(folder: Path) -> Generator[None]:
+    """Keep the calls of this process from clearing a folder, during a block."""
+    UserModule.run_folder = folder
+    try:
+        yield
+    finally:
+        UserModule.run_folder = None
 
 
 @contextlib.contextmanager
@@ -233,13 +261,22 @@ def origin_of(config: Any) -> Result | None:
     return max(results, key=lambda result: len(nodes & result.fingerprints.items()))
 
 
+def drawn_paths(config: Any) -> set[tree.Keys]:
+    """Return the paths at which equal calls of a configuration's function have given different values."""
+    if (origin := origin_of(config)) is None:
+        return set()
+    repeats = (each for each in results_for(config) if each.call.equals(origin.call) and each.sizes == origin.sizes)
+    known = origin.fingerprints
+    return {path for each in repeats for path, found in each.fingerprints.items() if known.get(path, found) != found}
+
+
 def fit_to_replica(config: Any) -> None:
     """Call the configuration function again with a replica's true sizes, and update the derived values in place.
 
     The sizes are variables such as ``WORLD_SIZE``. They are unknown at the first call if the function or a program sets
     them, or if they follow from the parallelism. Raises ConfigError.
     """
-    if not any(result.variables.keys() & SIZES for result in results_for(config)):
+    if not any(result.variables.values.keys() & SIZES for result in results_for(config)):
         return
     origin = origin_of(config)
     assert origin is not None

@@ -16,14 +16,16 @@ import cloudpickle
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan.user_code import tree
-from monarch_titan.titan.user_code.calls import Call, Reference, origin_of, results_for, user_module
+from monarch_titan.titan.user_code.calls import Call, Reference, Variables, origin_of, results_for, user_module
 from monarch_titan.titan.user_code.patches import LIBRARIES, Patch, find_patches, modules_in, torch_settings
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Program:
-    """The changes that a user's code has made to the controller's process."""
+    """The controller's process as a user's code has found and changed it."""
 
+    arguments: list[str]
+    """Its ``sys.argv``."""
     folders: list[str]
     """Its entries of ``sys.path``."""
     patches: list[Patch]
@@ -38,6 +40,7 @@ class Program:
         unfinished = {"__main__", *(frame.f_globals.get("__name__") for frame in frames)}
         sources = {patch.source for patch in patches} - unfinished
         return cls(
+            arguments=list(sys.argv),
             folders=[each for each in map(str, sys.path) if "/lib/python" not in each],
             patches=sorted(patches),
             importable=[name for name in list(sys.modules) if name in sources],
@@ -53,8 +56,8 @@ class Packed:
     module: str
     """The user's module, or ""."""
     call: Call | None
-    variables: dict[str, str | None]
-    """The environment variables that the module has read in the controller."""
+    variables: Variables
+    """Those that the module has read in the controller."""
     config: bytes
     """A pickle with an index into ``references`` in place of each object that the function has made."""
     references: list[Reference]

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
-import functools
 import linecache
 import re
 import sys
 from collections.abc import Iterable, Iterator
-from types import FunctionType
 from typing import Any, NamedTuple
 
-from monarch_titan.runtime.user_code import is_users, package_of
-from monarch_titan.titan.user_code.tree import captured
+from monarch_titan.stock import file_of, has_released_name, is_stock_module, package_of, users_modules
 
 LIBRARIES = ("torch", "torchtitan", "torchtitan_recipes")
 """The packages that are searched for patches."""
@@ -31,7 +27,7 @@ class Patch(NamedTuple):
 
 def is_installed(module: str) -> bool:
     """Return whether an imported module comes from an installed package."""
-    return "-packages/" in _file(module)
+    return "-packages/" in file_of(module)
 
 
 def modules_in(*packages: str) -> list[str]:
@@ -41,16 +37,20 @@ def modules_in(*packages: str) -> list[str]:
 
 
 def find_patches(modules: Iterable[str]) -> set[Patch]:
-    """Return the patches in these modules, their classes and their registries. Changed constants are not found."""
+    """Return the patches in the stock ones of these modules, their classes and their registries.
+
+    Changed constants are not found.
+    """
     found = {
         Patch(module, attribute, source)
-        for module in modules
+        for module in filter(is_stock_module, modules)
         for attribute, value in _attributes(module)
-        for source in _sources(value)
+        for source in users_modules(value)
+        if source in sys.modules and not has_released_name(source)  # a fork's edited module is imported, not patched in
         if not (package_of(module) == "torch" and _is_library(source))  # libraries register much in torch
     }
     uses = {(patch.module, package_of(patch.source)) for patch in found}
-    dependencies = {package for module, package in uses if _imports(module, package)}
+    dependencies = {package for module, package in uses if package not in LIBRARIES and _imports(module, package)}
     return {patch for patch in found if package_of(patch.source) not in dependencies}
 
 
@@ -83,39 +83,12 @@ def _is_registry(module: str, name: str) -> bool:
     return not name.startswith("__") and "cache" not in name.lower()
 
 
-def _sources(value: Any, depth: int = 4) -> Iterator[str]:
-    """Yield the user's modules that define a value, or the functions that it wraps."""
-    kind = type(value)
-    inner = []
-    if kind is FunctionType:
-        module = value.__globals__.get("__name__")  # functools.wraps overwrites __module__
-        inner = [vars(value)["__wrapped__"]] if "__wrapped__" in vars(value) else []
-    else:
-        module = value.__module__ if issubclass(kind, type) else kind.__module__
-    if isinstance(module, str) and is_users(module) and module in sys.modules:
-        yield module
-        if kind is FunctionType:
-            inner += [each for each in captured(value).values() if type(each) is FunctionType]
-    elif kind in (staticmethod, classmethod):
-        inner = [value.__func__]
-    elif kind in (functools.partial, functools.partialmethod):
-        inner = [value.func]
-    elif kind is property:
-        inner = [value.fget]
-    elif "__dataclass_fields__" in vars(kind):
-        inner = [getattr(value, each.name, None) for each in dataclasses.fields(value)]
-    for each in inner if depth else ():
-        yield from _sources(each, depth - 1)
-
-
 def _is_library(module: str) -> bool:
-    return is_installed(module) if _file(module) else module != "__main__"
+    if not file_of(module):
+        return module != "__main__"
+    return is_installed(module) and package_of(module) not in LIBRARIES
 
 
 def _imports(module: str, package: str) -> bool:
     statement = re.compile(rf"\s*(from|import) {re.escape(package)}\b")
-    return any(map(statement.match, linecache.getlines(_file(module))))
-
-
-def _file(module: str) -> str:
-    return getattr(sys.modules.get(module), "__file__", None) or ""
+    return any(map(statement.match, linecache.getlines(file_of(module))))

@@ -17,6 +17,8 @@ from typing import Any
 
 import cloudpickle
 
+from monarch_titan.stock import captured
+
 Keys = tuple[str | int, ...]
 """The path of a node."""
 
@@ -93,6 +95,11 @@ def fingerprint(node: Any) -> str:
     return f"{type(node).__qualname__} {hashlib.sha256(pickled(node)).hexdigest()}"
 
 
+def whole_fingerprint(node: Any) -> str:
+    """Return a text that is the same for equal nodes with equal descendants."""
+    return hashlib.sha256(repr([fingerprint(each) for _, each in walk(node)]).encode()).hexdigest()
+
+
 def unchanged(config: Any, before: dict[Keys, str]) -> dict[Keys, str]:
     """Return the fingerprints in ``before`` whose nodes, with all their descendants, are the same in ``config``."""
     same = {}
@@ -122,15 +129,6 @@ def is_local(code: Any) -> bool:
     # A class from type() or make_dataclass() has a plain name, under which its module does not have it.
     is_named = code.__qualname__.partition(".")[0] in getattr(sys.modules.get(code.__module__), "__dict__", {})
     return not is_named and code.__module__.partition(".")[0] not in ("builtins", "monarch_titan")
-
-
-def captured(function: FunctionType) -> dict[str, Any]:
-    """Return the global and enclosed variables that a function uses."""
-    values = {name: function.__globals__[name] for name in function.__code__.co_names if name in function.__globals__}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with contextlib.suppress(ValueError):  # not assigned yet
-            values[name] = cell.cell_contents
-    return values
 
 
 def pickled(value: Any) -> bytes:

@@ -6,18 +6,22 @@ import functools
 import importlib
 import io
 import logging
+import os
 import pickle
 import sys
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from pathlib import Path
 from types import FunctionType
 from typing import Any
 
-from monarch_titan.errors import one_line
+from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan import installed, single_rank
 from monarch_titan.titan.registry import LOCAL_TEXT
-from monarch_titan.titan.user_code import tree
-from monarch_titan.titan.user_code.calls import RANKS, SIZES, belongs_to_run, objects_of, reading_variables
+from monarch_titan.titan.user_code import live_folder, tree
+from monarch_titan.titan.user_code.agreement import OwnValues, Value, Values, listed
+from monarch_titan.titan.user_code.calls import RANKS, SIZES, Variables, belongs_to_run, objects_of, reading_variables
 from monarch_titan.titan.user_code.packing import Packed, Program
 from monarch_titan.titan.user_code.patches import Patch, find_patches, torch_settings
 
@@ -25,23 +29,26 @@ logger = logging.getLogger(__name__)
 
 Warn = Callable[[str], None]
 
-SHOWN_NAMES = 5
+Agree = Callable[[OwnValues], Values]
+"""Reports a rank's values to the controller, and returns those that it must use."""
 
 
-def unpack(pickled: bytes, warn: Warn) -> Any:
-    """Run the user's code in this rank, and return its configuration."""
+def unpack(pickled: bytes, folder: Path, agree: Agree, warn: Warn) -> Any:
+    """Run the user's code in this rank, and return its configuration. ``folder`` is the run's."""
     packed: Packed = pickle.loads(pickled)
-    sys.path.extend(folder for folder in packed.program.folders if folder not in sys.path)
+    sys.argv = list(packed.program.arguments)
+    sys.path.extend(each for each in packed.program.folders if each not in sys.path)
     defaults = torch_settings()
-    read: dict[str, str | None] = {}
-    own = _call_function(packed, read, warn) if packed.module else None
+    read = Variables()
+    own = _call_function(packed, read, folder, warn) if packed.module else None
     _import_patches(packed.program)
-    has_other_size = any(read[name] != packed.variables.get(name) for name in read.keys() & SIZES)
-    follows_rank = own is not None and (has_other_size or bool(read.keys() & RANKS))
-    config = _Unpickler(packed, own, warn, follows_rank=follows_rank).load()
-    single_rank.may_be_patched = bool(packed.program.patches or read.items() - packed.variables.items())
-    if follows_rank:
-        _take_own_values(config, tree.differences(own, pickle.loads(zlib.decompress(packed.unchanged))), warn)
+    differing = _differing_values(packed, own, read)
+    agreed = agree(_report(differing, read, packed.variables)) if packed.call else {}
+    config = _Unpickler(packed, own, warn, differing=differing.keys()).load()
+    single_rank.may_be_patched = bool(packed.program.patches or read.values.items() - packed.variables.values.items())
+    _take_values(config, own, agreed, warn)
+    if dropped := {tree.option_of(path) for path in differing.keys() - agreed.keys()}:
+        warn(f"your function gives another {listed(dropped)} in another call: all ranks use the controller's value")
     untouched = torch_settings().items() & defaults.items()
     _warn_of_changes({name for name, _ in untouched - packed.program.settings.items()}, warn)
     return config
@@ -55,20 +62,28 @@ def check_patches(pickled: bytes, warn: Warn) -> None:
 def _warn_of_changes(lost: set[str], warn: Warn) -> None:
     if lost:
         remedy = "make it in the module or the function that [torchtitan] names, which each rank runs"
-        warn(f"the ranks train without your program's change to {_listed(lost)}: {remedy}")
+        warn(f"the ranks train without your program's change to {listed(lost)}: {remedy}")
 
 
-def _call_function(packed: Packed, read: dict[str, str | None], warn: Warn) -> Any:
+def _call_function(packed: Packed, read: Variables, folder: Path, warn: Warn) -> Any:
     """Return the function's result, or None. It may need files that only the controller's host has."""
-    try:
-        with reading_variables(packed.module, read, packed.variables):
-            importlib.import_module(packed.module)
-            return packed.call() if packed.call else None
-    except (Exception, SystemExit) as error:
-        logger.exception("%s failed in this rank", packed.module)
-        effect = "which takes the controller's configuration and may lack that module's patches"
-        warn(f"{packed.module} failed in a rank, {effect}: {one_line(error)}")
-        return None
+    had_config = (config_file := RunFolder(folder).config).exists()
+    own = None
+    with live_folder.kept(folder) as skipped:
+        try:
+            with reading_variables(packed.module, read, packed.variables.values):
+                importlib.import_module(packed.module)
+                own = packed.call() if packed.call else None
+        except (Exception, SystemExit) as error:
+            logger.exception("%s failed in this rank", packed.module)
+            effect = "which takes the controller's configuration and may lack that module's patches"
+            warn(f"{packed.module} failed in a rank, {effect}: {one_line(error)}")
+    reason = "each replica has a rank 0, which runs it again at each restart"
+    if skipped:
+        warn(f"{packed.module} deletes in the run's folder, which the ranks skip: {reason}")
+    if had_config and not config_file.exists():  # another program has done it
+        raise ConfigError(f"{packed.module} has deleted the run's folder, and must not: {reason}")
+    return own
 
 
 def _import_patches(program: Program) -> None:
@@ -90,38 +105,52 @@ def _missing_patches(program: Program) -> set[Patch]:
     return {each for each in missing if each.module in sys.modules or (each.attribute, each.source) not in names}
 
 
-def _take_own_values(config: Any, values: dict[tree.Keys, Any], warn: Warn) -> None:
-    """Replace the controller's values with those that the function has derived from this rank."""
+def _differing_values(packed: Packed, own: Any, read: Variables) -> dict[tree.Keys, Any]:
+    """Return the nodes in which this rank's call differs from the controller's, if they may follow from the rank."""
+    has_other_size = any(read.values[name] != packed.variables.values.get(name) for name in read.values.keys() & SIZES)
+    if own is None or not (has_other_size or read.values.keys() & RANKS):
+        return {}
+    return tree.differences(own, pickle.loads(zlib.decompress(packed.unchanged)))
+
+
+def _report(differing: dict[tree.Keys, Any], read: Variables, in_controller: Variables) -> OwnValues:
+    return OwnValues(
+        rank=int(os.environ["RANK"]),
+        values={path: Value(tree.whole_fingerprint(node), tree.pickled(node)) for path, node in differing.items()},
+        repeats_controller=read.answers.items() <= in_controller.answers.items(),
+    )
+
+
+def _take_values(config: Any, own: Any, agreed: Values, warn: Warn) -> None:
+    """Replace the controller's values with those that follow from this rank, as this rank's objects if possible."""
     lists_files = installed.titan_options(config).data.name == LOCAL_TEXT
     ignored = set()
-    for path, value in values.items():
-        if not (belongs_to_run(path) or (lists_files and path[0] == "dataloader")):
-            tree.put(config, path, value)
-        elif tree.node_at(config, path) is not value:
+    for path, value in agreed.items():
+        if belongs_to_run(path) or (lists_files and path[0] == "dataloader"):
             ignored.add(tree.option_of(path))
+            continue
+        node = tree.node_at(own, path)
+        if value.pickled and tree.whole_fingerprint(node) != value.fingerprint:
+            node = pickle.loads(value.pickled)
+        tree.put(config, path, node)
     if ignored:
         effect = "a run has only one, so all ranks use the controller's"
-        warn(f"your function gives a rank its own value of {_listed(ignored)}: {effect}")
-
-
-def _listed(names: set[str]) -> str:
-    more = f" and {len(names) - SHOWN_NAMES} more" if len(names) > SHOWN_NAMES else ""
-    return ", ".join(sorted(names)[:SHOWN_NAMES]) + more
+        warn(f"your function gives a rank its own value of {listed(ignored)}: {effect}")
 
 
 class _Unpickler(pickle.Unpickler):
     """An unpickler that resolves references to the objects which the configuration function has made.
 
     It prefers the object in ``own``, the result of this rank's call. It takes the controller's object if the rank has
-    none, or if the two differ although the function does not depend on the rank (``follows_rank``).
+    none, or if the two differ. The caller decides about the paths in ``differing``, which may follow from the rank.
     """
 
-    def __init__(self, packed: Packed, own: Any, warn: Warn, *, follows_rank: bool) -> None:
+    def __init__(self, packed: Packed, own: Any, warn: Warn, *, differing: Collection[tree.Keys]) -> None:
         super().__init__(io.BytesIO(packed.config))
         self._packed = packed
         self._own = own
         self._warn = warn
-        self._follows_rank = follows_rank
+        self._differing = differing
 
     @functools.cached_property
     def _copies(self) -> dict[int, Any]:
@@ -131,10 +160,10 @@ class _Unpickler(pickle.Unpickler):
         path, role, fingerprint = self._packed.references[pid]
         option = tree.option_of(path)
         own = objects_of(tree.node_at(self._own, path)).get(role)
-        if own is not None and (self._follows_rank or tree.fingerprint(own) == fingerprint or pid not in self._copies):
+        if own is not None and (tree.fingerprint(own) == fingerprint or pid not in self._copies):
             return own
         if pid not in self._copies:
             raise RuntimeError(f"{option} cannot be pickled, and {self._packed.module} has not made it in this rank")
-        if isinstance(own, FunctionType):
+        if isinstance(own, FunctionType) and path not in self._differing:
             self._warn(f"{option} uses other values in a rank, which takes a copy of the controller's")
         return self._copies[pid]

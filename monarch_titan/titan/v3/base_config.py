@@ -16,6 +16,7 @@ from typing import Any
 from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.options.given import is_within
 from monarch_titan.options.sections import Base
+from monarch_titan.titan import torchft_trainer
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.hub import model_folder
 from monarch_titan.titan.registry import (
@@ -102,11 +103,13 @@ def _without_torchft(config: Any) -> dict[str, Any]:
     """Return plain counterparts of the sections that TorchTitan's TorchFT trainer replaces."""
     from torchtitan.components.checkpoint import CheckpointManager
     from torchtitan.components.optimizer import OptimizersContainer
-    from torchtitan.config.override import derive
+
+    from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
     return {
-        "optimizer": derive(config.optimizer, OptimizersContainer.Config),
-        "checkpoint": derive(config.checkpoint, CheckpointManager.Config),
+        "optimizer": torchft_trainer.replaced(config.optimizer, OptimizersContainer.Config),
+        "checkpoint": torchft_trainer.replaced(config.checkpoint, CheckpointManager.Config),
+        "tokenizer": config.tokenizer or ByteTokenizer.Config(),  # only that trainer works without one
     }
 
 

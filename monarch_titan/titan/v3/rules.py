@@ -24,7 +24,7 @@ from monarch_titan.titan.checks.common_rules import (
     tokenizer_notes,
 )
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.inspection import builds_known, has_own_overrides
+from monarch_titan.titan.inspection import builds_stock, has_own_overrides
 from monarch_titan.titan.v3.quantization import enabled_converters, unmatched_filter_notes
 from monarch_titan.titan.v3.titan_options import titan_options
 
@@ -40,7 +40,7 @@ def check_training(config: TrainerConfig) -> None:
     real = config.comm.mode in ("default", "torchcomms")
     require(real, "comm.mode", "be a real backend that can connect replicas", config.comm.mode)
     check_checkpointer(titan_options(config), config.checkpoint, seed=config.checkpoint.create_seed_checkpoint)
-    if builds_known(config.optimizer) and not has_own_overrides(config):
+    if builds_stock(config.optimizer) and not has_own_overrides(config):
         _check_optimizer(config)
 
 

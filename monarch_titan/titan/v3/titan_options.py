@@ -7,9 +7,10 @@ from typing import Any
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 from torchtitan.models.common.token_dispatcher import DeepEPTokenDispatcher, HybridEPTokenDispatcher
 
+from monarch_titan.stock import is_stock
 from monarch_titan.titan.common_options import CommonOptions, dataset_of, derived, option
 from monarch_titan.titan.contract import Dataset, TitanOptions
-from monarch_titan.titan.inspection import builds_known, is_known
+from monarch_titan.titan.inspection import builds_stock
 from monarch_titan.titan.v3.quantization import compiles_model, enabled_converters
 
 
@@ -27,7 +28,7 @@ def _validation_data(config: Any) -> Dataset | None:
 def _has_known_model(config: Any) -> bool:
     spec = config.model_spec
     functions = filter(None, (spec.parallelize_fn, spec.pipelining_fn))
-    return builds_known(spec.model) and all(map(is_known, functions))
+    return builds_stock(spec.model) and all(map(is_stock, functions))
 
 
 def _microbatch(config: Any) -> int:

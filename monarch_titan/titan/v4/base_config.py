@@ -20,19 +20,18 @@ from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
 from torchtitan.components.optim import AdamW, Optim, OptimizersContainer
 from torchtitan.config.configs import TrainingConfig
-from torchtitan.config.override import derive
 from torchtitan.config.parallelism import ParallelismConfig
 from torchtitan.models.common.activation import Sigmoid
 from torchtitan.trainer import Trainer
 
 from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.options.sections import Base
+from monarch_titan.titan import torchft_trainer
 from monarch_titan.titan.compat import FlavorParts
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.hub import model_folder
 from monarch_titan.titan.hf.published_model import Builder, resized
 from monarch_titan.titan.registry import (
-    TORCHFT_TRAINER,
     call_function,
     extended,
     find_module,
@@ -75,7 +74,7 @@ def base_config(base: Base, **choices: Any) -> Any:
     context = functools.partial(compat.flavors_built_with, choices) if choices else contextlib.nullcontext
     config = copy.copy(call_function(registry, base.config, context, **choices))  # it may return the same object again
     require_trainer_config(config)
-    if compat.owner(type(config)).__module__ == TORCHFT_TRAINER:
+    if torchft_trainer.is_used_by(config):
         for name, section in _without_torchft(config).items():
             setattr(config, name, section)
     if base.flavor:
@@ -111,10 +110,10 @@ def disable_cuda_graphs(config: Any) -> None:
 
 def _without_torchft(config: Any) -> dict[str, Any]:
     """Return plain counterparts of the sections that TorchTitan's TorchFT trainer replaces."""
-    optimizer = derive(config.optim.optimizer, OptimizersContainer.Config)
+    optimizer = torchft_trainer.replaced(config.optim.optimizer, OptimizersContainer.Config)
     return {
-        "optim": derive(config.optim, Optim.Config, optimizer=optimizer),
-        "checkpointer": config.checkpointer and derive(config.checkpointer, CheckpointManager.Config),
+        "optim": torchft_trainer.replaced(config.optim, Optim.Config, optimizer=optimizer),
+        "checkpointer": torchft_trainer.replaced(config.checkpointer, CheckpointManager.Config),
     }
 
 

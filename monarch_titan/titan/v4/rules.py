@@ -9,7 +9,7 @@ from torchtitan.models.common.moe import token_dispatcher
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan.checks import common_rules
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.inspection import builds_known, has_own_overrides
+from monarch_titan.titan.inspection import builds_stock, has_own_overrides
 from monarch_titan.titan.names import MICROBATCHES, OPTIMIZERS, REGIONS
 from monarch_titan.titan.registry import LOCAL_TEXT
 from monarch_titan.titan.v4 import compat, datasets
@@ -24,13 +24,13 @@ def check_training(config: TrainerConfig) -> None:
     """Raise ConfigError for an option of training, schedule, checkpoints or optimizer that is out of range."""
     at_least(1, config.training, "training", "steps", "max_context_length", "num_tokens_per_microbatch_per_dp_rank")
     at_least(1, config.garbage_collector, "garbage_collector", "gc_freq")
-    if builds_known(config.optim) and builds_known(config.optim.gradient_clipper):
+    if builds_stock(config.optim) and builds_stock(config.optim.gradient_clipper):
         common_rules.check_max_norm(config, "optim")
     common_rules.check_intervals(titan_options(config))
     backend = config.comm.backend
     require(backend == "default", "comm.backend", "be a real backend that can connect replicas", backend)
     common_rules.check_checkpointer(titan_options(config), config.checkpointer, seed=config.create_seed_checkpoint)
-    if builds_known(config.optim.optimizer):
+    if builds_stock(config.optim.optimizer):
         _check_optimizers(config)
     _check_data(config)
     check_convertible(config)

@@ -7,7 +7,7 @@ from typing import Any
 
 from monarch_titan.titan.common_options import CommonOptions, dataset_of, derived, option
 from monarch_titan.titan.contract import Dataset, TitanOptions
-from monarch_titan.titan.inspection import builds_known
+from monarch_titan.titan.inspection import builds_stock
 from monarch_titan.titan.v4 import datasets, models
 from monarch_titan.titan.v4.float8.quantization import compiles_model, enabled_converters
 from monarch_titan.titan.v4.remat import recomputed_share
@@ -62,7 +62,7 @@ def _model_name(config: Any) -> str:
 
 class _Options(CommonOptions):
     model = derived(lambda config: config.model)
-    has_known_model = derived(lambda config: builds_known(config.model))
+    has_known_model = derived(lambda config: builds_stock(config.model))
     model_option = "model"
     model_name = derived(_model_name)
     schedule = option("optim.lr_scheduler")

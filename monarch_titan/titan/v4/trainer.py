@@ -32,7 +32,7 @@ from torchtitan.observability.sdc_replayer import SDCReplayMismatch
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import derive
-from monarch_titan.runtime.user_code import is_users_function, names_in, users_methods
+from monarch_titan.stock import users_methods
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.compat import read_whole_mxfp4_tensors
 from monarch_titan.titan.contract import BuildShard
@@ -152,6 +152,7 @@ class Adapter(BaseAdapter):
         self.recorded_options = recorded(config)
         """The options to store with checkpoints. ``config`` itself changes during training."""
         self.enclose("engine_cls", self._build_engine)
+        self._watch_old_methods()
         self._validates_all = False
         with fsdp_if_needed(self, config):
             yield
@@ -255,14 +256,24 @@ class Adapter(BaseAdapter):
         return users_methods(type(self.trainer).engine_cls) | super().users_methods()
 
     def unused_methods(self) -> dict[str, str]:
-        if not self.is_plain or any(each is self.trainer for each in self.registered_states().values()):
+        if any(each is self.trainer for each in self.registered_states().values()):
             return {}
-        kind = type(self.trainer)
-        methods = [
-            (name, each) for base in kind.__mro__ for name, each in vars(base).items() if is_users_function(each)
-        ]
-        unused = {name for name, _ in methods}.difference(*(names_in(each) - {name} for name, each in methods))
-        return {name: successor for name, successor in (MOVED_METHODS | FORWARDED_METHODS).items() if name in unused}
+        if "state_dict" in self._uncalled:
+            self.train_state().state_dict()  # the user's engine may pass this on
+        successors = MOVED_METHODS | FORWARDED_METHODS
+        return {name: successor for name, successor in successors.items() if name in self._uncalled}
+
+    def _watch_old_methods(self) -> None:
+        """Note whether anything calls the methods of a plain trainer that have names of 0.3."""
+
+        def note_call(name: str, method: Any, *arguments: Any, **keywords: Any) -> Any:
+            self._uncalled -= {name, f"load_{name}"}  # a state that is saved is loaded only after a failure
+            return method(*arguments, **keywords)
+
+        own = users_methods(type(self.trainer)) if self.is_plain else {}
+        self._uncalled = {name for name in MOVED_METHODS | FORWARDED_METHODS if name in own}
+        for name in sorted(self._uncalled):
+            self.enclose(name, functools.partial(note_call, name))
 
     def start_trackers(self) -> None:
         self.config.metrics = self.tracked_metrics
@@ -331,11 +342,11 @@ class Adapter(BaseAdapter):
 
     # The loop --------------------------------------------------------------------------------------------------------
 
-    def check_last_step(self) -> None:
+    def check_last_step(self, *, is_last: bool) -> None:
         if not self._clock_started:  # loading and healing do not count as time of the first steps
             self._clock_started = True
             self._logged_at = time.perf_counter()
-        self._require_finite(wait=self.step >= self.config.training.steps)
+        self._require_finite(wait=is_last)
 
     def _require_finite(self, *, wait: bool) -> None:
         if self._finite_clipper is not None:

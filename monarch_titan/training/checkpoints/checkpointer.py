@@ -39,7 +39,7 @@ from monarch_titan.control.folder.checkpoint_files import (
 from monarch_titan.control.folder.retention import keep_before_spikes, newest_until, retire
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
-from monarch_titan.runtime.user_code import users_methods
+from monarch_titan.stock import users_methods
 from monarch_titan.titan import installed
 from monarch_titan.titan.checkpoint_reader import load_alone
 from monarch_titan.titan.compat import forget_model_state, full_state, save_model
@@ -93,8 +93,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
     """The result of loading, once that is done."""
     __is_attached = False
     __has_loaded_in_constructor = False
-    __has_loaded_ahead = False
-    """Whether ``load_if_skipped`` has loaded, so that the loop's ``load`` before the first step has nothing to do."""
+    __on_late_load: Callable[[], None] | None = None
     __save_is_due = False
     """Whether a step has ended since the last call of ``save``."""
     __last_saved = 0
@@ -194,22 +193,36 @@ class ReplicaCheckpoints(titan.Checkpointer):
         """Ignore the folder's contents: unless the controller chose a step, training starts from scratch."""
         return -1
 
-    def load_if_skipped(self, *, loop_loads: bool) -> None:
-        """Load the step that the controller chose, unless the trainer's loop has done so.
+    def load_if_skipped(self) -> bool:
+        """Load a state that has a step, unless the trainer's loop has loaded. Returns whether it has not.
 
-        Args:
-            loop_loads: the loop has a call of ``load``, which would come too late. So load initial weights too.
+        Initial weights alone wait for its call of ``load``, because it may have its own way to get them.
         """
-        if self.__loaded is None and (loop_loads or self.__context.sources.load_step):
-            ReplicaCheckpoints._load(self)
-            self.__has_loaded_ahead = True
+        if self.__loaded is not None:
+            return False
+        if self.__context.sources.load_step or not self.initial_load_model_only:
+            self.__loaded = self.__load_chosen()
+        return True
+
+    def expect_late_load(self, action: Callable[[], None]) -> None:
+        """Answer the next ``load`` with an action, if it comes before the first step."""
+        self.__on_late_load = action
+
+    def load_initial_weights(self) -> bool:
+        """Load what ``load_if_skipped`` has left, and return whether there was anything."""
+        if self.__loaded is not None:
+            return False
+        self.__loaded = self.__load_chosen()
+        forget_model_state(self)
+        return self.__loaded
 
     def _load(self, step: int = -1) -> bool:
         if not self.__is_attached:  # a plain trainer's constructor runs inside ours
             self.__has_loaded_in_constructor = True
             return super()._load()
-        if self.__has_loaded_ahead:
-            self.__has_loaded_ahead = False
+        if (action := self.__on_late_load) is not None:
+            self.__on_late_load = None
+            action()
         elif self.__saves is not None:  # the state is that of the peers by now
             self.__context.report(CodeWarning(reason=LATE_LOAD))
         else:
@@ -256,6 +269,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         """Start a save in the background. Only the last one is complete when this returns."""
         if self.__saves is None:  # TorchTitan's seed checkpoint, from before the loop
             return super()._save(curr_step, last_step)
+        last_step = last_step or (self.__clock.interrupted and self.__clock.at_end)  # which a plain trainer cannot see
         if curr_step != self.__clock.step or (self.__clock.at_end and not last_step):  # a user's loop has its own count
             return False
         is_repeated = not self.__save_is_due and self.__last_saved == curr_step
@@ -282,7 +296,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
     def expect_save(self) -> None:
         """Note the end of a step, after which TorchTitan's loop calls ``save``."""
         self.__save_is_due = True
-        self.__has_loaded_ahead = False
+        self.__on_late_load = None
 
     def save_if_skipped(self) -> None:
         """Save the step if that is due, and a user's loop or checkpointer has not asked."""

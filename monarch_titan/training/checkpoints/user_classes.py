@@ -7,7 +7,7 @@ from typing import Any
 
 from monarch_titan import titan
 from monarch_titan.options.overlay import derive
-from monarch_titan.runtime.user_code import users_methods
+from monarch_titan.stock import users_methods
 from monarch_titan.titan.compat import owner
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 
@@ -50,4 +50,7 @@ def unused_methods(checkpointer: ReplicaCheckpoints) -> list[str]:
 def _unused(kind: type) -> dict[str, str]:
     methods = users_methods(kind)
     names = (*WRITERS, *PLACES, *(READERS if "dcp_save" in methods else ()))
-    return {name: methods[name] for name in names if name in methods and hasattr(ReplicaCheckpoints, name)}
+    own = {name: methods[name] for name in names if name in methods and hasattr(ReplicaCheckpoints, name)}
+    # We call those of a fork's edited base class too.
+    inherited = users_methods(ReplicaCheckpoints)
+    return {name: method for name, method in own.items() if name in WRITERS or inherited.get(name) != method}

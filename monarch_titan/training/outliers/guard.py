@@ -20,7 +20,7 @@ from dataclasses import asdict, astuple, replace
 
 import torch
 
-from monarch_titan.control.events import BatchesCleared, Event, OutlierFound, SpikePersisted
+from monarch_titan.control.events import HAS_OUTLIER, BatchesCleared, Event, OutlierFound, SpikePersisted
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.clock import Clock
@@ -169,7 +169,7 @@ class OutlierGuard(Guard):
         self._response = self._respond()
         self.drops_window = self._response.drops_window
         if self._response.left_out:
-            self._manager.refuse_outliers()
+            self._manager.refuse(HAS_OUTLIER)
         if self.drops_window and self._needs_restart():
             raise StateDamaged(f"no replica is healthy: {self._explain(self._own_excess)}")
 

@@ -13,7 +13,7 @@ import torch
 from torch.distributed.checkpoint.stateful import Stateful
 
 from monarch_titan import titan
-from monarch_titan.runtime.user_code import users_methods
+from monarch_titan.stock import users_methods
 from monarch_titan.training.parts import Part, Use, pickled
 from monarch_titan.training.tensors import live, local, sharded
 

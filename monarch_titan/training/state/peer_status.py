@@ -103,3 +103,9 @@ def step_to_reach(peer: PeerStatus, replica: int) -> int:
         return peer.step
     lead = math.ceil(LEAD_SECONDS / (peer.step_seconds or LEAD_SECONDS))
     return max(peer.step, min(peer.step + lead, peer.quorum_step))
+
+
+def is_worth_waiting(peer: PeerStatus, step: int) -> bool:
+    """Return whether a replica that trains all steps after ``step`` adds more of them than its peers lose meanwhile."""
+    others = len(peer.members or peer.readers) - 1
+    return others * (peer.step - step) <= peer.quorum_step - step

@@ -3,6 +3,7 @@
 The global parameters and the outer optimizer do not change between outer steps, so any snapshot of the window has them.
 The returning replica starts from them with that snapshot's inner optimizer. Until the next quorum it skips the steps by
 which it lags behind its peers, but not their data, and each skipped step lowers its weight in the outer step.
+A trainer that has to pass every step number trains them instead, while its peers wait.
 
 Rank 0 asks the peers and decides for all ranks.
 """
@@ -193,10 +194,12 @@ class Rejoin:
 
     def _keep_up_with(self, peer: PeerStatus) -> None:
         outer_step = self._sync.outer_step
-        if _has_left(peer, outer_step):
+        may_skip = not self._clock.passes_all_steps
+        if _has_left(peer, outer_step) and may_skip:
             self._sync.skip_to_quorum()  # the next quorum heals us
         elif peer.outer_step == outer_step:
-            self._sync.skip_to(step_to_reach(peer, self._context.replica))
+            if may_skip:
+                self._sync.skip_to(step_to_reach(peer, self._context.replica))
             if peer.activity is Activity.WAITING and peer.step < peer.quorum_step:
                 self._sync.cut_window()  # the request for a checkpoint came before we started
 

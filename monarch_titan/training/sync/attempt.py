@@ -4,7 +4,8 @@
 2. No member is an outlier (``training.outliers.guard``).
 3. The members' shared state is equal (``training.sync.comparison``). This follows the guard, because the fingerprints
    of two replicas cannot tell which one has wrong weights.
-4. All ranks of the replica vote.
+4. With ``same_step``, all members have ended their window at the same step.
+5. All ranks of the replica vote.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from enum import Enum, auto
 
 import torch
 
+from monarch_titan.control.events import OTHER_STEPS
 from monarch_titan.training.data_position import CommittedBatches, Position
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import Drift
@@ -40,6 +42,7 @@ class Attempt:
     Args:
         position: the end of this rank's batches in the values.
         drift: the weights with their global values, if these exist.
+        same_step: whether a member that has ended its window earlier than another must train the steps between.
     """
 
     def __init__(
@@ -53,7 +56,12 @@ class Attempt:
         state: SharedState,
         drift: Drift | None,
         contributes: bool,
+        same_step: bool = False,
     ) -> None:
+        self._consumed = consumed
+        self._same_step = same_step
+        self.steps_to_train = 0
+        """After a RETRY, the steps by which this member has to catch up first."""
         self._manager = manager
         self._guard = guard
         self._comparison = Comparison(manager, consumed)
@@ -77,11 +85,22 @@ class Attempt:
         """Check the summed buffer and vote. Unless the outcome is RETRY, update the data positions."""
         self._guard.check(self.buffer["stats"])
         self._comparison.check(self.buffer["fingerprints"])
+        cuts = self._steps_cut()
+        if len(cuts) > 1:
+            self._manager.refuse(OTHER_STEPS)
         if not self._manager.should_commit():
             self._guard.after_failure()
+            if self._same_step and self._manager.on_all_ranks(len(cuts) > 1):
+                self.steps_to_train = self.request.steps_cut - min(cuts)
             return Outcome.RETRY
         self.agreed = self._guard.commit(self.buffer["counts"], self.position)
         if self._guard.drops_window:
             return Outcome.DROPPED
         self.buffer.commit()
         return Outcome.COMMITTED
+
+    def _steps_cut(self) -> set[int]:
+        """Return the members' values of ``steps_cut`` if they have to be equal."""
+        if not (self._same_step and self._manager.exchanged()):
+            return set()
+        return {request.steps_cut for request in self._consumed.requests(self.buffer["counts"])}

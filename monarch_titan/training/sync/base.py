@@ -123,6 +123,9 @@ class Sync:
     def restart_from_globals(self) -> None:
         """Set the parameters to the global ones, and count the steps since their outer step as skipped."""
 
+    def start_from_parameters(self) -> None:
+        """Before the run's first step, make the present parameters the global ones."""
+
     def end_without_commit(self) -> None:
         """After TooFewReplicas, move to a step at which all members can save."""
 
@@ -317,6 +320,7 @@ class PeerSync(Sync):
             state=state,
             drift=self._drift(),
             contributes=contributes,
+            same_step=bool(self.window) and self._clock.passes_all_steps,
         )
 
     def _decide(self, attempt: Attempt, window_steps: int) -> SyncResult:

@@ -27,6 +27,8 @@ After the last inner step, every fragment that was trained since its last outer 
 alpha 0. All replicas thus end with the same model for any number of steps.
 
 A window that ends early, as at a stop, is followed by a shorter one, so outer steps stay at multiples of the interval.
+Its members may be at different steps. They skip to the furthest, or train up to it and try again if they have to pass
+every step.
 
 An attempt that loses a peer leaves g and p_i unchanged. The survivors retry with the same pseudo-gradients, so none of
 them loses a window.
@@ -140,6 +142,8 @@ class OuterSync(PeerSync):
         """Whether the last inner step ended the window early."""
         self._retries = False
         """Whether the last attempt did not commit."""
+        self._earliest_cut = 0
+        """The step of the furthest member, while this replica trains up to it."""
         self._pending: _Pending | None = None
 
     # Inner steps -----------------------------------------------------------------------------------------------------
@@ -172,7 +176,13 @@ class OuterSync(PeerSync):
         return self._clock.step - before
 
     def cut_window(self) -> None:
-        self._cut = self._pending is None and self.interval - self._steps <= MAX_STEPS_CUT
+        has_caught_up = self._clock.step >= self._earliest_cut
+        self._cut = has_caught_up and self._pending is None and self.interval - self._steps <= MAX_STEPS_CUT
+
+    def start_from_parameters(self) -> None:
+        for fragment in self.fragments:
+            fragment.start_from_parameters()
+        self._buffers.start_from_buffers()
 
     def restart_from_globals(self) -> None:
         """Set the parameters to the global ones, and count each fragment's steps since its outer step as skipped."""
@@ -214,7 +224,9 @@ class OuterSync(PeerSync):
 
     @property
     def steps_cut(self) -> int:
-        return min(max(0, self.interval - self._steps), MAX_STEPS_CUT) if self._must_commit else 0
+        if self._clock.at_end or not self._must_commit:
+            return 0
+        return min(max(0, self.interval - self._steps), MAX_STEPS_CUT)
 
     # The outer step --------------------------------------------------------------------------------------------------
 
@@ -223,7 +235,10 @@ class OuterSync(PeerSync):
 
         Each rank may have healed from a different peer, and a stop ends the window at a different step in each peer.
         """
-        self.skip_to(max(from_all_ranks(self._clock.step)))
+        steps = from_all_ranks(self._clock.step)
+        self.skip_to(max(steps))
+        if self._clock.passes_all_steps and min(steps) < max(steps):
+            self._manager.discard_state()  # those peers now train to one step, and try again
 
     def outer_steps(self, request: Request) -> Iterator[SyncResult]:
         """Start the exchange if the window is over, and yield each attempt to commit it once that is due.
@@ -332,9 +347,12 @@ class OuterSync(PeerSync):
             self._apply(pending.fragment, pending.attempt, result.agreed)
         elif result.outcome is Outcome.DROPPED:
             self._drop_window()
-        self._retries = result.outcome is Outcome.RETRY
-        if not self._retries:
+        steps_to_train = 0 if self._manager.discarded else pending.attempt.steps_to_train
+        self._earliest_cut = self._clock.step + steps_to_train if steps_to_train else 0
+        self._retries = result.outcome is Outcome.RETRY and not steps_to_train
+        if result.outcome is not Outcome.RETRY:
             self._steps = 0
+        if not self._retries:
             self._cut = False
             pending.attempt.buffer.free()
         seconds = pending.seconds + time.monotonic() - begin

@@ -191,6 +191,13 @@ class Fragment:
         self.load_own_state((0, 0, 0.0))
         self.version += 1
 
+    def start_from_parameters(self) -> None:
+        """Make the parameters the global ones."""
+        for parameter, globals_ in zip(self._parameters, self.globals, strict=True):
+            globals_.copy_(local(parameter))
+        self.note_checksums()
+        self.version += 1
+
     def restart(self) -> None:
         """Set the parameters to the global ones, and count the steps since their outer step as skipped."""
         steps = self.steps
@@ -373,6 +380,10 @@ class FloatBuffers:
             self._is_frozen += [id(buffer) in frozen for buffer in buffers]
         self.size = sum(buffer.numel() for buffer in self._buffers)
         """Number of float32 elements in the all-reduce buffer."""
+        self.start_from_buffers()
+
+    def start_from_buffers(self) -> None:
+        """Take the present values as those after the last outer step."""
         self._synced = [host_copy(buffer) for buffer in self._buffers]
 
     def write(self, section: torch.Tensor) -> None:
@@ -388,7 +399,7 @@ class FloatBuffers:
             buffer.copy_(view / weight)
             if is_frozen and torch.allclose(host_copy(buffer), before, rtol=MEAN_ROUNDING, atol=0):
                 buffer.copy_(before)
-        self._synced = [host_copy(buffer) for buffer in self._buffers]
+        self.start_from_buffers()
 
     def restore(self) -> None:
         """Set the buffers to their values after the last outer step."""

@@ -60,6 +60,7 @@ class GradientSync(PeerSync):
         self._device = next(parameter.device for model in model_parts for parameter in sharded(model).parameters())
         self._overlap = Overlap(model_parts, lambda: SumBuffer(manager, self._exchange, self._device), self._device)
         self._headroom = Headroom(self._device)
+        self._group: int | None = None
         self._last_group: int | None = None
         """The process group of the step before."""
         self._committed: SyncResult | None = None
@@ -67,9 +68,8 @@ class GradientSync(PeerSync):
     def begin_passes(self, tokens: Callable[[], StepTokens]) -> None:
         has_room = self._headroom.allows(torch.float32.itemsize * sum(each.numel for each in self._overlap.buckets))
         # In the first step of a group, NCCL connects on this thread, and a new member may still be compiling.
-        group = self._manager.client.group_id
-        overlaps = has_room and group == self._last_group and self._manager.num_participants() > 1
-        self._last_group = group
+        self._group = self._manager.client.group_id
+        overlaps = has_room and self._group == self._last_group and self._manager.num_participants() > 1
         self._overlap.begin_passes(lambda: self._weight(tokens()), overlaps=overlaps)
 
     def _weight(self, tokens: StepTokens) -> torch.Tensor:
@@ -90,6 +90,7 @@ class GradientSync(PeerSync):
             NoGradients: the data of all members has ended, or the step is dropped.
         """
         self._headroom.note_passes()
+        self._last_group = self._group
         gradients = [local(each.grad) for each in self._overlap.parameters() if each.grad is not None]
         if not (has_finite_norm(gradients) or all(gradient.isfinite().all() for gradient in gradients)):
             raise FloatingPointError("gradients are not finite in this step")

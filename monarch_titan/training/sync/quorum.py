@@ -15,7 +15,7 @@ import torch
 import torchft
 
 from monarch_titan import upstream
-from monarch_titan.control.events import HAS_OUTLIER, Quorum
+from monarch_titan.control.events import Quorum
 from monarch_titan.control.fingerprint import Fingerprint, difference
 from monarch_titan.control.reports import MembersDiffer, QuorumFormed, QuorumRequested
 from monarch_titan.errors import reason_of
@@ -137,7 +137,7 @@ class ReplicaManager(torchft.Manager):
         """The members of each attempt since the last commit."""
         self._cause: Exception | None = None
         """The first error of the last attempt, saved because aborting the group would mask it."""
-        self._has_outliers = False
+        self._is_refused = False
         self._is_sum_wrong = False
         self._wrong_sum: Exception | None = None
         """The error to give if the last sum was wrong on any rank."""
@@ -362,10 +362,10 @@ class ReplicaManager(torchft.Manager):
         self.context.members.lost_within(FAILURE_REPORT_SECONDS)
         self.report_error(RuntimeError(f"the replicas differ in their {difference(members)}"))
 
-    def refuse_outliers(self) -> None:
+    def refuse(self, reason: str) -> None:
         """Vote against the commit of a sum that has succeeded. That does not count towards ``commit_retries``."""
-        self._has_outliers = True
-        self.report_error(RuntimeError(HAS_OUTLIER))
+        self._is_refused = True
+        self.report_error(RuntimeError(reason))
 
     def discard_state(self) -> None:
         """Heal in the next quorum, although this replica is not behind."""
@@ -383,8 +383,8 @@ class ReplicaManager(torchft.Manager):
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Hold the commit vote of this replica's ranks. Raises TooManyFailedCommits, with the cause, at the limit."""
         self._cause = self.errored()
-        refused = self._has_outliers
-        self._has_outliers = False
+        refused = self._is_refused
+        self._is_refused = False
         if self._cause is not None and not refused:
             # Ranks of the peers may be in a collective that we never began or have left.
             self._group.abort()

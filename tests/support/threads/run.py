@@ -182,7 +182,7 @@ class ThreadedRun(Watcher):
         on_complete_gradients = rank_of(trainer)._on_complete_gradients
 
         def act(moment):
-            for action in self._script.pop((moment, trainer.step, replica.number), ()):
+            for action in self._script.pop((moment, replica.step, replica.number), ()):
                 action(replica)
 
         def scripted_step(*arguments):

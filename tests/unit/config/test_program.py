@@ -15,6 +15,7 @@ from monarch_titan import prepare, titan
 from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
+from monarch_titan.config.program import complete
 from monarch_titan.config.writer import REPLACED, require_same_code, to_toml
 from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.errors import ConfigError
@@ -183,3 +184,14 @@ def test_run_is_not_continued_without_the_trainer_of_its_program(tmp_path):
 )
 def test_validate_lists_all_mistakes_but_none_that_follows_from_another(options, count):
     assert len(validate_options(find(None, (*STOCK, *options.split()))).errors) == count
+
+
+def test_callback_turns_fault_tolerance_on_only_for_a_run_that_has_had_it(started, monkeypatch):
+    in_file = load_given(find(None, [*STOCK[:2], f"monarch.callbacks=[{own_jobs.__name__}.Count]"])).config
+    (assigned := load_given(find(None, STOCK[:2])).config).monarch.callbacks = [own_jobs.Count]
+    for config in (in_file, assigned):
+        assert not started(copy.deepcopy(config)).fault_tolerance.enable
+        with monkeypatch.context() as patch:
+            patch.setattr(ResumePoint, "config", lambda _: {"fault_tolerance": {"enable": True}})
+            assert complete(config, ResumePoint(step=4)) == []
+        assert config.fault_tolerance.enable

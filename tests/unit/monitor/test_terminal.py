@@ -79,14 +79,14 @@ def begun(**options) -> list[Event]:
 
 def test_first_step_is_announced_with_its_size():
     """At 16,384 tokens, a CPU needs a minute for it."""
-    large = plain_lines(iter(begun(rank_tokens=16_384)))
+    large = plain_lines(iter(begun(rank_tokens=16_384, num_replicas=2, ranks_per_replica=2)))
     assert large[1].endswith("replica 0 started")
     assert large[2].endswith(
-        "training started, 16,384 tokens per rank and step; on a CPU, a smaller training.local_batch_size or "
-        "training.seq_len makes it faster"
+        "training started, 65,536 tokens per step of all replicas, 16,384 per rank; on a CPU, a smaller "
+        "training.local_batch_size or training.seq_len makes it faster"
     )
     for options in ({"rank_tokens": 256}, {"rank_tokens": 16_384, "device": "cuda"}):
-        assert plain_lines(iter(begun(**options)))[-1].endswith(f"{options['rank_tokens']:,} tokens per rank and step")
+        assert plain_lines(iter(begun(**options)))[-1].endswith(f"{options['rank_tokens']:,} per rank")
     assert len(plain_lines(iter(begun()))) == 2, "older files do not say it"
 
 

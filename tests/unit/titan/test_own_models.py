@@ -19,7 +19,7 @@ from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.compat import owner, transformers_unpatched
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS
 from monarch_titan.titan.hf.export import NO_EXPORT, Export, is_exportable
-from monarch_titan.titan.inspection import builds_known
+from monarch_titan.titan.inspection import builds_stock
 from tests.support import own_models
 
 pytestmark = pytest.mark.both_versions
@@ -94,9 +94,9 @@ def test_embedding_and_head_may_have_a_stage_each():
 
 def test_patched_class_is_not_known(monkeypatch):
     schedule = installed.titan_options(own_models.stock()).schedule
-    assert builds_known(schedule)
+    assert builds_stock(schedule)
     monkeypatch.setattr(owner(type(schedule)), "step", lambda self: None)
-    assert not builds_known(schedule)
+    assert not builds_stock(schedule)
 
 
 def test_own_model_is_named_at_the_start_and_gets_its_weights_at_the_end():

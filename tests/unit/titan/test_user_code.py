@@ -17,7 +17,8 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed, single_rank
 from monarch_titan.titan.user_code import packing
-from monarch_titan.titan.user_code.calls import STAND_INS, fit_to_replica, from_entry_point
+from monarch_titan.titan.user_code.agreement import FileScan, FileVersions, OwnValues, RankValues, Value
+from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_replica, from_entry_point
 from monarch_titan.titan.user_code.unpacking import check_patches, unpack
 
 pytestmark = pytest.mark.both_versions
@@ -59,6 +60,8 @@ class Project:
         self.monkeypatch = monkeypatch
         self.name = f"own_{uuid.uuid4().hex}"
         self.warnings = []
+        self.values = None
+        """The controller's record, from ``pack`` on."""
 
     def load(self, body, *options, top=""):
         code = MODULE.format(top=top, body=textwrap.indent(textwrap.dedent(body), "    "))
@@ -70,24 +73,37 @@ class Project:
     def pack(self, config):
         to_toml(config)  # a start calls the function again
         packing.require_packable(config)
+        self.values = RankValues(drawn_paths(config))
         return packing.pack(config, packing.Program.running())
 
+    def _agree(self, report):
+        answers = []
+        self.values.ask(report, answers.append)
+        (answer,) = answers
+        return answer
+
     def unpack(self, packed, **variables):
-        del sys.modules[self.name]
+        sys.modules.pop(self.name, None)
         self.monkeypatch.setattr("cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID", {})  # as in a new process
-        for name, value in variables.items():
+        for name, value in ({"RANK": "0"} | variables).items():
             self.monkeypatch.setenv(name, value)
         with ThreadPoolExecutor(1) as thread:
-            return thread.submit(unpack, packed, self.warnings.append).result(60)
+            return thread.submit(unpack, packed, self.folder / "run", self._agree, self.warnings.append).result(60)
 
     def in_rank(self, config, **variables):
-        return self.unpack(self.pack(config), **variables)
+        """Return the configuration of a rank. Rank 0 has started before."""
+        packed = self.pack(config)
+        if variables.get("RANK", "0") != "0":
+            self.unpack(packed, **variables | {"RANK": "0"})
+        return self.unpack(packed, **variables)
 
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(packing, "LIBRARIES", ("torchtitan.trainer",))
+    monkeypatch.setattr(sys, "argv", list(sys.argv))
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)  # an edit may keep the size and the second
     monkeypatch.setattr(Trainer, "close", Trainer.close)
     monkeypatch.setattr(single_rank, "may_be_patched", True)
     for name in STAND_INS:
@@ -234,3 +250,96 @@ def test_setting_of_a_program_is_named(project, monkeypatch):
         packed = project.pack(project.load("pass"))
     project.unpack(packed)
     assert "torch.backends.cudnn.benchmark" in project.warnings[0]
+
+
+DRAWS = {"in the function": ("", "os.urandom(8).hex()"), "at import": ("DRAWN = os.urandom(8).hex()", "DRAWN")}
+
+
+@pytest.mark.parametrize("place", DRAWS)
+@pytest.mark.parametrize("rank", ['os.environ["RANK"]', 'os.environ.get("RANK", "0")', 'os.getenv("RANK", 0)'])
+def test_drawn_value_is_the_controllers_beside_one_that_follows_the_rank(project, place, rank):
+    top, drawn = DRAWS[place]
+    config = project.load(f"config.own = [{drawn}, int({rank})]", top=top)
+    packed = project.pack(config)
+    assert [project.unpack(packed, RANK=rank).own for rank in "0101"] == [[config.own[0], int(each)] for each in "0101"]
+    assert set(project.warnings) == {
+        "your function gives another own.0 in another call: all ranks use the controller's value"
+    }
+
+
+@pytest.mark.parametrize("place", DRAWS)
+def test_same_rank_has_the_same_values_if_the_controller_is_not_like_rank_0(project, place):
+    top, drawn = DRAWS[place]
+    config = project.load(f"config.own = [{drawn}, RANK]", top=f'{top}\nRANK = int(os.getenv("RANK", -1))')
+    packed = project.pack(config)
+    first, second, first_again, second_again = (project.unpack(packed, RANK=rank).own for rank in "0101")
+    assert (first, second) == (first_again, second_again)
+    assert (first[1], second[1]) == (0, 1)
+    if place == "in the function":
+        assert first[0] == second[0] == config.own[0]
+
+
+def test_edit_changes_no_value_of_a_restarted_rank_and_is_named(project):
+    config = project.load('config.own = ["web", "web" + os.getenv("RANK", "0")]')
+    files = FileVersions()
+    assert files.warning(FileScan(project.name).new_files()) == ""
+    packed = project.pack(config)
+    before = [project.unpack(packed, RANK=rank).own for rank in "01"]
+    assert files.warning(FileScan(project.name).new_files()) == ""
+    file = project.folder / f"{project.name}.py"
+    file.write_text(file.read_text().replace("web", "code"))
+    assert [project.unpack(packed, RANK=rank).own for rank in "01"] == before == [["web", "web0"], ["web", "web1"]]
+    assert files.warning(FileScan(project.name).new_files()).startswith(f"{file} has changed since the start")
+
+
+def test_rank_gets_no_answer_before_rank_0_has_shown_what_is_drawn():
+    values = RankValues([])
+    answers = {}
+    for rank, paths in ((1, ["seed", "shard"]), (0, ["seed"])):
+        assert answers == {}
+        report = OwnValues(rank=rank, values={(path,): Value(path, b"") for path in paths}, repeats_controller=True)
+        values.ask(report, lambda answer, rank=rank: answers.update({rank: list(answer)}))
+    assert answers == {0: [], 1: [("shard",)]}
+
+
+def test_rank_sees_the_arguments_of_the_program(project):
+    sys.argv[1:] = ["--mixture", "code"]
+    packed = project.pack(project.load("pass", top="import sys\nFLAGS = sys.argv[1:]"))
+    sys.argv = ["monarch_bootstrap"]
+    project.unpack(packed)
+    assert sys.modules[project.name].FLAGS == ["--mixture", "code"]
+
+
+@pytest.mark.parametrize(
+    "clearing",
+    [
+        "shutil.rmtree(RUN); os.makedirs(RUN)",
+        "shutil.rmtree(RUN.parent, ignore_errors=True)",
+        "shutil.move(RUN, f'{RUN}.old'); RUN.mkdir()",
+        "[each.unlink() for each in RUN.rglob('*.*')]",
+    ],
+)
+def test_set_up_of_rank_0_leaves_the_live_run_alone(project, clearing):
+    folder = project.folder / "run"
+    top = f"import pathlib, shutil\nRUN = pathlib.Path({str(folder)!r})"
+    body = f"""
+        if os.getenv("RANK") == "0":
+            {clearing}
+            (RUN / "tokens.new").write_text("")
+            os.replace(RUN / "tokens.new", RUN / "tokens")
+    """
+    packed = project.pack(project.load(body, top=top))
+    (saved := folder / "replica_0" / "step-4" / "weights.bin").parent.mkdir(parents=True)
+    saved.touch()
+    project.unpack(packed)
+    assert saved.exists()
+    assert (folder / "tokens").exists()
+    assert [line.partition(",")[0] for line in project.warnings] == [f"{project.name} deletes in the run's folder"]
+
+
+def test_set_up_that_has_another_program_clear_the_folder_is_named(project):
+    (folder := project.folder / "run").mkdir()
+    packed = project.pack(project.load(f'if os.getenv("RANK"): os.system("rm -r {folder}")'))
+    (folder / "config.toml").touch()
+    with pytest.raises(ConfigError, match=f"{project.name} has deleted the run's folder"):
+        project.unpack(packed)

@@ -8,12 +8,12 @@ import torch
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.trainer import Trainer
 
-from monarch_titan.control.events import CodeWarning, ReplicaFinished
+from monarch_titan.control.events import CodeWarning, ReplicaFinished, SourceUsed
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.titan.compat import owner
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
 from tests.support.threads import model
-from tests.support.threads.actions import fall_behind, kill
+from tests.support.threads.actions import fall_behind, kill, wait_until
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
@@ -359,3 +359,141 @@ def test_users_own_load_decides_about_the_initial_weights(run, monkeypatch):
     monkeypatch.setattr(CheckpointManager, "load", lambda *_, **__: False)
     run.train(CHECKPOINTS, ALONE, initial)
     run.assert_weights(Reference(1).windows(2))
+
+
+def plain(trainer):
+    return type("Combined", (MonarchTrainer, trainer), {})
+
+
+def test_code_after_super_sees_the_average_also_in_the_first_step(run, subclass):
+    seen = []
+
+    class Exports(MonarchTrainer):
+        def train_step(self, batches):
+            getattr(super(), "train" + "_step")(batches)
+            seen.append((self.step, self.model_parts[0].head.sum().item()))
+
+    subclass(Exports)
+    run.train("fault_tolerance.sync_steps=1", "training.steps=2")
+    assert len(seen) == 4
+    assert len(set(seen)) == 2
+    run.assert_weights(Reference().windows(2, steps=1))
+
+
+def test_loop_that_never_loads_does_not_get_the_initial_weights(run, subclass):
+    run.train(CHECKPOINTS, ALONE, "training.steps=4")
+    initial = f"checkpoint.initial_load_path='{run.checkpoint(4)}'"
+    run.folder = run.folder.with_name("tuned")
+    subclass(DrawsFirst)
+    run.train(CHECKPOINTS, ALONE, initial)
+    run.assert_weights(Reference(1).windows(2))
+
+
+def test_initial_weights_after_a_first_batch_are_the_global_ones(run, subclass):
+    run.train(CHECKPOINTS, ALONE, "training.steps=4")
+    expected = Reference(1)
+    expected.weights = {name: each.clone() for name, each in run.replicas[0].model.state_dict().items()}
+    expected.drop_window()
+    expected.next_batch[0] = 1
+    initial = f"checkpoint.initial_load_path='{run.checkpoint(4)}'"
+    run.folder = run.folder.with_name("tuned")
+    subclass(Peeks)
+    run.train(CHECKPOINTS, ALONE, initial)
+    run.assert_weights(expected.windows(2))
+
+
+@pytest.mark.parametrize("options", [(ALONE,), WITHOUT_PEERS])
+def test_load_takes_back_a_batch_that_was_drawn_before_it(run, subclass, options):
+    class Looks(Trainer):
+        def train(self):
+            next(iter(self.dataloader))
+            super().train()
+
+    run.train(CHECKPOINTS, *options, "training.steps=4")
+    subclass(plain(Looks))
+    run.train(CHECKPOINTS, *options)
+    assert run.inputs == [model.batch(0, number)[0][0].tolist() for number in range(8)]
+
+
+def test_update_before_the_loop_gets_a_warning(run, subclass):
+    class Prepares(Trainer):
+        def train(self):
+            self.optimizers.step()
+            super().train()
+
+    subclass(plain(Prepares))
+    run.train()
+    assert warnings(run).startswith("Prepares.train steps an optimizer outside")
+
+
+class Counts(Trainer):
+    """It requires every step number, and keeps its count in its state."""
+
+    updates = 0
+
+    def train_step(self, batches):
+        self.updates += 1
+        assert self.updates == self.step
+        super().train_step(batches)
+
+    def state_dict(self):
+        return super().state_dict() | {"updates": self.updates}
+
+    def load_state_dict(self, state):
+        self.updates = state["updates"]
+        super().load_state_dict(state)
+
+
+@pytest.mark.parametrize(("replicas", "source"), [(2, "own copy"), (3, "outer step")])
+def test_restarted_plain_trainer_trains_every_step_or_takes_the_state_of_a_peer(run, subclass, replicas, source):
+    subclass(plain(Counts))
+    run.before(step=6, replica=1, do=kill)
+    run.train(COPIES, f"monarch.num_replicas={replicas}")
+    assert run.events(SourceUsed, "source") == [source]
+    assert run.commits("weight", replica=1) == [1.0, 1.0 if source == "own copy" else 0.0]
+    assert warnings(run) == ""
+
+
+def test_plain_trainer_that_is_behind_at_a_stop_trains_up_to_its_peer(run, subclass):
+    subclass(plain(Counts))
+    run.before(step=5, replica=1, do=wait_until(lambda: run.replicas[1].context.save_now))
+    run.before(step=7, replica=0, do=run.stop)
+    run.train(CHECKPOINTS)
+    assert run.events(ReplicaFinished, "step") == [7, 7]
+    run.train(CHECKPOINTS)
+    run.assert_weights(Reference().windows().windows(steps=3).windows(steps=1))
+    assert warnings(run) == ""
+
+
+class AfterSuper(Trainer):
+    def train(self):
+        super().train()
+        self.published = self.step
+
+
+class AfterWhile(Trainer):
+    def train(self):
+        self.checkpointer.load()
+        batches = self.batch_generator(self.dataloader)
+        while self.step < self.config.training.steps:
+            self.step += 1
+            self.train_step(batches)
+            self.checkpointer.save(self.step, last_step=self.step == self.config.training.steps)
+        self.published = self.step
+
+
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS])
+@pytest.mark.parametrize("trainer", [AfterSuper, AfterWhile])
+def test_stop_does_not_look_like_the_end_to_a_plain_trainer(run, subclass, trainer, options):
+    subclass(plain(trainer))
+    run.before(step=3, replica=0, do=run.stop)
+    run.train(CHECKPOINTS, *options)
+    (end,) = set(run.events(ReplicaFinished, "step"))
+    assert end < 8
+    assert run.checkpoint(end).exists()
+    for replica in run.replicas.values():
+        assert replica.trainer.config.training.steps == 8
+        assert not hasattr(replica.trainer, "published")
+    run.train(CHECKPOINTS, *options)
+    assert {replica.trainer.published for replica in run.replicas.values()} == {8}
+    assert warnings(run) == ""

@@ -34,7 +34,8 @@ def test_sampler_knows_only_its_replica_unless_it_gets_a_shard(one_rank):
 
 
 def test_variables_are_read_through_a_function_that_knows_the_reader():
-    with upstream.variables_read_through(lambda name, value, reader: value or reader):
+    with upstream.variables_read_through(lambda name, value, reader, default: value or default or reader):
+        assert os.getenv("NO_SUCH_VARIABLE", "1") == os.environ.get("NO_SUCH_VARIABLE", "1") == "1"
         assert os.getenv("NO_SUCH_VARIABLE") == os.environ["NO_SUCH_VARIABLE"] == __name__
     assert "NO_SUCH_VARIABLE" not in os.environ
 

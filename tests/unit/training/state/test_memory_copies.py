@@ -32,6 +32,7 @@ class Rank:
     def __init__(self, interval=1, rejoin=None, order=None):
         self.monarch = Monarch(num_replicas=2)
         self.monarch.recovery.copy_interval = interval
+        self.passes_all_steps = False
         self.step, self.committed, self.weight, self.sync, self.reports = 0, False, torch.zeros(1), Sync(), []
         context = context_of(report=self.reports.append, sources=Sources(order) if order else Sources())
         self.writer = SnapshotWriter(context, self.monarch)

@@ -3,6 +3,7 @@
 import contextlib
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 from unittest.mock import create_autospec
 
 import pytest
@@ -464,16 +465,19 @@ def test_an_empty_fragment_has_its_buffer_where_the_parameters_are():
 # Healing
 
 
-def test_ranks_that_healed_from_peers_at_different_steps_continue_at_the_furthest(monkeypatch):
+@pytest.mark.parametrize("all_steps", [False, True])
+def test_ranks_that_healed_from_peers_at_different_steps_continue_at_the_furthest(monkeypatch, all_steps):
     """Otherwise one rank would take another inner step during a delayed exchange, and wait for the other for ever."""
     healthy, healed = replicas(2, sync_steps=4, fragment_sync_delay=1, fragment_update_alpha=TINY_ALPHA)
     healthy.sync.count_steps(1, trained=True)
-    healed.sync._clock = clock = SimpleNamespace(step=1, last_step=8)
+    healed.sync._clock = clock = SimpleNamespace(step=1, last_step=8, passes_all_steps=all_steps)
+    healed.manager.discard_state = heal_again = Mock()
     clock.skip = lambda steps: setattr(clock, "step", clock.step + steps)
     healed.manager.heal_from, healed.manager.publish_step = healthy.manager, lambda _: None
     monkeypatch.setattr(diloco, "from_all_ranks", lambda step: [step, 3])
     healthy.manager.peers.together([healthy.sync.join_quorum, healed.sync.join_quorum])
     assert (clock.step, healed.sync.steps_to_quorum) == (3, 0)
+    assert heal_again.called == all_steps
 
 
 def test_healed_replica_starts_all_fragments_from_their_global_values():

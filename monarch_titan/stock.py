@@ -1,0 +1,162 @@
+"""Tells the stock code, which this package is tested with, from all other code, which is a user's.
+
+Stock are Python's own modules, this package, the libraries that TorchTitan needs, and each file of TorchTitan whose
+content is that of a supported release. So an added or edited file of a fork is a user's, like a file anywhere else.
+``stock.json`` describes those releases; ``python -m tests.stock`` writes it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import hashlib
+import json
+import os
+import sys
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, MethodType
+from typing import Any
+
+RECORD = Path(__file__).with_name("stock.json")
+
+OWN_PACKAGE = __name__.partition(".")[0]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
+class Release:
+    """A supported release of TorchTitan."""
+
+    libraries: list[str]
+    """The packages that it needs, whose names no user's package can take."""
+    stock: dict[str, str]
+    """Module -> ``file_hash``."""
+    others: dict[str, str]
+    """The same for the modules that train in their own ways, and count as a user's: experiments and some recipes."""
+
+
+@functools.cache
+def releases() -> dict[str, Release]:
+    """Return the supported releases by their versions."""
+    return {version: Release(**fields) for version, fields in json.loads(RECORD.read_bytes()).items()}
+
+
+def file_hash(file: str | Path) -> str:
+    """Return a short hash of a file's content, or "" if it cannot be read."""
+    try:
+        return hashlib.sha256(Path(file).read_bytes()).hexdigest()[:12]
+    except OSError:
+        return ""
+
+
+def package_of(module: str) -> str:
+    return module.partition(".")[0]
+
+
+def file_of(module: str) -> str:
+    """Return the file of an imported module, or "". Unlike ``getattr``, this does not wake a lazy module."""
+    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
+    return file if isinstance(file, str) else ""
+
+
+def has_released_name(module: str) -> bool:
+    """Return whether a release has a module of this name, whatever its content is here."""
+    return any(module in each.stock or module in each.others for each in releases().values())
+
+
+def is_experiment(module: str) -> bool:
+    """Return whether a release has a module of this name among its ``others``."""
+    return any(module in each.others for each in releases().values())
+
+
+def is_as_released(module: str) -> bool:
+    """Return whether an imported module is a release's, unchanged."""
+    found = file_hash(file_of(module))
+    return any(found in (each.stock.get(module), each.others.get(module)) for each in releases().values())
+
+
+def is_stock_module(module: str) -> bool:
+    """Return whether an imported module is stock."""
+    return _is_stock_file(module, file_of(module))
+
+
+@functools.cache
+def _is_stock_file(module: str, file: str) -> bool:
+    package = package_of(module)
+    if package in sys.stdlib_module_names:  # a user's file may hide one of them
+        return not file or file.startswith(os.path.dirname(os.__file__))
+    if hashes := {each.stock[module] for each in releases().values() if module in each.stock}:
+        return file_hash(file) in hashes
+    return package == OWN_PACKAGE or any(package in each.libraries for each in releases().values())
+
+
+def is_stock(code: Any) -> bool:
+    """Return whether a function or a class is exactly the stock code, with its bases and without patches."""
+    if isinstance(code, type):
+        return all(is_stock_module(base.__module__) for base in code.__mro__) and not users_methods(code)
+    return next(users_modules(code), None) is None
+
+
+def is_running(function: str) -> bool:
+    """Return whether this thread is inside a stock function of this qualified name."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code.co_qualname == function)
+    return any(is_stock_module(frame.f_globals.get("__name__", "")) for frame in frames)
+
+
+def users_methods(kind: type) -> dict[str, str]:
+    """Return name -> ``Class.name`` for the methods of a user's classes among the bases, and for patches of others."""
+    methods = {}
+    for base in reversed(kind.__mro__):
+        is_users = not is_stock_module(base.__module__)
+        for name, member in list(vars(base).items()):
+            if _is_method(member) and (is_users or not is_stock(member)):
+                methods[name] = f"{base.__name__}.{name}"
+    return methods
+
+
+def _is_method(member: Any) -> bool:
+    kind = type(member)
+    is_field = issubclass(kind, type | MemberDescriptorType | GetSetDescriptorType)
+    return not is_field and (callable(member) or hasattr(kind, "__get__"))
+
+
+def users_modules(value: Any, depth: int = 4) -> Iterator[str]:
+    """Yield the user's modules that define a value, or the functions that it wraps."""
+    # Not isinstance: it reads __class__, which lazy and deprecated objects answer with an import or a warning.
+    kind = type(value)
+    if kind is FunctionType:
+        module = value.__globals__.get("__name__", "")  # functools.wraps overwrites __module__
+    else:
+        module = value.__module__ if issubclass(kind, type) else kind.__module__
+    is_users = isinstance(module, str) and not is_stock_module(module)
+    if is_users:
+        yield module
+    for each in _wrapped(value, is_users=is_users) if depth else ():
+        yield from users_modules(each, depth - 1)
+
+
+def _wrapped(value: Any, *, is_users: bool) -> list[Any]:
+    kind = type(value)
+    if kind is FunctionType:
+        called = [each for each in captured(value).values() if type(each) is FunctionType] if is_users else []
+        return [*called, vars(value)["__wrapped__"]] if "__wrapped__" in vars(value) else called
+    if kind in (staticmethod, classmethod, MethodType):
+        return [value.__func__]
+    if kind in (functools.partial, functools.partialmethod):
+        return [value.func]
+    if kind is property:
+        return [value.fget]
+    if "__dataclass_fields__" in vars(kind) and not is_users:
+        return [getattr(value, each.name, None) for each in dataclasses.fields(value)]
+    return []
+
+
+def captured(function: FunctionType) -> dict[str, Any]:
+    """Return the global and enclosed variables that a function uses."""
+    values = {name: function.__globals__[name] for name in function.__code__.co_names if name in function.__globals__}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # not assigned yet
+            values[name] = cell.cell_contents
+    return values
