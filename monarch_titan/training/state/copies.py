@@ -94,6 +94,8 @@ class Copies:
         self._estimates: deque[int] = deque(maxlen=SAMPLES)
         self._taken_at: int | None = None
         """Step of the last copy."""
+        self._has_outer_step = False
+        """Whether this process has taken a copy right after an outer step."""
 
     def between_steps(self) -> None:
         """Count a step, and start a copy if one is due."""
@@ -139,8 +141,9 @@ class Copies:
         schedule = CopySchedule.of(
             monarch.recovery.copy_interval, self._automatic, window=self._sync.window, has_peers=monarch.data_shards > 1
         )
-        is_first = self._location is None
-        return is_first or schedule.is_due(self._steps, window_ended=self._clock.committed)
+        # The first outer step makes all earlier copies useless beside running peers, and changes the cost of a copy.
+        ends_first_window = schedule.window > 0 and self._clock.committed and not self._has_outer_step
+        return self._location is None or ends_first_window or schedule.is_due(self._steps, window_ended=self._clock.committed)
 
     def _take(self, *, hold: bool) -> tuple[Snapshot, Future[Written]] | None:
         self._writer.wait()
@@ -161,6 +164,7 @@ class Copies:
         self._began = began
         self._cost = cost
         self._taken_at = self._clock.step
+        self._has_outer_step |= self._clock.committed
         return snapshot, self._start(snapshot, slot, hold=hold)
 
     def _agree(self, healthy: bool) -> int | None:
