@@ -164,8 +164,11 @@ def skip_final_sleep() -> None:
 
 
 def owner(config: type) -> Any:
-    """Return the class that a ``Config`` builds. TorchTitan keeps it in a private attribute."""
-    return config._owner  # type: ignore[attr-defined]
+    """Return the class that a ``Config`` builds. TorchTitan keeps it in a private attribute.
+
+    None if that is unknown: TorchTitan takes any object with a method ``build``.
+    """
+    return getattr(config, "_owner", None)
 
 
 @contextlib.contextmanager

@@ -32,10 +32,8 @@ def inspecting(consequence: str = "") -> Generator[None]:
 
 def builds_stock(section: Any) -> bool:
     """Return ``is_stock`` for the class that a configuration builds."""
-    try:
-        return is_stock(owner(type(section)))
-    except AttributeError:  # TorchTitan takes any object with a method build
-        return False
+    kind = owner(type(section))
+    return kind is not None and is_stock(kind)
 
 
 def has_own_overrides(config: Any) -> bool:

@@ -101,9 +101,8 @@ def objects_of(node: Any) -> dict[str, Any]:
         return {"value": node}
     if not tree.is_local(kind):
         return {}
-    with contextlib.suppress(AttributeError):
-        if tree.is_local(owner := compat.owner(kind)):
-            return {"class": kind, "owner": owner}
+    if tree.is_local(owner := compat.owner(kind)):
+        return {"class": kind, "owner": owner}
     return {"class": kind}
 
 

@@ -20,6 +20,7 @@ from monarch_titan.titan import torchft_trainer
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.hub import model_folder
 from monarch_titan.titan.registry import (
+    BYTE_TOKENIZER,
     call_function,
     extended,
     find_module,
@@ -106,11 +107,16 @@ def _without_torchft(config: Any) -> dict[str, Any]:
 
     from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
-    return {
+    if not hasattr(model := config.model_spec.model, "traverse"):  # only that trainer works without it
+        rule = "give a model whose configuration derives from BaseModel.Config, as TorchTitan's Trainer needs"
+        raise ConfigError.must("torchtitan.config", rule, type(model).__qualname__)
+    sections = {
         "optimizer": torchft_trainer.replaced(config.optimizer, OptimizersContainer.Config),
         "checkpoint": torchft_trainer.replaced(config.checkpoint, CheckpointManager.Config),
-        "tokenizer": config.tokenizer or ByteTokenizer.Config(),  # only that trainer works without one
     }
+    if config.tokenizer is None:  # only that trainer works without one
+        sections |= {"tokenizer": ByteTokenizer.Config(), "hf_assets_path": BYTE_TOKENIZER}
+    return sections
 
 
 def _exists(module: str) -> bool:

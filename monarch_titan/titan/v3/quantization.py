@@ -48,8 +48,6 @@ def unmatched_filter_notes(config: TrainerConfig) -> list[str]:
     """
     from torchtitan.models.common.linear import Linear
 
-    if not config.torchtitan.converters:  # a user's model need not have this method
-        return []
     layers = [fqn for fqn, *_ in config.model_spec.model.traverse(Linear.Config)]
     return [
         f"{OPTION}.{name}.filter_fqns: {pattern!r} matches no layer of this model"

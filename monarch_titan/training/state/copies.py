@@ -143,7 +143,11 @@ class Copies:
         )
         # The first outer step makes all earlier copies useless beside running peers, and changes the cost of a copy.
         ends_first_window = schedule.window > 0 and self._clock.committed and not self._has_outer_step
-        return self._location is None or ends_first_window or schedule.is_due(self._steps, window_ended=self._clock.committed)
+        return (
+            self._location is None
+            or ends_first_window
+            or schedule.is_due(self._steps, window_ended=self._clock.committed)
+        )
 
     def _take(self, *, hold: bool) -> tuple[Snapshot, Future[Written]] | None:
         self._writer.wait()

@@ -3,8 +3,7 @@
 import contextlib
 from functools import partial
 from types import SimpleNamespace
-from unittest.mock import Mock
-from unittest.mock import create_autospec
+from unittest.mock import Mock, create_autospec
 
 import pytest
 import torch
