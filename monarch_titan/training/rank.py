@@ -51,6 +51,7 @@ from monarch_titan.training.data_shards import (
 from monarch_titan.training.loop import Loop
 from monarch_titan.training.metrics import StepReporter, wandb_names
 from monarch_titan.training.outliers.meter import StepLoss
+from monarch_titan.training.parts import Part
 from monarch_titan.training.progress import Phase, Progress
 from monarch_titan.training.randomness import Randomness, random_state, set_random_state
 from monarch_titan.training.rank_layout import RankLayout
@@ -73,6 +74,8 @@ class StepHooks(Protocol):
     """What a rank needs of ``training.steps.Steps``, which calls it."""
 
     feed: BatchFeed
+
+    def parts(self) -> list[Part]: ...
 
     def note_gradients(self) -> None: ...
 
@@ -326,6 +329,7 @@ class Rank(titan.Adapter):
             replace(moving_averages, needs_all_ranks=lambda: False),
             self._user_states.part("registered"),
             *self.clock.parts(),
+            *self.steps.parts(),
             *self.callbacks.parts(),
             *self._randomness.parts(),
         ]

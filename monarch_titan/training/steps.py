@@ -24,6 +24,7 @@ from monarch_titan.stock import is_running, is_stock
 from monarch_titan.training import code_checks
 from monarch_titan.training.batch_feed import BatchFeed
 from monarch_titan.training.own_loop import OwnCount
+from monarch_titan.training.parts import Part, Use
 from monarch_titan.training.rank import Rank
 
 
@@ -83,6 +84,17 @@ class Steps:
         rank.enclose("should_continue_training", self._should_continue)
         for name in rank.generator_names():
             setattr(rank.trainer, name, self._generator)
+
+    def parts(self) -> list[Part]:
+        """Return its part of the state.
+
+        A healing replica must know what its peers have seen. Otherwise it would take a backward pass before the call of
+        ``super`` for the step's, and average it with their gradients.
+        """
+        return [Part("calls_super", Use.PEER, lambda: self._calls_super, self._load_calls_super)]
+
+    def _load_calls_super(self, calls_super: bool) -> None:
+        self._calls_super |= calls_super
 
     # The loop --------------------------------------------------------------------------------------------------------
 
@@ -236,6 +248,7 @@ class Steps:
 
         def observed() -> Any:
             self._awaits_super = True
+            self._in_passes = not self._calls_super  # a peer may just have told us
             try:
                 result = train_step(*arguments, **keywords)
             except Exception as error:
@@ -256,8 +269,7 @@ class Steps:
 
     def take(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Call TorchTitan's or a plain trainer's ``train_step`` as the inner step. Returns its result or None."""
-        # Gradients that the peers have averaged cannot be taken back.
-        if self._awaits_super and not (self._has_gradients and self._is_synchronous):
+        if self._awaits_super:
             self._awaits_super = self._in_passes = False
             self._calls_super = True
         if self._in_passes or not self._rank.is_built:

@@ -497,3 +497,20 @@ def test_stop_does_not_look_like_the_end_to_a_plain_trainer(run, subclass, train
     run.train(CHECKPOINTS, *options)
     assert {replica.trainer.published for replica in run.replicas.values()} == {8}
     assert warnings(run) == ""
+
+
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,)])
+def test_backward_pass_before_super_is_not_the_steps(run, subclass, options):
+    class Probes(MonarchTrainer):
+        def train_step(self, batches):
+            inputs, labels = model.batch(9, 0)
+            usage = self.model_parts[0].usage.clone()
+            self.forward_backward_step(input_dict={"input": inputs}, labels=labels, global_valid_tokens=torch.tensor(8))
+            self.model_parts[0].usage.copy_(usage)
+            super().train_step(batches)
+
+    subclass(Probes)
+    if options:
+        run.before(step=6, replica=1, do=kill)
+    run.train(*options)
+    run.assert_weights(Reference().synchronous_steps(8) if options else Reference().windows(2))

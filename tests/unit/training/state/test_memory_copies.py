@@ -172,6 +172,16 @@ def test_automatic_interval_follows_the_cost_of_copies(host, monkeypatch):
     assert taken[-1] - taken[-2] == automatic_interval(0.1, 1) == 15
 
 
+def test_first_outer_step_gets_a_copy_even_if_the_interval_is_longer_than_a_window(host, monkeypatch):
+    monkeypatch.setattr(Sync, "window", 10)
+    monkeypatch.setattr(copies, "automatic_interval", lambda *_: 25)
+    rank = Rank(interval=None)
+    for step in range(1, 41):
+        rank.committed = step % 10 == 0
+        rank.train(1)
+    assert [step for step in rank.copied() if step >= 10] == [10, 40]
+
+
 def test_copies_go_on_while_a_checkpoint_is_written_from_one_of_them(host):
     store, rank = host(), Rank().train(3)
     size, written = memory_bytes(store), rank.copies.for_checkpoint()[1].result(60)
@@ -273,7 +283,7 @@ def test_tokens_up_to_the_restored_copy_count_as_committed():
         (None, 4, 2, [5, 10, 15, 20, 25, 30]),
         (None, 3, 2, [4, 8, 10, 14, 18, 20, 24, 28, 30]),
         (None, 7, 2, [10, 20, 30]),
-        (None, 11, 2, [20]),
+        (None, 11, 2, [10, 30]),
         (None, 11, 1, [11, 22]),
         (7, 3, 2, [7, 14, 21, 28]),
         (11, 3, 2, [11, 22]),
@@ -285,6 +295,7 @@ def test_automatic_interval_follows_the_windows(host, given, chosen, replicas, s
     rank.sync.window = 10
     for step in range(1, 31):
         rank.copies._steps, rank.committed = step - max(taken, default=0), step % 10 == 0
+        rank.copies._has_outer_step = step > 10
         taken += [step] * rank.copies._is_due()
     assert taken == steps
 
