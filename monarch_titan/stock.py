@@ -24,6 +24,9 @@ RECORD = Path(__file__).with_name("stock.json")
 
 OWN_PACKAGE = __name__.partition(".")[0]
 
+BASE_OF_LAYERS = "torch.nn.modules.module"
+"""Libraries such as ``transformers`` add methods to its class ``Module``, which makes no model another one."""
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
 class Release:
@@ -109,6 +112,8 @@ def users_methods(kind: type) -> dict[str, str]:
     """Return name -> ``Class.name`` for the methods of a user's classes among the bases, and for patches of others."""
     methods = {}
     for base in reversed(kind.__mro__):
+        if base.__module__ == BASE_OF_LAYERS:
+            continue
         is_users = not is_stock_module(base.__module__)
         for name, member in list(vars(base).items()):
             if _is_method(member) and (is_users or not is_stock(member)):

@@ -42,9 +42,10 @@ def test_record_has_the_installed_release():
     assert versions.torchtitan_clone() is versions.torchtitan_fork() is None
 
 
-def test_classes_of_a_stock_job_are_stock():
+def test_classes_of_a_stock_job_are_stock(monkeypatch):
     from torchtitan.models.common.linear import Linear
 
+    monkeypatch.setattr(torch.nn.Module, "added_by_a_library", own, raising=False)
     classes = [MonarchTrainer, titan.LocalTextDataLoader, titan.Checkpointer, torch.optim.AdamW, Linear]
     assert [users_methods(each) for each in classes] == [{}] * len(classes)
     assert all(map(is_stock, classes))

@@ -347,7 +347,9 @@ class OuterSync(PeerSync):
             self._apply(pending.fragment, pending.attempt, result.agreed)
         elif result.outcome is Outcome.DROPPED:
             self._drop_window()
-        steps_to_train = 0 if self._manager.discarded else pending.attempt.steps_to_train
+        steps_to_train = pending.attempt.steps_to_train
+        if steps_to_train and self._manager.discarded:  # it gets a peer's step
+            steps_to_train = 0
         self._earliest_cut = self._clock.step + steps_to_train if steps_to_train else 0
         self._retries = result.outcome is Outcome.RETRY and not steps_to_train
         if result.outcome is not Outcome.RETRY:

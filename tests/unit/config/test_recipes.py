@@ -157,7 +157,7 @@ def test_everything_comes_inside_the_wheel():
         for path in (package / folder).rglob("*.*")
     }
     files = {path for path in files if path.suffix not in (".py", ".pyc")}
-    assert files - {package / "kernels" / "README.md"} == shipped
+    assert (files | set(package.glob("*.json"))) - {package / "kernels" / "README.md"} == shipped
     assert (package / "recipes").resolve() == ROOT / "recipes"
 
 
