@@ -26,7 +26,7 @@ from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.events import CodeWarning, Event
 from monarch_titan.control.folder.event_backlog import EventBacklog
 from monarch_titan.control.folder.run_folder import RunFolder
-from monarch_titan.control.reports import Report
+from monarch_titan.control.reports import CodeRefused, Report
 from monarch_titan.host.orphans import AGENT_SOCKET, follow_agent
 from monarch_titan.host.processes import pid_namespace
 from monarch_titan.host.rank_forks import allow_forks
@@ -131,7 +131,7 @@ class TrainerActor(Actor):
         from monarch_titan.titan.observability import limit_structured_log, number_traces_by
         from monarch_titan.titan.user_code.agreement import FileScan
         from monarch_titan.titan.user_code.calls import ELASTIC
-        from monarch_titan.titan.user_code.unpacking import check_patches, unpack
+        from monarch_titan.titan.user_code.unpacking import FolderDeleted, check_patches, unpack
         from monarch_titan.training.trainer import rank_of
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:
@@ -145,7 +145,13 @@ class TrainerActor(Actor):
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(0 if launch is None else launch.attempt)
         installed.compat().start_logging()
         limit_structured_log(self.setup.log_bytes)
-        config = unpack(self.setup.config, self.setup.dump_folder, self._agree, self._warn)
+        try:
+            config = unpack(self.setup.config, self.setup.dump_folder, self._agree, self._warn)
+        except FolderDeleted as error:
+            if launch is not None:  # no restart would help
+                ids = {"replica": launch.replica, "attempt": launch.attempt, "rank": self.rank}
+                self._report(CodeRefused(**ids, reason=str(error)))
+            raise
         if os.environ["LOCAL_RANK"] == "0":
             self.files = FileScan(config.torchtitan.module)
         config.dump_folder = str(folder)

@@ -180,6 +180,11 @@ class BaseAdapter:
         """Return name -> successor for a plain trainer's methods for another TorchTitan that have not run."""
         return {}
 
+    def load_methods(self) -> list[tuple[Any, str]]:
+        """Return the objects and their methods with which a loop loads its checkpoint, also if checkpoints are off."""
+        checkpointer = getattr(self, "checkpointer", None)
+        return [(checkpointer, "load")] if hasattr(checkpointer, "load") else []
+
     def train_state(self) -> Any:
         """Return the object whose ``state_dict`` has the step."""
         return self.registered_states().get("train_state", self.trainer)

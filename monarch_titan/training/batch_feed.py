@@ -7,6 +7,7 @@ forwards to the present source of batches. A user's loop or step may then wrap i
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
@@ -30,6 +31,15 @@ class Draws:
 
     def close(self) -> None:
         """Do nothing. TorchTitan's generator has this method."""
+
+
+@dataclass(slots=True)
+class EarlyRead:
+    """Batches that were read straight from the dataloader, before a loop had shown that it begins."""
+
+    state: Any
+    """The dataloader's, before them."""
+    count: int = 0
 
 
 class BatchFeed:
@@ -57,6 +67,8 @@ class BatchFeed:
         self._uses_generator = False
         self._source: Iterator[Any] | None = None
         self._open_own: Callable[[], object] = lambda: None
+        self.early: EarlyRead | None = None
+        """Those of the newest iterator."""
         self.own: Iterator[Any] = iter(())
         """The batches of the trainer's dataloader, for a replica without peers."""
 
@@ -65,22 +77,40 @@ class BatchFeed:
         self._uses_generator = True
         return self._hand_out(dataloader, lambda loader: self._generate(loader, *arguments, **keywords))
 
-    def serving(self, dataloader: Any) -> contextlib.AbstractContextManager[None]:
-        """Also answer ``iter(dataloader)`` during a block, for a user's loop."""
+    def serving(self, dataloader: Any, has_begun: Callable[[], bool]) -> contextlib.AbstractContextManager[None]:
+        """Also answer ``iter(dataloader)`` during a block, for a user's loop.
+
+        Until ``has_begun``, a batch may be a mere look at the data, even of one rank, and comes from the dataloader.
+        """
 
         def iterator(make: upstream.MakeIterator) -> Iterator[Any]:
             if self._uses_generator:
                 return make()
             batches = self._hand_out(dataloader, functools.partial(_until_exhausted))  # a new request
-            return Draws(functools.partial(_next_or_stop, batches))
+            plain = functools.cache(make)
+
+            def draw() -> Any:
+                if has_begun():
+                    return _next_or_stop(batches)
+                self.early = self.early or EarlyRead(copy.deepcopy(dataloader.state_dict()))
+                self.early.count += 1
+                return next(plain())
+
+            return Draws(draw)
 
         return upstream.iterating_with(dataloader, iterator)
 
     def _hand_out(self, dataloader: Any, make: Callable[[Any], Iterator[Any]]) -> Iterator[Any]:
         self._make = make
+        self.early = None
         self._open_own, own = self._reader(dataloader)
         self.own = own
         return Draws(lambda: self._around_draw(lambda: next(self._source or own)))
+
+    def discard(self, count: int) -> None:
+        """Draw batches that the trainer already has."""
+        for _ in range(count):
+            next(self._source or self.own)
 
     def read(self, loader: Any) -> Iterator[Any]:
         """Return the batches of a dataloader. They begin anew when the trainer asks for a new iterator."""

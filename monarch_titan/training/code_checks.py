@@ -57,6 +57,7 @@ REPLACED = (
 BEYOND_END = "continues beyond training.steps, where each step is treated as the last and is slow: raise training.steps"
 OUTSIDE_UPDATE = "steps an optimizer outside self.train_step(), where no replica averages or counts that update"
 LATE_WEIGHTS = "loads its initial weights after it has begun, so the callbacks' on_begin has seen others: load first"
+NO_LOAD = "reads self.dataloader before it loads, so a restart trains the first batch again: load the checkpoint first"
 MISSED_STEPS = (
     "has missed step numbers in a replica that had no data or had to follow its peers: test self.step with >=, not =="
 )

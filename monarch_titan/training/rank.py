@@ -166,6 +166,8 @@ class Rank(titan.Adapter):
         metrics: Any = self.metrics_processor  # our wrappers are no subclasses of TorchTitan's logger
         if (context := self.context) is not None:
             if isinstance(self.checkpointer, ReplicaCheckpoints):
+                # A user's checkpointer may publish what it takes for the last step.
+                self.clock.hides_stop |= not (self._extends_ours or is_stock(type(self.checkpointer)))
                 layout = RankLayout.of(options)
                 self.recorded_options |= layout.record()
                 self.checkpointer.attach_to_replica(

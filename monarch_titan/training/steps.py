@@ -51,6 +51,8 @@ class Steps:
         self._count: OwnCount | None = None
         self._thread: threading.Thread | None = None
         """The thread that runs ``train``."""
+        self._has_begun = False
+        """Whether the loop has loaded, asked whether to continue, drawn from its generator or taken a step."""
         self._has_finished = False
         self._is_released = False
         self._step_follows: bool | None = None
@@ -131,13 +133,19 @@ class Steps:
         if self._has_own_train:
             loaded = rank.context.sources.load_step or 0
             self._count = OwnCount(rank.clock, rank.checks, rank.loop_step_increment, loaded)
-            stack.enter_context(self.feed.serving(rank.dataloader))
+            for owner, name in rank.load_methods():
+                setattr(owner, name, functools.partial(self._load, getattr(owner, name)))
+            stack.enter_context(self.feed.serving(rank.dataloader, lambda: self._has_begun))
         if rank.methods:  # a user's method may step an optimizer itself
             for optimizer in rank.optimizers.optimizers:
                 stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
         if "train_step" in rank.methods:
             last = rank.optimizers.optimizers[-1]
             stack.enter_context(last.register_step_post_hook(self._after_update))
+
+    def _load(self, method: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        self._has_begun = True
+        return method(*arguments, **keywords)
 
     def _should_continue(self, method: Callable[[], bool]) -> bool:
         clock = self._rank.clock
@@ -157,9 +165,23 @@ class Steps:
         if self._step_follows is None:
             self._step_follows = True  # for callbacks that ask meanwhile
             with self._count.between_steps() if self._count else contextlib.nullcontext():
-                rank.begin_training()
+                self._begin_training()
                 self._step_follows = rank.continues(wanted=is_wanted() if is_wanted else not rank.clock.at_end)
         return self._step_follows
+
+    def _begin_training(self) -> None:
+        """Begin once. A loop that never loads may hold batches by now, which it has read before any recovery."""
+        rank = self._rank
+        early = None if self._has_begun else self.feed.early
+        self._has_begun = True
+        if early is not None:
+            self._draws += early.count
+            rank.dataloader.load_state_dict(early.state)
+        rank.begin_training()
+        if early is not None and rank.step:
+            rank.checks.warn("train", code_checks.NO_LOAD)
+        elif early is not None:
+            self.feed.discard(early.count)
 
     def _finish(self) -> None:
         rank = self._rank

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from monarch_titan.control.events import ValidationSkipped
 from monarch_titan.errors import one_line
-from monarch_titan.stock import is_stock_module, users_methods
+from monarch_titan.stock import has_released_name, users_methods
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.trainer import BaseAdapter
@@ -53,8 +53,8 @@ def divide_validation(
         validator.dl_config = QuorumShardedConfig(validator.dl_config, manager)
     if "validate" in users_methods(type(validator)) and options.validation_steps == -1:
         validator.dl_config = LockstepConfig(validator.dl_config, device)
-    stock = (base for base in type(validator).__mro__ if "validate" in vars(base) and is_stock_module(base.__module__))
-    if (loop := next(stock, None)) is None:
+    loops = (base for base in type(validator).__mro__ if "validate" in vars(base))
+    if (loop := next((each for each in loops if has_released_name(each.__module__)), None)) is None:
         return None
     validations = Validations(adapter, options, device, has_tokens=loop.__module__.startswith("torchtitan.components."))
 
@@ -68,9 +68,9 @@ def divide_validation(
 
 
 @functools.cache
-def _observe(stock: Any) -> None:
-    """Enclose the ``validate`` of a stock class, which a user's method may call in any way, or not at all."""
-    validate = stock.validate
+def _observe(kind: Any) -> None:
+    """Enclose the ``validate`` of TorchTitan's class, which a user's method may call in any way, or not at all."""
+    validate = kind.validate
 
     @functools.wraps(validate)
     def observed(validator: Any, *given: Any, **named: Any) -> Any:
@@ -78,7 +78,7 @@ def _observe(stock: Any) -> None:
         around = vars(validator).get(AROUND_LOOP)
         return call() if around is None else around(call)
 
-    stock.validate = observed
+    kind.validate = observed
 
 
 @dataclass(frozen=True, slots=True)

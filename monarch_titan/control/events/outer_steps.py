@@ -10,8 +10,10 @@ WRONG_SUM = "the sum does not match what the members have sent"
 """The beginning of ``OuterStep.error`` if the check of the sum has failed."""
 
 HAS_OUTLIER = "a member is an outlier"
-OTHER_STEPS = "a member has to train up to the step of the others"
 """``OuterStep.error`` if a replica is an outlier. The outer step is repeated without that replica's update."""
+
+OTHER_STEPS = "a member has to train up to the step of the others"
+"""``OuterStep.error`` if a save has found trainers that skip no steps at different ones. The outer step is repeated."""
 
 
 @event_kind

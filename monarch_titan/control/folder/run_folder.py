@@ -26,6 +26,9 @@ CHECKPOINTS = "checkpoint"
 
 REPLICA = re.compile(r"replica_(\d+)")
 
+OTHER_ENTRIES = re.compile(r"(replica|spare)_\d+|assets|hosts|hosts\.json|reading|run\.lock|ask-.*|\.model_writers")
+"""The names in a run's folder that have no property in ``RunFolder``."""
+
 
 def local_name(location: str) -> str:
     """Return each replica's folder of checkpoints for a value of ``checkpoint.folder``, which may be a URL."""
@@ -118,6 +121,15 @@ class RunFolder:
         """Replace the history. Raises OSError."""
         write_atomically(self.starts, history.to_json())
         self._starts_of_0_3.unlink(missing_ok=True)
+
+    def is_own(self, path: Path) -> bool:
+        """Return whether a path is one of the run's files, or a folder with such. Users may add their own."""
+        if not path.is_relative_to(self.path) or path == self.path:
+            return self.path.is_relative_to(path)
+        name = path.relative_to(self.path).parts[0]
+        files = (self.config, self.events, self.controller_log, self.fork_server_log, self.starts, self.last_failure)
+        folders = (self.first_model, self.assets, self.data_manifests, self.transfers)
+        return self.path / name in (*files, *folders) or bool(OTHER_ENTRIES.fullmatch(name))
 
     # Files of replicas -----------------------------------------------------------------------------------------------
 

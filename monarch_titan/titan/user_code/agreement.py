@@ -11,9 +11,11 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from types import FunctionType
 from typing import NamedTuple
 
 from monarch_titan.stock import file_hash, file_of, is_stock_module, package_of
+from monarch_titan.titan.user_code import tree
 from monarch_titan.titan.user_code.patches import LIBRARIES, is_installed
 from monarch_titan.titan.user_code.tree import Keys
 
@@ -27,6 +29,13 @@ class Value(NamedTuple):
     """Covers its descendants too."""
     pickled: bytes
     """Empty if it cannot be pickled."""
+    is_comparable: bool = True
+    """False for an object that is compared by its pickle. Equal tensors or sets have different pickles."""
+
+    @classmethod
+    def of(cls, node: object) -> Value:
+        is_comparable = isinstance(node, (*tree.PLAIN, FunctionType)) or tree.children(node) is not None
+        return cls(tree.whole_fingerprint(node), tree.pickled(node), is_comparable)
 
 
 Values = dict[Keys, Value]
@@ -62,10 +71,10 @@ class RankValues:
         self._waiting.append((report.rank, answer))
         while self._waiting and 0 in self._first:
             rank, send = self._waiting.pop()
-            send({path: value for path, value in self._first[rank].items() if not self._is_drawn(path)})
+            send({path: value for path, value in self._first[rank].items() if not self._is_drawn(path, value)})
 
-    def _is_drawn(self, path: Keys) -> bool:
-        return any(path[:length] in self._drawn for length in range(len(path) + 1))
+    def _is_drawn(self, path: Keys, value: Value) -> bool:
+        return value.is_comparable and any(path[:length] in self._drawn for length in range(len(path) + 1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,8 +127,8 @@ class FileVersions:
             known.update(filter(None, [found]))
         if not changed:
             return ""
-        effect = "a replica that has started since may train other code than its peers"
-        return f"{listed(changed)} has changed since the start, so {effect}: undo that, or stop and resume the run"
+        effect = "a replica that has started later may train other code than its peers"
+        return f"{listed(changed)} changed after the start, so {effect}: undo that, or stop and resume the run"
 
 
 def listed(names: Collection[str]) -> str:

@@ -13,10 +13,12 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.control.folder.run_folder import RunFolder
+
 
 @contextlib.contextmanager
 def kept(folder: Path) -> Generator[set[Path]]:
-    """Skip this thread's calls that would delete or move the folder or a part of it. Yields their paths."""
+    """Skip this thread's calls that would delete or move the run's own files. Yields their paths."""
     guard = _Guard(folder.resolve())
     wrappers = dict.fromkeys(("remove", "rmdir", "unlink"), guard.delete)
     wrappers |= dict.fromkeys(("rename", "replace"), guard.move) | {"mkdir": guard.create}
@@ -33,7 +35,7 @@ def kept(folder: Path) -> Generator[set[Path]]:
 
 class _Guard:
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
+        self._folder = RunFolder(folder)
         self.thread: threading.Thread | None = threading.current_thread()
         self.skipped: set[Path] = set()
 
@@ -44,8 +46,7 @@ class _Guard:
             self.skipped.add(found)
 
     def move(self, call: Callable[..., None], src: Any, dst: Any, **folders: int | None) -> None:
-        found = self._protected(src, folders.get("src_dir_fd"))
-        if found is None or not found.is_dir():  # a file is renamed to write it atomically
+        if (found := self._protected(src, folders.get("src_dir_fd"))) is None:
             call(src, dst, **folders)
         else:
             self.skipped.add(found)
@@ -56,11 +57,11 @@ class _Guard:
             call(path, mode, dir_fd=dir_fd)
 
     def _protected(self, path: Any, dir_fd: int | None) -> Path | None:
-        """Return the real path of an existing file or folder that is in the run's folder or contains it."""
+        """Return the real path of an existing file or folder of the run."""
         if threading.current_thread() is not self.thread:
             return None
         given = Path("." if dir_fd is None else f"/proc/self/fd/{dir_fd}", os.fsdecode(path))
         if given.is_symlink() or not given.exists():
             return None
         real = given.resolve()
-        return real if real.is_relative_to(self._folder) or self._folder.is_relative_to(real) else None
+        return real if self._folder.is_own(real) else None

@@ -33,6 +33,10 @@ Agree = Callable[[OwnValues], Values]
 """Reports a rank's values to the controller, and returns those that it must use."""
 
 
+class FolderDeleted(ConfigError):
+    """The user's code has deleted the files of the run."""
+
+
 def unpack(pickled: bytes, folder: Path, agree: Agree, warn: Warn) -> Any:
     """Run the user's code in this rank, and return its configuration. ``folder`` is the run's."""
     packed: Packed = pickle.loads(pickled)
@@ -43,12 +47,12 @@ def unpack(pickled: bytes, folder: Path, agree: Agree, warn: Warn) -> Any:
     own = _call_function(packed, read, folder, warn) if packed.module else None
     _import_patches(packed.program)
     differing = _differing_values(packed, own, read)
-    agreed = agree(_report(differing, read, packed.variables)) if packed.call else {}
+    report = _report(differing, read, packed.variables)
+    agreed = agree(report) if packed.call else {}
     config = _Unpickler(packed, own, warn, differing=differing.keys()).load()
     single_rank.may_be_patched = bool(packed.program.patches or read.values.items() - packed.variables.values.items())
     _take_values(config, own, agreed, warn)
-    if dropped := {tree.option_of(path) for path in differing.keys() - agreed.keys()}:
-        warn(f"your function gives another {listed(dropped)} in another call: all ranks use the controller's value")
+    _warn_of_draws(report, agreed, warn)
     untouched = torch_settings().items() & defaults.items()
     _warn_of_changes({name for name, _ in untouched - packed.program.settings.items()}, warn)
     return config
@@ -80,9 +84,9 @@ def _call_function(packed: Packed, read: Variables, folder: Path, warn: Warn) ->
             warn(f"{packed.module} failed in a rank, {effect}: {one_line(error)}")
     reason = "each replica has a rank 0, which runs it again at each restart"
     if skipped:
-        warn(f"{packed.module} deletes in the run's folder, which the ranks skip: {reason}")
-    if had_config and not config_file.exists():  # another program has done it
-        raise ConfigError(f"{packed.module} has deleted the run's folder, and must not: {reason}")
+        warn(f"{packed.module} deletes or moves the run's files, which the ranks skip: {reason}")
+    if had_config and not config_file.exists():  # such as through the program rm
+        raise FolderDeleted(f"{packed.module} has deleted the run's folder, and must not: {reason}")
     return own
 
 
@@ -116,9 +120,17 @@ def _differing_values(packed: Packed, own: Any, read: Variables) -> dict[tree.Ke
 def _report(differing: dict[tree.Keys, Any], read: Variables, in_controller: Variables) -> OwnValues:
     return OwnValues(
         rank=int(os.environ["RANK"]),
-        values={path: Value(tree.whole_fingerprint(node), tree.pickled(node)) for path, node in differing.items()},
+        values={path: Value.of(node) for path, node in differing.items()},
         repeats_controller=read.answers.items() <= in_controller.answers.items(),
     )
+
+
+def _warn_of_draws(report: OwnValues, agreed: Values, warn: Warn) -> None:
+    if dropped := {tree.option_of(path) for path in report.values.keys() - agreed.keys()}:
+        warn(f"your function gives another {listed(dropped)} in another call: all ranks use the controller's value")
+    if report.rank == 0 and (kept := {tree.option_of(path) for path, each in agreed.items() if each.is_comparable}):
+        remedy = "if it is drawn, such as a seed, set it as an option"
+        warn(f"each rank keeps its own {listed(kept)}, and even rank 0 has another than config.toml: {remedy}")
 
 
 def _take_values(config: Any, own: Any, agreed: Values, warn: Warn) -> None:

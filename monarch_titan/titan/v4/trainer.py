@@ -249,6 +249,9 @@ class Adapter(BaseAdapter):
     def train_state(self) -> Any:
         return self.registered_states().get(TRAIN_STATE, self if self.is_plain else self.trainer)
 
+    def load_methods(self) -> list[tuple[Any, str]]:
+        return [(self.engine, "load_checkpoint"), *super().load_methods()]
+
     def generator_names(self) -> tuple[str, ...]:
         return ("microbatch_generator",) if self.is_plain else ("batch_generator", "microbatch_generator")
 

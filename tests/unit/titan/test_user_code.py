@@ -275,8 +275,15 @@ def test_same_rank_has_the_same_values_if_the_controller_is_not_like_rank_0(proj
     first, second, first_again, second_again = (project.unpack(packed, RANK=rank).own for rank in "0101")
     assert (first, second) == (first_again, second_again)
     assert (first[1], second[1]) == (0, 1)
-    if place == "in the function":
-        assert first[0] == second[0] == config.own[0]
+    assert (first[0] == second[0] == config.own[0]) == (place == "in the function")
+    kept = "own.1" if place == "in the function" else "own.0, own.1"
+    assert any(line.startswith(f"each rank keeps its own {kept}, and even") for line in project.warnings)
+
+
+def test_tensor_that_follows_the_rank_is_not_taken_for_drawn(project):
+    config = project.load('import torch; config.own = torch.tensor([int(os.getenv("RANK", 0))])')
+    assert project.in_rank(config, RANK="1").own.tolist() == [1]
+    assert project.warnings == []
 
 
 def test_edit_changes_no_value_of_a_restarted_rank_and_is_named(project):
@@ -289,7 +296,7 @@ def test_edit_changes_no_value_of_a_restarted_rank_and_is_named(project):
     file = project.folder / f"{project.name}.py"
     file.write_text(file.read_text().replace("web", "code"))
     assert [project.unpack(packed, RANK=rank).own for rank in "01"] == before == [["web", "web0"], ["web", "web1"]]
-    assert files.warning(FileScan(project.name).new_files()).startswith(f"{file} has changed since the start")
+    assert files.warning(FileScan(project.name).new_files()).startswith(f"{file} changed after the start")
 
 
 def test_rank_gets_no_answer_before_rank_0_has_shown_what_is_drawn():
@@ -317,6 +324,7 @@ def test_rank_sees_the_arguments_of_the_program(project):
         "shutil.rmtree(RUN.parent, ignore_errors=True)",
         "shutil.move(RUN, f'{RUN}.old'); RUN.mkdir()",
         "[each.unlink() for each in RUN.rglob('*.*')]",
+        "[each.rename(RUN.parent / each.name) for each in RUN.iterdir()]",
     ],
 )
 def test_set_up_of_rank_0_leaves_the_live_run_alone(project, clearing):
@@ -327,14 +335,16 @@ def test_set_up_of_rank_0_leaves_the_live_run_alone(project, clearing):
             {clearing}
             (RUN / "tokens.new").write_text("")
             os.replace(RUN / "tokens.new", RUN / "tokens")
+            (RUN / "own.lock").touch()
+            (RUN / "own.lock").unlink()
     """
     packed = project.pack(project.load(body, top=top))
     (saved := folder / "replica_0" / "step-4" / "weights.bin").parent.mkdir(parents=True)
     saved.touch()
     project.unpack(packed)
     assert saved.exists()
-    assert (folder / "tokens").exists()
-    assert [line.partition(",")[0] for line in project.warnings] == [f"{project.name} deletes in the run's folder"]
+    assert sorted(each.name for each in folder.iterdir()) == ["replica_0", "tokens"]
+    assert [line.partition(",")[0] for line in project.warnings] == [f"{project.name} deletes or moves the run's files"]
 
 
 def test_set_up_that_has_another_program_clear_the_folder_is_named(project):

@@ -406,7 +406,7 @@ def test_initial_weights_after_a_first_batch_are_the_global_ones(run, subclass):
 def test_load_takes_back_a_batch_that_was_drawn_before_it(run, subclass, options):
     class Looks(Trainer):
         def train(self):
-            next(iter(self.dataloader))
+            next(self.batch_generator(self.dataloader))
             super().train()
 
     run.train(CHECKPOINTS, *options, "training.steps=4")
@@ -514,3 +514,55 @@ def test_backward_pass_before_super_is_not_the_steps(run, subclass, options):
         run.before(step=6, replica=1, do=kill)
     run.train(*options)
     run.assert_weights(Reference().synchronous_steps(8) if options else Reference().windows(2))
+
+
+def test_set_up_after_a_look_at_the_dataloader_precedes_the_start_and_each_recovery(run, subclass):
+    class SetsUp(Trainer):
+        def train(self):
+            next(iter(self.dataloader))
+            self.model_parts[0].head.detach().fill_(0.5)
+            super().train()
+
+    subclass(plain(SetsUp))
+    run.train(CHECKPOINTS, "training.steps=4")
+    run.before(step=6, replica=1, do=kill)
+    run.train(CHECKPOINTS, COPIES)
+    expected = Reference()
+    expected.weights["head"].fill_(0.5)
+    expected.drop_window()
+    expected.next_batch.update({0: 1, 1: 1})
+    run.assert_weights(expected.windows(2))
+    assert warnings(run) == ""
+
+
+@pytest.mark.parametrize("loads", [False, True])
+@pytest.mark.parametrize("options", [(), WITHOUT_PEERS])
+def test_loop_over_the_dataloader_needs_its_load_only_after_a_restart(run, subclass, options, loads):
+    class Iterates(Trainer):
+        def train(self):
+            if loads:
+                self.checkpointer.load()
+            for batch in self.dataloader:
+                self.step += 1
+                self.train_step(self.batch_generator([batch]))
+                if self.step == self.config.training.steps:
+                    break
+
+    subclass(plain(Iterates))
+    run.train(CHECKPOINTS, *options, "training.steps=4")
+    assert warnings(run) == ""
+    run.train(CHECKPOINTS, *options)
+    numbers = range(8) if loads else [0, 1, 2, 3, 0, 4, 5, 6]
+    first_shard = [model.batch(0, number)[0][0].tolist() for number in range(9)]
+    assert [first_shard.index(each) for each in run.inputs if each in first_shard] == list(numbers)
+    assert warnings(run).startswith("Iterates.train reads self.dataloader before it loads") != loads
+
+
+def test_stop_does_not_look_like_the_end_to_a_users_checkpointer(run, monkeypatch):
+    calls = []
+    save = CheckpointManager.save
+    monkeypatch.setattr(CheckpointManager, "save", lambda *given, last_step: calls.append(last_step) or save(*given))
+    run.before(step=3, replica=0, do=run.stop)
+    run.train(CHECKPOINTS, ALONE)
+    assert calls == [False] * 3
+    assert run.checkpoint(3).exists()
