@@ -49,8 +49,8 @@ def unused_methods(checkpointer: ReplicaCheckpoints) -> list[str]:
 
 def _unused(kind: type) -> dict[str, str]:
     methods = users_methods(kind)
-    names = (*WRITERS, *PLACES, *(READERS if "dcp_save" in methods else ()))
-    own = {name: methods[name] for name in names if name in methods and hasattr(ReplicaCheckpoints, name)}
-    # We call those of a fork's edited base class too.
-    inherited = users_methods(ReplicaCheckpoints)
-    return {name: method for name, method in own.items() if name in WRITERS or inherited.get(name) != method}
+    inherited = users_methods(ReplicaCheckpoints)  # a fork's edited base class, whose other methods we call too
+    overridden = {name for name, method in methods.items() if inherited.get(name) != method}
+    ignored = [name for name in (*PLACES, *(READERS if "dcp_save" in overridden else ())) if name in overridden]
+    names = (*WRITERS, *ignored)
+    return {name: methods[name] for name in names if name in methods and hasattr(ReplicaCheckpoints, name)}
