@@ -36,21 +36,13 @@ class Clock:
 
     Args:
         on_skip: given for a trainer that has to pass every step number, and called if it cannot.
-        hides_stop: whether ``training.steps`` keeps its value at an interruption, as under torchrun.
     """
 
-    def __init__(
-        self,
-        counter: StepCounter,
-        options: TitanOptions,
-        *,
-        on_skip: Callable[[], None] | None = None,
-        hides_stop: bool = False,
-    ) -> None:
+    def __init__(self, counter: StepCounter, options: TitanOptions, on_skip: Callable[[], None] | None = None) -> None:
         self._counter = counter
         self._options = options
         self._on_skip = on_skip
-        self.hides_stop = hides_stop
+        self.hides_stop = False
         self._hidden_end: int | None = None
         self.schedule_steps = 0
         """Length of the learning-rate schedule. An early end does not change it."""
@@ -133,6 +125,10 @@ class Clock:
     def at_end(self) -> bool:
         """Whether the last step has begun. Any thread may ask."""
         return self.step >= self.last_step
+
+    def hide_stops(self) -> None:
+        """Let ``training.steps`` keep its value at an interruption, as under torchrun."""
+        self.hides_stop = True
 
     def end_at(self, step: int, *, interrupted: bool) -> None:
         """Set the last step of this start, and ``interrupted``."""

@@ -134,13 +134,10 @@ class Rank(titan.Adapter):
 
     @functools.cached_property
     def clock(self) -> Clock:
-        if self.is_stock:
-            return Clock(self, self.options)
-
         def warn() -> None:
             self.checks.warn("train_step", MISSED_STEPS)
 
-        return Clock(self, self.options, on_skip=warn, hides_stop=not self._extends_ours)
+        return Clock(self, self.options, on_skip=None if self.is_stock else warn)
 
     def build(self, construct: Callable[[], None], config: TrainerConfig) -> None:
         """Run the trainer's constructor. For a replica, that calls ``_on_process_group`` and then ``_open_data``."""
@@ -162,12 +159,13 @@ class Rank(titan.Adapter):
         validation_tokens = None
         if options.validates:
             validation_tokens = divide_validation(self, options, validation_manager, self.context, self.device)
+        # Code that was written for torchrun may publish what it takes for the last step, also in a checkpointer.
+        if not self._extends_ours and not (self.is_stock and is_stock(type(self.checkpointer))):
+            self.clock.hide_stops()
         self.callbacks = Callbacks(config.monarch, self.clock, self.trainer)
         metrics: Any = self.metrics_processor  # our wrappers are no subclasses of TorchTitan's logger
         if (context := self.context) is not None:
             if isinstance(self.checkpointer, ReplicaCheckpoints):
-                # A user's checkpointer may publish what it takes for the last step.
-                self.clock.hides_stop |= not (self._extends_ours or is_stock(type(self.checkpointer)))
                 layout = RankLayout.of(options)
                 self.recorded_options |= layout.record()
                 self.checkpointer.attach_to_replica(

@@ -12,6 +12,8 @@ pytestmark = pytest.mark.integration
 
 DISTILLING = ("torchtitan.config=llama3_distilling", "monarch.recovery.backoff_seconds=0")
 DISTILLING += ("monarch.callbacks=[tests.support.in_trainers.registered.Late]",)
+TEACHING = ("torchtitan.config=llama3_frozen_embedding", "monarch.recovery.backoff_seconds=0")
+TEACHING += ("monarch.callbacks=[tests.support.in_trainers.registered.Teaching]",)
 LONG_WINDOW = ("monarch.num_replicas=2", "training.steps=10000", "fault_tolerance.sync_steps=5000")
 LONG_WINDOW += ("dataloader.batch_seconds=0.1", "dataloader.shard=1", "dataloader.faults=['SIGKILL at batch 8']")
 
@@ -49,7 +51,7 @@ def test_own_copy_and_checkpoint(tmp_path):
 )
 def test_peer_within_a_window(tmp_path, source, option):
     copies = ["monarch.recovery.copy_interval=2"] * (option != NO_COPIES)
-    with TrainingRun(tmp_path, *DISTILLING, *LONG_WINDOW, option, *copies) as run:
+    with TrainingRun(tmp_path, *TEACHING, *LONG_WINDOW, option, *copies) as run:
         used = run.wait_for(SourceUsed)
         run.wait_for(Step, lambda event: event.replica == 1 and event.time > used.time)
     assert sources(run) == [source] and recovered(tmp_path) == [used.step]

@@ -37,26 +37,25 @@ class Teacher:
         self.optimizer.state[self.average]["momentum_buffer"], self.steps = state["momentum"], state["steps"]
 
 
-class Distilling(Trainer):
-    """Notes its own state before and after each step."""
+class Lessons:
+    """A trainer's teacher and a count. It notes their state after each step, and before the first after a recovery."""
 
-    @dataclass(kw_only=True, slots=True)
-    class Config(Trainer.Config):
-        pass
-
-    def __init__(self, config):
-        super().__init__(config)
-        self.frozen = self.model_parts[0].tok_embeddings.weight
-        self.teacher = self.checkpointer.states["ema"] = Teacher(self.model_parts[0].lm_head.weight)
+    def __init__(self, trainer):
+        self.trainer = trainer
+        self.frozen = trainer.model_parts[0].tok_embeddings.weight
+        self.teacher = trainer.checkpointer.states["ema"] = Teacher(trainer.model_parts[0].lm_head.weight)
         self.first, self.late = True, torch.zeros(())
 
-    def train_step(self, data):
-        if self.step == 1:  # as weights that only the first start loads
-            local(self.frozen).mul_(1.5)
-        if self.first and self.context.attempt:
+    def prepare(self):
+        """As weights that only the first start loads."""
+        local(self.frozen).mul_(1.5)
+
+    def note_recovery(self):
+        if self.first and self.trainer.context.attempt:
             self._note("recovered")
         self.first = False
-        super().train_step(data)
+
+    def update(self):
         self.teacher.update()
         self.late += 1
         self._note("trained")
@@ -65,7 +64,7 @@ class Distilling(Trainer):
         state = self.teacher.state_dict()
         assert self.late.item() == state["steps"]
         values = [
-            self.context.rank,
+            self.trainer.context.rank,
             state["steps"],
             digest([state["average"], state["momentum"]]),
             digest([self.frozen]),
@@ -74,11 +73,42 @@ class Distilling(Trainer):
             file.write(json.dumps([kind, *values]) + "\n")
 
 
+class Distilling(Trainer):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Trainer.Config):
+        pass
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.lessons = Lessons(self)
+
+    def train_step(self, data):
+        if self.step == 1:
+            self.lessons.prepare()
+        self.lessons.note_recovery()
+        super().train_step(data)
+        self.lessons.update()
+
+
+class Teaching(mt.Callback):
+    """Does the same for the stock trainer, which may return within a window."""
+
+    def on_begin(self):
+        self.lessons = Lessons(self.trainer)
+        self.trainer.checkpointer.states["late"] = self.lessons.late
+        if not self.trainer.context.attempt:
+            self.lessons.prepare()
+
+    def on_step(self):
+        self.lessons.note_recovery()
+        self.lessons.update()
+
+
 class Late(mt.Callback):
     """Registers one more object, after the state is loaded."""
 
     def on_begin(self):
-        self.trainer.checkpointer.states["late"] = self.trainer.late
+        self.trainer.checkpointer.states["late"] = self.trainer.lessons.late
 
 
 class Constructed(MonarchTrainer):

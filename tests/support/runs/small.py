@@ -101,11 +101,20 @@ def llama3_constructed() -> Constructed.Config:
     return trained_by(Constructed.Config, _trained(_shrunk(llama3_models.llama3_debugmodel()), "llama3_constructed"))
 
 
-def llama3_distilling() -> MonarchTrainer.Config:
-    """``llama3`` with a frozen embedding, by a subclass of TorchTitan's trainer that has state of its own."""
+def _with_frozen_embedding() -> Any:
     base = _shrunk(llama3_models.llama3_debugmodel())
     base.model_spec.parallelize_fn = functools.partial(freezing, base.model_spec.parallelize_fn)
-    return _trained(trained_by(Distilling.Config, base), "llama3_distilling")
+    return base
+
+
+def llama3_frozen_embedding() -> MonarchTrainer.Config:
+    """``llama3`` with a frozen embedding."""
+    return _trained(_with_frozen_embedding(), "llama3_frozen_embedding")
+
+
+def llama3_distilling() -> MonarchTrainer.Config:
+    """The same, by a subclass of TorchTitan's trainer that has state of its own."""
+    return _trained(trained_by(Distilling.Config, _with_frozen_embedding()), "llama3_distilling")
 
 
 def plain_llama3() -> Trainer.Config:
