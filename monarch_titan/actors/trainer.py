@@ -113,11 +113,11 @@ class TrainerActor(Actor):
     async def train(self) -> Cause | None:
         """Train until released. Return the cause of a failure, or None on success."""
         self.actor_context = contextvars.copy_context()
-        self.answer_port, self.answers = Channel.open()
+        self.loop = asyncio.get_running_loop()
         if AGENT_SOCKET in os.environ:
             self.following = asyncio.create_task(follow_agent(os.environ[AGENT_SOCKET], self._end_as_orphan))
         with upstream.signal_handlers_skipped(self._warn_of_handler):
-            return await asyncio.get_running_loop().run_in_executor(self.thread, self._train)
+            return await self.loop.run_in_executor(self.thread, self._train)
 
     def _train(self) -> Cause | None:
         enable_dumps()
@@ -167,8 +167,15 @@ class TrainerActor(Actor):
         return trainer
 
     def _agree(self, report: OwnValues) -> Values:
-        self._send(Question(report, self.answer_port))
-        return self.answers.recv().get()
+        """Ask the controller. Outside the actor's context, Monarch would make this process a client of its own."""
+
+        async def ask() -> Values:
+            port, answers = Channel.open()
+            self._send(Question(report, port))
+            return await answers.recv()
+
+        assert self.actor_context is not None
+        return self.actor_context.copy().run(asyncio.run_coroutine_threadsafe, ask(), self.loop).result()
 
     def _warn(self, reason: str) -> None:
         logging.getLogger(__name__).warning(reason)
