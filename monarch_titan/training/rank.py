@@ -51,7 +51,7 @@ from monarch_titan.training.data_shards import (
 from monarch_titan.training.loop import Loop
 from monarch_titan.training.metrics import StepReporter, wandb_names
 from monarch_titan.training.outliers.meter import StepLoss
-from monarch_titan.training.parts import Part
+from monarch_titan.training.parts import Part, StateTable, Use
 from monarch_titan.training.progress import Phase, Progress
 from monarch_titan.training.randomness import Randomness, random_state, set_random_state
 from monarch_titan.training.rank_layout import RankLayout
@@ -61,7 +61,7 @@ from monarch_titan.training.state.registered import Registered
 from monarch_titan.training.step_vote import StepVote
 from monarch_titan.training.sync.base import NO_TOKENS, StepTokens
 from monarch_titan.training.sync.quorum import ReplicaManager, StateIsWrong
-from monarch_titan.training.tensors import on_all_ranks
+from monarch_titan.training.tensors import host_copies, on_all_ranks
 from monarch_titan.training.validation import divide_validation
 
 logger = logging.getLogger(__name__)
@@ -320,14 +320,24 @@ class Rank(titan.Adapter):
 
         checkpoints.expect_late_load(loop.data.bookmark() if self.step else take_initial_weights)
 
-    def _components(self) -> Components:
-        in_use = [(dataloader, loaders) for dataloader, loaders in self._opened if dataloader is self.dataloader]
-        opened, loaders = in_use[0] if in_use else self._opened[0]
+    def _trainer_parts(self) -> list[Part]:
         moving_averages = Registered(self.other_tensor_states()).part("averages")
-        parts = [
+        return [
             *trainer_parts(self.model_parts, self.optimizers, self.lr_schedulers, self.train_state()),
             replace(moving_averages, needs_all_ranks=lambda: False),
             self._user_states.part("registered"),
+        ]
+
+    def keep_state(self) -> Callable[[], None]:
+        """Copy what a user's code may change to host memory, and return the function that puts it back."""
+        table = StateTable(self._trainer_parts())
+        return functools.partial(table.load, Use.QUORUM, host_copies(table.save(Use.QUORUM)))
+
+    def _components(self) -> Components:
+        in_use = [(dataloader, loaders) for dataloader, loaders in self._opened if dataloader is self.dataloader]
+        opened, loaders = in_use[0] if in_use else self._opened[0]
+        parts = [
+            *self._trainer_parts(),
             *self.clock.parts(),
             *self.steps.parts(),
             *self.callbacks.parts(),

@@ -72,6 +72,7 @@ class Steps:
         """Whether a subclass's ``train_step`` is running as the inner step."""
         self._calls_super = False
         """Whether that method has been seen to call MonarchTrainer's."""
+        self._restore: Callable[[], None] | None = None
         self._outside_update: int | None = None
         """The step number at which ``train`` has stepped an optimizer itself, since the last ``train_step``."""
         self._was_idle = False
@@ -270,7 +271,9 @@ class Steps:
 
         def observed() -> Any:
             self._awaits_super = True
-            self._in_passes = not self._calls_super  # a peer may just have told us
+            if self._calls_super:  # it has just healed from a peer, whose state has had the lines before that call
+                self._in_passes = False
+                self._restore = self._rank.keep_state()
             try:
                 result = train_step(*arguments, **keywords)
             except Exception as error:
@@ -294,6 +297,9 @@ class Steps:
         if self._awaits_super:
             self._awaits_super = self._in_passes = False
             self._calls_super = True
+            if self._restore is not None:
+                self._restore()
+                self._restore = None
         if self._in_passes or not self._rank.is_built:
             return train_step(*arguments, **keywords)
         is_users = "train_step" in self._rank.plain_methods

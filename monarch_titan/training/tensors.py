@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import hashlib
 import itertools
@@ -55,6 +56,15 @@ def ranks_per_shard(tensor: torch.Tensor) -> int:
     if not isinstance(tensor, DTensor):
         return 1
     return math.prod(tensor.device_mesh.size(dim) for dim, each in enumerate(tensor.placements) if each.is_replicate())
+
+
+def host_copies(state: Any) -> Any:
+    """Return a deep copy of nested dictionaries and lists, with their tensors on the CPU."""
+    if isinstance(state, torch.Tensor):
+        return host_copy(state)
+    if type(state) is dict:
+        return {key: host_copies(value) for key, value in state.items()}
+    return type(state)(map(host_copies, state)) if type(state) in (list, tuple) else copy.deepcopy(state)
 
 
 def host_copy(tensor: torch.Tensor) -> torch.Tensor:

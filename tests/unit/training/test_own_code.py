@@ -566,3 +566,32 @@ def test_stop_does_not_look_like_the_end_to_a_users_checkpointer(run, monkeypatc
     run.train(CHECKPOINTS, ALONE)
     assert calls == [False] * 3
     assert run.checkpoint(3).exists()
+
+
+def test_lines_before_super_count_once_in_a_replica_that_heals(run, subclass):
+    class Decays(MonarchTrainer):
+        total = 0
+
+        def __init__(self, config):
+            super().__init__(config)
+            self.checkpointer.states["count"] = torch.zeros(1)
+
+        def train_step(self, batches):
+            self.total += self.step
+            self.checkpointer.states["count"] += 1
+            self.model_parts[0].head.detach().mul_(0.9)
+            super().train_step(batches)
+
+        def state_dict(self):
+            return super().state_dict() | {"total": self.total}
+
+        def load_state_dict(self, state):
+            self.total = state["total"]
+            super().load_state_dict(state)
+
+    subclass(Decays)
+    run.before(step=6, replica=1, do=kill)
+    run.train(SYNCHRONOUS, CHECKPOINTS)
+    assert [each.trainer.checkpointer.states["count"].item() for each in run.replicas.values()] == [8, 8]
+    assert [each.trainer.total for each in run.replicas.values()] == [36, 36]
+    assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
