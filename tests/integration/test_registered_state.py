@@ -53,7 +53,8 @@ def test_peer_within_a_window(tmp_path, source, option):
     copies = ["monarch.recovery.copy_interval=2"] * (option != NO_COPIES)
     with TrainingRun(tmp_path, *TEACHING, *LONG_WINDOW, option, *copies) as run:
         used = run.wait_for(SourceUsed)
-        run.wait_for(Step, lambda event: event.replica == 1 and event.time > used.time)
+        first = run.wait_for(Step, lambda event: event.replica == 1 and event.time > used.time)
+        run.wait_for(Step, lambda event: event.replica == 1 and event.step > first.step)  # its note follows that step
     assert sources(run) == [source] and recovered(tmp_path) == [used.step]
 
 
