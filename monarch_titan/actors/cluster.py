@@ -81,7 +81,7 @@ class MonarchCluster:
         self._pickled = pack(config, self._program)
         self._values = RankValues(drawn_paths(config))
         self._files = FileVersions()
-        self._files.warning(FileScan(config.torchtitan.module).new_files())
+        self._files.take(FileScan(config.torchtitan.module).new_files())
         self._modules = PRELOADED if preload else ()
         self._local: HostServices | None = None
         """The services of a local run. On a cluster, each host's agent has its own."""
@@ -126,7 +126,7 @@ class MonarchCluster:
                     port.return_undeliverable = False  # the rank may have died meanwhile
                     self._values.ask(report, port.send)
                 case LoadedFiles():
-                    if warning := self._files.warning(message):
+                    if warning := self._files.take(message):
                         receive(CodeWarning(reason=warning))
                 case Step():
                     self._grace.note_step(message.step)

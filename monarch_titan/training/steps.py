@@ -51,7 +51,7 @@ class Steps:
         self._count: OwnCount | None = None
         self._thread: threading.Thread | None = None
         """The thread that runs ``train``."""
-        self._has_begun = False
+        self._loop_has_begun = False
         """Whether the loop has loaded, asked whether to continue, drawn from its generator or taken a step."""
         self._has_finished = False
         self._is_released = False
@@ -72,7 +72,7 @@ class Steps:
         """Whether a subclass's ``train_step`` is running as the inner step."""
         self._calls_super = False
         """Whether that method has been seen to call MonarchTrainer's."""
-        self._restore: Callable[[], None] | None = None
+        self._restore_healed_state: Callable[[], None] | None = None
         self._outside_update: int | None = None
         """The step number at which ``train`` has stepped an optimizer itself, since the last ``train_step``."""
         self._was_idle = False
@@ -136,7 +136,7 @@ class Steps:
             self._count = OwnCount(rank.clock, rank.checks, rank.loop_step_increment, loaded)
             for owner, name in rank.load_methods():
                 setattr(owner, name, functools.partial(self._load, getattr(owner, name)))
-            stack.enter_context(self.feed.serving(rank.dataloader, lambda: self._has_begun))
+            stack.enter_context(self.feed.serving(rank.dataloader, lambda: self._loop_has_begun))
         if rank.methods:  # a user's method may step an optimizer itself
             for optimizer in rank.optimizers.optimizers:
                 stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
@@ -145,7 +145,7 @@ class Steps:
             stack.enter_context(last.register_step_post_hook(self._after_update))
 
     def _load(self, method: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        self._has_begun = True
+        self._loop_has_begun = True
         return method(*arguments, **keywords)
 
     def _should_continue(self, method: Callable[[], bool]) -> bool:
@@ -173,8 +173,8 @@ class Steps:
     def _begin_training(self) -> None:
         """Begin once. A loop that never loads may hold batches by now, which it has read before any recovery."""
         rank = self._rank
-        early = None if self._has_begun else self.feed.early
-        self._has_begun = True
+        early = None if self._loop_has_begun else self.feed.early
+        self._loop_has_begun = True
         if early is not None:
             self._draws += early.count
             rank.dataloader.load_state_dict(early.state)
@@ -273,7 +273,7 @@ class Steps:
             self._awaits_super = True
             if self._calls_super:  # it has just healed from a peer, whose state has had the lines before that call
                 self._in_passes = False
-                self._restore = self._rank.keep_state()
+                self._restore_healed_state = self._rank.keep_state()
             try:
                 result = train_step(*arguments, **keywords)
             except Exception as error:
@@ -297,9 +297,9 @@ class Steps:
         if self._awaits_super:
             self._awaits_super = self._in_passes = False
             self._calls_super = True
-            if self._restore is not None:
-                self._restore()
-                self._restore = None
+            if self._restore_healed_state is not None:
+                self._restore_healed_state()
+                self._restore_healed_state = None
         if self._in_passes or not self._rank.is_built:
             return train_step(*arguments, **keywords)
         is_users = "train_step" in self._rank.plain_methods

@@ -117,7 +117,7 @@ class FileVersions:
     def __init__(self) -> None:
         self._hashes: defaultdict[str, set[str]] = defaultdict(set)
 
-    def warning(self, report: LoadedFiles) -> str:
+    def take(self, report: LoadedFiles) -> str:
         """Take a report, and return a warning if it has a new version of a known file."""
         changed = set()
         for module, (file, found) in report.hashes.items():

@@ -289,14 +289,14 @@ def test_tensor_that_follows_the_rank_is_not_taken_for_drawn(project):
 def test_edit_changes_no_value_of_a_restarted_rank_and_is_named(project):
     config = project.load('config.own = ["web", "web" + os.getenv("RANK", "0")]')
     files = FileVersions()
-    assert files.warning(FileScan(project.name).new_files()) == ""
+    assert files.take(FileScan(project.name).new_files()) == ""
     packed = project.pack(config)
     before = [project.unpack(packed, RANK=rank).own for rank in "01"]
-    assert files.warning(FileScan(project.name).new_files()) == ""
+    assert files.take(FileScan(project.name).new_files()) == ""
     file = project.folder / f"{project.name}.py"
     file.write_text(file.read_text().replace("web", "code"))
     assert [project.unpack(packed, RANK=rank).own for rank in "01"] == before == [["web", "web0"], ["web", "web1"]]
-    assert files.warning(FileScan(project.name).new_files()).startswith(f"{file} changed after the start")
+    assert files.take(FileScan(project.name).new_files()).startswith(f"{file} changed after the start")
 
 
 def test_rank_gets_no_answer_before_rank_0_has_shown_what_is_drawn():
