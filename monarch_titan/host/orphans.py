@@ -19,7 +19,7 @@ from pathlib import Path
 from monarch_titan.launch.agents.leases import Lease, wait_until_over
 from monarch_titan.runtime.tasks import first_result, run_in_thread
 from monarch_titan.runtime.timeouts import HEARTBEAT_SECONDS, LEASE_RENEWAL_SECONDS, ORPHAN_SAVE_SECONDS
-from monarch_titan.store.connection import Connection, stream_to_host
+from monarch_titan.snapshots.connection import Connection, stream_to_host
 
 AGENT_SOCKET = "MONARCH_TITAN_AGENT_SOCKET"
 """Environment variable with the path of the host's server, if an agent runs it."""

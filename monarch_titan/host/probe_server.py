@@ -26,7 +26,7 @@ from monarch_titan.launch.network.interfaces import Interface, initial_interface
 from monarch_titan.launch.network.probe import BLOCK_BYTES, GREETING_BYTES, Link, Probe, measure
 from monarch_titan.runtime.tasks import start
 from monarch_titan.runtime.timeouts import LINK_SECONDS
-from monarch_titan.store.connection import Connection, Server, Verb
+from monarch_titan.snapshots.connection import Connection, Server, Verb
 
 
 class ProbeServer:

@@ -12,8 +12,8 @@ from monarch_titan import upstream
 from monarch_titan.host.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
 from monarch_titan.host.processes import HUNG
 from monarch_titan.host.watchdog import Watchdog
-from monarch_titan.store.connection import Connection, Server, Verb, listening_socket, socket_path
-from monarch_titan.store.store import Store
+from monarch_titan.snapshots.connection import Connection, Server, Verb, listening_socket, socket_path
+from monarch_titan.snapshots.store import Store
 
 
 class HostServices:

@@ -11,7 +11,7 @@ import os
 import signal
 
 from monarch_titan.runtime.timeouts import FROZEN_SECONDS, HEARTBEAT_SECONDS
-from monarch_titan.store.connection import Connection, socket_path, stream_to_host
+from monarch_titan.snapshots.connection import Connection, socket_path, stream_to_host
 
 
 async def send_heartbeats() -> None:

@@ -17,7 +17,7 @@ from monarch_titan.control.events import CodeWarning
 from monarch_titan.control.reports import BatchRead, CodeRefused
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.timeouts import REFUSAL_SECONDS
-from monarch_titan.store.snapshot import as_bytes, is_plain
+from monarch_titan.snapshots.snapshot import as_bytes, is_plain
 from monarch_titan.training.context import ReplicaContext
 
 logger = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from monarch_titan import titan, upstream
 from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState
 from monarch_titan.control.reports import AtStep, BatchesLoaded, TrainerFinished
 from monarch_titan.options.sections import Monarch
-from monarch_titan.store.host_memory import return_free_memory
+from monarch_titan.snapshots.host_memory import return_free_memory
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.metrics import significant

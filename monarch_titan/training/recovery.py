@@ -18,8 +18,8 @@ from monarch_titan.control.reports import StateAdopted
 from monarch_titan.control.sources import NextQuorum, OwnCopy, PeerCopy, Peers, Saved, Source
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Monarch
-from monarch_titan.store.slots import Place, RankSlots, Received
-from monarch_titan.store.store import Label
+from monarch_titan.snapshots.slots import Place, RankSlots, Received
+from monarch_titan.snapshots.store import Label
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.parts import StateTable, Use

@@ -27,7 +27,7 @@ from torchft.checkpointing.pg_transport import PGTransport
 
 from monarch_titan.host.services import HostServer
 from monarch_titan.options.sections import Monarch
-from monarch_titan.store.store import Store
+from monarch_titan.snapshots.store import Store
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.state.server import StateServer
 from monarch_titan.training.state.writer import SnapshotWriter

@@ -66,10 +66,10 @@ else:
 SNAPSHOTS = """
 import gc, os, tempfile, torch
 from monarch_titan.options.sections import Monarch
-from monarch_titan.store import memory
-from monarch_titan.store.snapshot import Snapshot
+from monarch_titan.snapshots import memory
+from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.host.services import HostServer
-from monarch_titan.store.store import Label, Store
+from monarch_titan.snapshots.store import Label, Store
 from monarch_titan.training.state.writer import SnapshotWriter
 from tests.support.stores import context_of
 
@@ -112,8 +112,8 @@ import os, tempfile, time, torch
 from monarch_titan import upstream
 from monarch_titan.host.services import HostServer
 from monarch_titan.options.sections import Monarch
-from monarch_titan.store.snapshot import Snapshot
-from monarch_titan.store.store import Label, Store
+from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.store import Label, Store
 from monarch_titan.training.state.writer import SnapshotWriter
 from tests.support.stores import context_of
 

@@ -26,7 +26,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.estimate import overheads
 from monarch_titan.estimate.job import measure
 from monarch_titan.host.services import HostServer
-from monarch_titan.store.store import Store
+from monarch_titan.snapshots.store import Store
 from monarch_titan.titan import compat, installed
 from monarch_titan.training.checkpoints.background import BackgroundSaves
 from monarch_titan.training.context import Assignment

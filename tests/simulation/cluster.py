@@ -16,7 +16,7 @@ from monarch_titan.host.services import HostServer
 from monarch_titan.run import build_controller
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import CAUSE_SECONDS, HEARTBEAT_SECONDS
-from monarch_titan.store.store import Store
+from monarch_titan.snapshots.store import Store
 from monarch_titan.training.trainer import rank_of
 from tests.simulation.lighthouse import Lighthouse
 from tests.simulation.network import LATENCY, Host, Network

@@ -50,7 +50,7 @@ def network_of(cluster):
     sockets = network.socket_module()
     return _patched(
         {
-            "monarch_titan.store.connection.socket": sockets,
+            "monarch_titan.snapshots.connection.socket": sockets,
             "monarch_titan.host.services.socket": sockets,
             "monarch_titan.training.state.server.select": SimpleNamespace(poll=Poll, POLLIN=select.POLLIN),
             "torchft.ProcessGroupGloo": functools.partial(Gloo, network),

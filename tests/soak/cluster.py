@@ -23,7 +23,7 @@ from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.host.services import HostServer
 from monarch_titan.launch.contracts import reserved_port
 from monarch_titan.runtime.tasks import first_result
-from monarch_titan.store.store import Store
+from monarch_titan.snapshots.store import Store
 from tests.soak import process, rank
 
 KILLED = "killed by the schedule"

@@ -26,7 +26,7 @@ from monarch_titan.actors.rank_runner import RankRunner
 from monarch_titan.control.contracts import Failure, Launch, Leave, WindowLimit
 from monarch_titan.control.events import SpareReady
 from monarch_titan.control.folder.checkpoint_files import RankManifest
-from monarch_titan.store.memory import Memory
+from monarch_titan.snapshots.memory import Memory
 from monarch_titan.training import recovery
 from monarch_titan.training.callbacks import Callbacks
 from monarch_titan.training.checkpoints import checkpointer, files

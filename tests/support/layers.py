@@ -22,7 +22,7 @@ LAYERS = [
     ["training"],
     ["titan"],
     ["bucket"],
-    ["store"],
+    ["snapshots"],
     ["data"],
     ["float8"],
     ["options"],

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from monarch_titan.errors import message_of
 from monarch_titan.runtime.tasks import run_in_thread, start
 from monarch_titan.runtime.timeouts import LINK_ANSWER_SECONDS, LINK_SECONDS
-from monarch_titan.store.connection import Connection
+from monarch_titan.snapshots.connection import Connection
 
 STREAMS = 4
 """Parallel TCP connections of a throughput measurement."""

@@ -32,8 +32,8 @@ from monarch_titan.control.reports import SaveStarted
 from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch
 from monarch_titan.runtime import tasks
-from monarch_titan.store.slots import Written
-from monarch_titan.store.snapshot import Snapshot, identity, is_plain
+from monarch_titan.snapshots.slots import Written
+from monarch_titan.snapshots.snapshot import Snapshot, identity, is_plain
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.checkpoints.files import Activity, Saver, Shares, discard
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter

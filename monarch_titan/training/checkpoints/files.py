@@ -28,7 +28,7 @@ import xxhash
 
 from monarch_titan.runtime.files import sync_paths, write_atomically
 from monarch_titan.runtime.timeouts import SHARE_WAIT_SECONDS
-from monarch_titan.store.snapshot import as_bytes
+from monarch_titan.snapshots.snapshot import as_bytes
 
 logger = logging.getLogger(__name__)
 

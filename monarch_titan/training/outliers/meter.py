@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from monarch_titan.store.snapshot import is_plain
+from monarch_titan.snapshots.snapshot import is_plain
 from monarch_titan.training.outliers.rule import WindowStats
 from monarch_titan.training.tensors import largest_distance, largest_magnitude, local, rank_count, ranks_per_shard
 

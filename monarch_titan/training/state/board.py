@@ -16,9 +16,9 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from monarch_titan.store.connection import Refused
-from monarch_titan.store.slots import Written
-from monarch_titan.store.store import Label
+from monarch_titan.snapshots.connection import Refused
+from monarch_titan.snapshots.slots import Written
+from monarch_titan.snapshots.store import Label
 from monarch_titan.training.state.peer_status import Activity, PeerStatus
 
 TIMED_STEPS = 5

@@ -24,10 +24,10 @@ from monarch_titan.control.reports import CopyKept
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
-from monarch_titan.store.connection import Refused
-from monarch_titan.store.slots import Written
-from monarch_titan.store.snapshot import Snapshot
-from monarch_titan.store.store import Label
+from monarch_titan.snapshots.connection import Refused
+from monarch_titan.snapshots.slots import Written
+from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.store import Label
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase, TimeCategory

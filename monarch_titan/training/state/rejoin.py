@@ -19,8 +19,8 @@ from monarch_titan import upstream
 from monarch_titan.control.reports import StateServed
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
-from monarch_titan.store.connection import Refused
-from monarch_titan.store.snapshot import Parts, Snapshot
+from monarch_titan.snapshots.connection import Refused
+from monarch_titan.snapshots.snapshot import Parts, Snapshot
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.data_position import CommittedBatches, Shards
 from monarch_titan.training.parts import StateTable, Use

@@ -25,10 +25,10 @@ from monarch_titan.control.copies import StoreAddress
 from monarch_titan.control.data_interface import data_address
 from monarch_titan.errors import one_line
 from monarch_titan.runtime.timeouts import PEER_STATUS_SECONDS, RDMA_PIECE_SECONDS
-from monarch_titan.store.connection import Connection, Refused, Server, connect, listening_socket
-from monarch_titan.store.slots import Place, Received
-from monarch_titan.store.snapshot import Snapshot
-from monarch_titan.store.store import Label
+from monarch_titan.snapshots.connection import Connection, Refused, Server, connect, listening_socket
+from monarch_titan.snapshots.slots import Place, Received
+from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.store import Label
 from monarch_titan.training.state.board import Board, Order
 from monarch_titan.training.state.peer_status import Activity, PeerStatus
 from monarch_titan.training.state.writer import SnapshotWriter

@@ -26,11 +26,11 @@ from monarch_titan.control.copies import SLOTS
 from monarch_titan.control.events import FallbackUsed, TransportLimited
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
-from monarch_titan.store.connection import socket_path
-from monarch_titan.store.rdma import Rdma
-from monarch_titan.store.slots import RankSlots, Written
-from monarch_titan.store.snapshot import Snapshot
-from monarch_titan.store.store import Label
+from monarch_titan.snapshots.connection import socket_path
+from monarch_titan.snapshots.rdma import Rdma
+from monarch_titan.snapshots.slots import RankSlots, Written
+from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.store import Label
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
 from monarch_titan.training.tensors import on_side_stream

@@ -48,7 +48,7 @@ from torch.distributed import ReduceOp
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
 from monarch_titan.runtime import tasks
-from monarch_titan.store.snapshot import identity
+from monarch_titan.snapshots.snapshot import identity
 from monarch_titan.titan import installed
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.data_position import CommittedBatches, Shards

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from monarch_titan.store.snapshot import VERSION, is_plain
+from monarch_titan.snapshots.snapshot import VERSION, is_plain
 from monarch_titan.training.tensors import (
     all_equal,
     digest,

@@ -13,8 +13,8 @@ import torch.distributed.checkpoint as dcp
 
 import monarch_titan as mt
 from monarch_titan.control.folder.checkpoint_files import RankManifest
-from monarch_titan.store import rdma, transfer
-from monarch_titan.store.memory import Memory
+from monarch_titan.snapshots import rdma, transfer
+from monarch_titan.snapshots.memory import Memory
 from monarch_titan.training.checkpoints import files
 from monarch_titan.training.sync.fragments import Fragment
 from tests.support.patches import before

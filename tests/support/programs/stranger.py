@@ -18,7 +18,7 @@ from monarch_titan.actors.relay import run_tls
 from monarch_titan.control.copies import StoreAddress
 from monarch_titan.launch.agents import certificates
 from monarch_titan.launch.network.probe import Probe
-from monarch_titan.store.connection import connect
+from monarch_titan.snapshots.connection import connect
 
 SECONDS = 2
 

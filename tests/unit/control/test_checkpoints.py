@@ -39,8 +39,8 @@ from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
 from monarch_titan.saved.run import SavedRun
-from monarch_titan.store.memory import Mapping
-from monarch_titan.store.snapshot import Snapshot
+from monarch_titan.snapshots.memory import Mapping
+from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.training.checkpoints import background, files
 from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
 from monarch_titan.training.checkpoints.background import Saved, failure_reason

@@ -10,7 +10,7 @@ import pytest
 from monarch_titan.host.orphans import LocalRanks, follow_agent
 from monarch_titan.host.services import HostServer
 from monarch_titan.launch.agents.leases import Lease
-from monarch_titan.store.store import Store
+from monarch_titan.snapshots.store import Store
 
 
 @pytest.mark.parametrize("ends_by", ["saving", "dying"])

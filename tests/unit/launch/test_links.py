@@ -20,7 +20,7 @@ from monarch_titan.launch.network.data_network import Network, fastest
 from monarch_titan.launch.network.interfaces import Interface, NoInterface, initial_interface, is_network
 from monarch_titan.launch.network.links import MAX_ROUNDS, LinkReport, LinkTest, hosts_to_exclude, rounds
 from monarch_titan.launch.network.probe import Link, Probe, measure
-from monarch_titan.store.connection import NONCE_BYTES
+from monarch_titan.snapshots.connection import NONCE_BYTES
 
 GOOD, SLOW, LATE = Link(latency=1e-4, rate=1e10), Link(latency=1e-4, rate=1e9), Link(latency=0.02, rate=1e10)
 BROKEN = Link(error="timed out")

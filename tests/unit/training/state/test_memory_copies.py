@@ -15,9 +15,9 @@ from monarch_titan.control.sources import NextQuorum, OwnCopy, Sources
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.sections import Monarch
-from monarch_titan.store.memory import Memory
-from monarch_titan.store.slots import Written
-from monarch_titan.store.snapshot import Snapshot
+from monarch_titan.snapshots.memory import Memory
+from monarch_titan.snapshots.slots import Written
+from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.training import recovery
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
 from monarch_titan.training.state import copies

@@ -18,10 +18,10 @@ from monarch_titan.control.events import ReplicaRejoined, SourceUsed
 from monarch_titan.control.sources import NextQuorum, PeerCopy, Peers, Sources
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
-from monarch_titan.store.connection import Refused
-from monarch_titan.store.memory import Memory
-from monarch_titan.store.snapshot import Snapshot
-from monarch_titan.store.store import Label
+from monarch_titan.snapshots.connection import Refused
+from monarch_titan.snapshots.memory import Memory
+from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.store import Label
 from monarch_titan.training import recovery
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.parts import Part, StateTable, Use

@@ -11,8 +11,8 @@ import torch
 
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
-from monarch_titan.store.connection import Refused
-from monarch_titan.store.memory import Memory
+from monarch_titan.snapshots.connection import Refused
+from monarch_titan.snapshots.memory import Memory
 from monarch_titan.training.state.server import StateServer
 from monarch_titan.training.state.writer import SnapshotWriter
 from tests.support.stores import context_of, memory_bytes, until

@@ -15,7 +15,7 @@ from torchft.local_sgd import DiLoCo
 
 from monarch_titan.control.fingerprint import difference
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
-from monarch_titan.store.snapshot import Snapshot
+from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.training.sync import diloco
 from monarch_titan.training.sync.fragments import FloatBuffers, Fragment, split
 from monarch_titan.training.sync.outer_optimizer import outer_optimizer, outer_sgd

@@ -18,12 +18,12 @@ import torch
 from monarch_titan.control.copies import SLOTS, StoreAddress
 from monarch_titan.control.data_interface import data_address
 from monarch_titan.runtime.timeouts import COPY_SILENCE_SECONDS, PEER_STATUS_SECONDS
-from monarch_titan.store.connection import Connection, connect
-from monarch_titan.store.memory import Mapping, Memory
-from monarch_titan.store.rdma import Rdma
-from monarch_titan.store.snapshot import Parts, PickledPart, Snapshot, load_parts
-from monarch_titan.store.store import Label, Range, send_ranges
-from monarch_titan.store.transfer import Move, over_tcp
+from monarch_titan.snapshots.connection import Connection, connect
+from monarch_titan.snapshots.memory import Mapping, Memory
+from monarch_titan.snapshots.rdma import Rdma
+from monarch_titan.snapshots.snapshot import Parts, PickledPart, Snapshot, load_parts
+from monarch_titan.snapshots.store import Label, Range, send_ranges
+from monarch_titan.snapshots.transfer import Move, over_tcp
 
 logger = logging.getLogger(__name__)
 

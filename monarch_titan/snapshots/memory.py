@@ -18,8 +18,8 @@ from typing import NamedTuple
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.store.snapshot import as_bytes
-from monarch_titan.store.store import Range
+from monarch_titan.snapshots.snapshot import as_bytes
+from monarch_titan.snapshots.store import Range
 
 ALIGNMENT = 64
 """Alignment of blocks in bytes."""

@@ -17,12 +17,12 @@ import torch
 
 from monarch_titan.control.copies import StoreAddress
 from monarch_titan.runtime import tasks
-from monarch_titan.store import memory, rdma, transfer
-from monarch_titan.store.connection import NONCE_BYTES, Refused, connect
-from monarch_titan.store.host_memory import cgroup_headroom
-from monarch_titan.store.slots import Place
-from monarch_titan.store.snapshot import VERSION, Snapshot, identity
-from monarch_titan.store.store import Label
+from monarch_titan.snapshots import memory, rdma, transfer
+from monarch_titan.snapshots.connection import NONCE_BYTES, Refused, connect
+from monarch_titan.snapshots.host_memory import cgroup_headroom
+from monarch_titan.snapshots.slots import Place
+from monarch_titan.snapshots.snapshot import VERSION, Snapshot, identity
+from monarch_titan.snapshots.store import Label
 from monarch_titan.upstream import LOOPBACK
 from tests.support.stores import SECRET, Line, memory_bytes, slots_in, until
 
@@ -96,7 +96,7 @@ def test_many_segments_take_few_descriptors(new_store, monkeypatch):
 
 @pytest.mark.slow
 def test_reader_keeps_its_snapshot_however_long_its_first_connection_is_idle(ends, monkeypatch):
-    monkeypatch.setattr("monarch_titan.store.connection.COPY_SILENCE_SECONDS", 3.0)
+    monkeypatch.setattr("monarch_titan.snapshots.connection.COPY_SILENCE_SECONDS", 3.0)
     (writer, reader), fetch = ends, transfer.over_tcp
     write(writer, 1)
 
@@ -105,7 +105,7 @@ def test_reader_keeps_its_snapshot_however_long_its_first_connection_is_idle(end
         write(writer, 3)
         fetch(*arguments)
 
-    monkeypatch.setattr("monarch_titan.store.slots.over_tcp", late)
+    monkeypatch.setattr("monarch_titan.snapshots.slots.over_tcp", late)
     with reader.read(far(writer, 1)) as received:
         assert received.parts["values"].tolist() == [1] * 5
 
@@ -218,7 +218,7 @@ def test_received_state_is_not_overwritten_while_it_is_loaded(ends):
 
 KILLED_WRITER = """
 import os, sys
-from monarch_titan.store.connection import connect
+from monarch_titan.snapshots.connection import connect
 connection = connect(sys.argv[1])
 connection.send(verb="write", replica=0, rank=0, slot=1)
 taken = connection.receive()["taken"]

@@ -10,9 +10,9 @@ from typing import NamedTuple, TypeAlias
 import xxhash
 
 from monarch_titan.runtime import tasks
-from monarch_titan.store.connection import Connection
-from monarch_titan.store.memory import Memory, round_up
-from monarch_titan.store.store import steps
+from monarch_titan.snapshots.connection import Connection
+from monarch_titan.snapshots.memory import Memory, round_up
+from monarch_titan.snapshots.store import steps
 
 CONNECTIONS = 8
 PIECE_BYTES = 2**24

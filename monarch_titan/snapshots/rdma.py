@@ -22,9 +22,9 @@ import xxhash
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.timeouts import RDMA_PIECE_SECONDS, RDMA_PROBE_SECONDS
-from monarch_titan.store.connection import Connection, Refused
-from monarch_titan.store.memory import Mapping, Memory
-from monarch_titan.store.transfer import Move, Piece, in_parallel, pieces
+from monarch_titan.snapshots.connection import Connection, Refused
+from monarch_titan.snapshots.memory import Mapping, Memory
+from monarch_titan.snapshots.transfer import Move, Piece, in_parallel, pieces
 
 T = TypeVar("T")
 

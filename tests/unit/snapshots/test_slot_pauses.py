@@ -15,9 +15,9 @@ import torch
 
 from monarch_titan.host.services import HostServer
 from monarch_titan.runtime import tasks
-from monarch_titan.store.slots import Place
-from monarch_titan.store.snapshot import Snapshot
-from monarch_titan.store.store import Label, Store
+from monarch_titan.snapshots.slots import Place
+from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.store import Label, Store
 from tests.support.stores import slots_in
 
 LABEL = Label(1, 0, "", "writer", 0)

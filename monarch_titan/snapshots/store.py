@@ -23,8 +23,8 @@ import xxhash
 
 from monarch_titan import upstream
 from monarch_titan.control.copies import MEMORY_SHARE
-from monarch_titan.store.connection import Connection, Refused
-from monarch_titan.store.host_memory import available_bytes
+from monarch_titan.snapshots.connection import Connection, Refused
+from monarch_titan.snapshots.host_memory import available_bytes
 
 IO_BYTES = 2**20
 """Size of one read or write, small enough to hash while it is in the CPU cache."""
