@@ -150,7 +150,7 @@ soak-simulation: $(READY)
 	$(BIN)/python -m tests.simulation --minutes $(MINUTES) $(ARGUMENTS)
 
 soak-histories: $(READY)
-	MONARCH_TITAN_HISTORIES=1000 $(PYTEST) --numprocesses logical --maxprocesses 8 tests/unit/saved/test_histories.py
+	MONARCH_TITAN_HISTORIES=1000 $(PYTEST) --numprocesses logical --maxprocesses 8 tests/unit/checkpoints/test_histories.py
 
 # The newest release of each dependency, whatever its range, and which tests it breaks.
 test-newest:

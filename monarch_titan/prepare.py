@@ -14,31 +14,32 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import titan, upstream, versions
-from monarch_titan.config.checks import check, check_dump_folder, check_here
-from monarch_titan.config.copies import return_own_state
-from monarch_titan.config.data import RunData, list_data
-from monarch_titan.config.earlier_starts import keep_checkpoints
-from monarch_titan.config.notes import notes
-from monarch_titan.config.previous import choose, saved_run
-from monarch_titan.config.resolve import resolve, with_checkpoints
-from monarch_titan.config.resume import (
+from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
+from monarch_titan.checkpoints.folder.replacement import finish_replacements
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.resume.checks import (
     adapt,
     changed_options,
     keep_shards,
     require_no_experiment,
     require_resumable,
 )
-from monarch_titan.config.run_checkpoints import resumed_event
+from monarch_titan.checkpoints.resume.run_checkpoints import resumed_event
+from monarch_titan.checkpoints.saved.earlier_starts import keep_checkpoints
+from monarch_titan.checkpoints.saved.previous import choose, saved_run
+from monarch_titan.checkpoints.saved.run import SavedRun
+from monarch_titan.config.checks import check, check_dump_folder, check_here
+from monarch_titan.config.copies import return_own_state
+from monarch_titan.config.data import RunData, list_data
+from monarch_titan.config.notes import notes
+from monarch_titan.config.resolve import resolve, with_checkpoints
 from monarch_titan.config.vocabulary import require_same_vocabulary, use_trained_tokenizer
 from monarch_titan.config.writer import require_same_code, to_toml
 from monarch_titan.control.events import Event, RunStarted
 from monarch_titan.control.folder import requests
-from monarch_titan.control.folder.checkpoint_files import CheckpointCorrupt
-from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
 from monarch_titan.control.folder.event_backlog import merge_backlogs
 from monarch_titan.control.folder.last_failure import LastFailure
-from monarch_titan.control.folder.replacement import finish_replacements
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
@@ -52,7 +53,6 @@ from monarch_titan.monitor.terminal import messages
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import LOCK_SECONDS
-from monarch_titan.saved.run import SavedRun
 from monarch_titan.titan import installed
 from monarch_titan.titan.changed_defaults import with_version
 from monarch_titan.titan.hf.assets import copy_assets_to_run

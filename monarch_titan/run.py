@@ -12,9 +12,9 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.bucket.last_upload import train_and_upload
-from monarch_titan.bucket.transfers import Transfers
-from monarch_titan.config.run_checkpoints import RunCheckpoints
+from monarch_titan.checkpoints.bucket.last_upload import train_and_upload
+from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.control.contracts import Cluster
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import Event, RunFinished

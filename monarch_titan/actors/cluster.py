@@ -19,9 +19,9 @@ from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
 from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.actors.trainer import Question, Setup
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
 from monarch_titan.control.events import CodeWarning, Event, FallbackUsed, LighthouseStarted, Step
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.control.reports import Report
 from monarch_titan.host.forkserver import PRELOADED, bootstrap_command
 from monarch_titan.host.forkserver_early import take_server

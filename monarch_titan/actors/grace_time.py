@@ -10,9 +10,9 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
+from monarch_titan.checkpoints.folder import choice as checkpoints
+from monarch_titan.checkpoints.folder.files import read_manifests
 from monarch_titan.control.contracts import EndEarly, Order, SaveNow
-from monarch_titan.control.folder import checkpoints
-from monarch_titan.control.folder.checkpoint_files import read_manifests
 from monarch_titan.launch.contracts import MeshAllocation
 from monarch_titan.runtime.tasks import first_result, run_in_thread
 from monarch_titan.runtime.timeouts import SIGTERM_SPREAD_SECONDS

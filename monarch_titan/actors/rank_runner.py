@@ -11,12 +11,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
+from monarch_titan.checkpoints.folder.files import damaged_file
 from monarch_titan.control.causes import Kind, kind_of
 from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, PeerGone
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import Event
-from monarch_titan.control.folder.checkpoint_files import damaged_file
 from monarch_titan.control.reports import Report, TrainerFinished
 from monarch_titan.errors import one_line
 

@@ -21,11 +21,11 @@ from monarch_titan import upstream
 from monarch_titan.actors.hangs import save_flight_record
 from monarch_titan.actors.rank_runner import Cause, RankRunner
 from monarch_titan.actors.relay import through_guard
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.contracts import Launch, Order
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.events import CodeWarning, Event
 from monarch_titan.control.folder.event_backlog import EventBacklog
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.control.reports import CodeRefused, Report
 from monarch_titan.host.orphans import AGENT_SOCKET, follow_agent
 from monarch_titan.host.processes import pid_namespace

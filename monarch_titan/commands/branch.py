@@ -10,11 +10,11 @@ import shutil
 import sys
 from pathlib import Path
 
+from monarch_titan.checkpoints.folder.choice import read_config
+from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
+from monarch_titan.checkpoints.folder.history import new_id
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.commands.arguments import PROGRAM, source_options
-from monarch_titan.control.folder.checkpoint_files import CheckpointCorrupt
-from monarch_titan.control.folder.checkpoints import read_config
-from monarch_titan.control.folder.history import new_id
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 
@@ -24,7 +24,7 @@ def branch(options: argparse.Namespace) -> int:
 
     That run is only read, and may be training.
     """
-    from monarch_titan.saved import branch as branches
+    from monarch_titan.checkpoints.saved import branch as branches
 
     if re.match(r"\w+:/", str(options.new_folder)):
         raise ConfigError("NEW_FOLDER must be a folder, got a URL: give that to train, as checkpoint.folder.")

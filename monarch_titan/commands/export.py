@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.commands.arguments import PROGRAM, source_options
-from monarch_titan.control.folder.checkpoint_files import (
+from monarch_titan.checkpoints.folder.files import (
     CONFIG,
     MODELS,
     PARTIAL,
@@ -23,7 +22,8 @@ from monarch_titan.control.folder.checkpoint_files import (
     read_options,
     verified,
 )
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.commands.arguments import PROGRAM, source_options
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
@@ -58,8 +58,8 @@ def export(options: argparse.Namespace) -> int:
 
 def _export_run(run: Path, options: argparse.Namespace) -> None:
     """Export the newest whole checkpoint in a run's folder, or that of ``--step``."""
-    from monarch_titan.control.folder.checkpoints import newest_step_dir
-    from monarch_titan.saved.look import find_run, own_step
+    from monarch_titan.checkpoints.folder.choice import newest_step_dir
+    from monarch_titan.checkpoints.saved.look import find_run, own_step
 
     found = find_run(run)
     point = own_step(found, options.step)
@@ -87,7 +87,7 @@ def _export_run(run: Path, options: argparse.Namespace) -> None:
 
 def _export_url(url: str, options: argparse.Namespace) -> None:
     """Export a step in a bucket. Its small files decide whether the large ones are downloaded."""
-    from monarch_titan.bucket.download import download_weights
+    from monarch_titan.checkpoints.bucket.download import download_weights
 
     plans: dict[Path, Export] = {}
 

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.commands.arguments import add, write_new
 from monarch_titan.commands.branch import branch, branch_options
 from monarch_titan.commands.export import export, export_options
 from monarch_titan.control.folder import requests
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ import torch
 
 from monarch_titan import titan
 from monarch_titan.api import train
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.events import Step, to_json
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.gpu_check.gradients import save_gradients
 from monarch_titan.gpu_check.runs import Job

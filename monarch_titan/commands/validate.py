@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from rich.text import Text
 
 from monarch_titan import titan, versions
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, load_given
-from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, options_in
 from monarch_titan.options.given import (
     OptionStatus,

@@ -17,9 +17,9 @@ import cloudpickle
 import torch
 
 from monarch_titan import titan, upstream
+from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config.data import list_data, local_sources
 from monarch_titan.control.faults import KINDS, Fault
-from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.local import local_devices

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
-from monarch_titan.control.folder.checkpoint_files import DATA_FILES
-from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.files import DATA_FILES
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.data.chat_check import ChatCheck
 from monarch_titan.data.chats import chat_tokenizer
 from monarch_titan.data.earlier_readers import layout_of

@@ -15,12 +15,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan, upstream
+from monarch_titan.checkpoints.saved.look import find_run
+from monarch_titan.checkpoints.saved.previous import previous_in
 from monarch_titan.config import legacy, published
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options, needs_checkpoints
 from monarch_titan.config.notes import notes
 from monarch_titan.config.origins import CALLBACKS, REPLICA_SECTIONS, record_loading, sources_in, values_of
-from monarch_titan.config.previous import previous_in
 from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
 from monarch_titan.errors import ConfigError, WrongKey
 from monarch_titan.options.given import (
@@ -39,7 +40,6 @@ from monarch_titan.options.given import (
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.records import Origins
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance
-from monarch_titan.saved.look import find_run
 from monarch_titan.titan import installed
 from monarch_titan.titan.changed_defaults import COMPILE, RAMP, run_defaults
 from monarch_titan.titan.registry import expect_replica

@@ -7,6 +7,7 @@ import json
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config.defaults import FOLLOWS, derive_defaults, has_replica_options, needed_ranks
 from monarch_titan.config.origins import (
     ASSETS,
@@ -25,7 +26,6 @@ from monarch_titan.config.origins import (
 from monarch_titan.config.published import outer_settings
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.config.writer import replaced_in
-from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
 from monarch_titan.options.given import lookup
 from monarch_titan.runtime.import_path import imported
 from monarch_titan.titan import installed

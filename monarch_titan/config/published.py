@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from monarch_titan import upstream
-from monarch_titan.config.previous import given_url, previous_in
-from monarch_titan.control.folder.assets import MODEL, saved_assets
+from monarch_titan.checkpoints.folder.assets import MODEL, saved_assets
+from monarch_titan.checkpoints.saved.previous import given_url, previous_in
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import (
     OptionStatus,

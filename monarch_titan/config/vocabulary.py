@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan
-from monarch_titan.config.earlier_starts import recorded_model
-from monarch_titan.config.previous import run_folder
+from monarch_titan.checkpoints.folder.assets import ASSETS, TOKENIZER, saved_assets
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.files import CONFIG
+from monarch_titan.checkpoints.saved.earlier_starts import recorded_model
+from monarch_titan.checkpoints.saved.previous import run_folder
 from monarch_titan.config.writer import named_tokenizer
-from monarch_titan.control.folder.assets import ASSETS, TOKENIZER, saved_assets
-from monarch_titan.control.folder.checkpoint_files import CONFIG
-from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf import hub

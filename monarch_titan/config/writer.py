@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import titan
+from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, saved_assets
+from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config
+from monarch_titan.checkpoints.folder.files import CONFIG
 from monarch_titan.config.loader import base_config, find, load_given
 from monarch_titan.config.published import COPIES
 from monarch_titan.config.toml_text import as_toml
-from monarch_titan.control.folder.assets import MODEL, TOKENIZER, saved_assets
-from monarch_titan.control.folder.checkpoint_files import CONFIG
-from monarch_titan.control.folder.checkpoints import ResumePoint, read_config
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import merge, nested, with_source
 from monarch_titan.options.overlay import expressible, field_types, is_plain

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from monarch_titan.control.decision import Blame, Incident
-from monarch_titan.control.folder.checkpoint_files import SKIP_DATA
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +36,7 @@ class Verdict:
         if saved:
             remedy += f", which resumes from step {saved}"
         if saved and skips:
-            remedy += f", or add '{SKIP_DATA}=[{saved},{skips}]' to skip that data"
+            remedy += f", or add 'monarch.skip_data=[{saved},{skips}]' to skip that data"
         return f"{finding}: {self.failure.cause.rstrip('.')}. {remedy}"
 
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
-from monarch_titan.control.folder.checkpoint_files import DATA_MANIFESTS
+from monarch_titan.checkpoints.folder.files import DATA_MANIFESTS
 from monarch_titan.data.files import File, Format
 from monarch_titan.runtime.files import write_atomically
 

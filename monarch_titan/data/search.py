@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.files import FORMATS, standard_library, suffixes
 

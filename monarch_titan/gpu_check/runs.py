@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, TypeVar
 import psutil
 
 from monarch_titan import upstream
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, FallbackUsed, Step, from_json
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.estimate.job import measure
 from monarch_titan.gpu_check.probe_process import ProbeFailed
 from monarch_titan.titan import installed

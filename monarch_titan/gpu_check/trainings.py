@@ -14,6 +14,7 @@ from dataclasses import replace
 
 import torch
 
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.events import (
     CheckpointSaved,
     CopiesOff,
@@ -26,7 +27,6 @@ from monarch_titan.control.events import (
     SourceUsed,
     Step,
 )
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.estimate.job import GIB, measure
 from monarch_titan.estimate.plan import Assumptions, Plan, plan
 from monarch_titan.estimate.rates import Rates

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.bucket.mover import run_mover
+from monarch_titan.checkpoints.bucket.mover import run_mover
 from monarch_titan.errors import one_line
 from monarch_titan.float8 import compiled
 from monarch_titan.host.forkserver import PRELOADED, ForkServer

@@ -19,7 +19,7 @@ from monarch_titan.runtime.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, PO
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
-    from monarch_titan.bucket.transfers import Mover
+    from monarch_titan.checkpoints.bucket.transfers import Mover
     from monarch_titan.launch.network.probe import Probe
 
 

@@ -18,7 +18,7 @@ from monarch_titan.launch.gpu_variables import CUDA, HIP
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
-    from monarch_titan.bucket.transfers import Mover
+    from monarch_titan.checkpoints.bucket.transfers import Mover
 
 MIG_PREFIX = "MIG-"
 """Prefix of the names of MIG instances. A process sees only the first instance that it is given."""

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from rich.console import Console
 
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control import events
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView

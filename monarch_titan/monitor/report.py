@@ -13,15 +13,15 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from monarch_titan.control.folder.checkpoint_files import read_manifests
-from monarch_titan.control.folder.checkpoints import newest as newest_checkpoint
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.choice import newest as newest_checkpoint
+from monarch_titan.checkpoints.folder.files import read_manifests
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.saved.look import find_run
 from monarch_titan.monitor.formats import first_line, loss_text, plural
 from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, paragraph, skip_option
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
-from monarch_titan.saved.look import find_run
 from monarch_titan.titan.changed_defaults import without_version
 from monarch_titan.titan.stored_options import overrides_to_resume
 

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control import events
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.monitor.outliers import DISCARDING
 from monarch_titan.monitor.replica_summary import SHARING, State
 from monarch_titan.monitor.step_means import Mean, StepMeans

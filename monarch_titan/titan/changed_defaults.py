@@ -15,7 +15,7 @@ from typing import Any
 
 from packaging.version import InvalidVersion, Version
 
-from monarch_titan.control.folder.checkpoints import ResumePoint
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.options.given import lookup
 from monarch_titan.released import VERSION

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from monarch_titan import upstream
-from monarch_titan.control.folder.run_folder import local_name
+from monarch_titan.checkpoints.folder.run_folder import local_name
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch

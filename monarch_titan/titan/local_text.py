@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.control.folder.checkpoint_files import DATA_LAYOUT
+from monarch_titan.checkpoints.folder.files import DATA_LAYOUT
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.indexed_corpus import IndexedCorpus
 from monarch_titan.data.manifest import ListedSource, read_manifest

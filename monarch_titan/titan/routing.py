@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import titan, versions
-from monarch_titan.control.folder.checkpoint_files import read_options, write_options
+from monarch_titan.checkpoints.folder.files import read_options, write_options
 from monarch_titan.options.given import lookup, require
 from monarch_titan.titan import installed
 from monarch_titan.titan.changed_defaults import ROUTING

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from monarch_titan.control.folder.run_folder import CHECKPOINTS
+from monarch_titan.checkpoints.folder.run_folder import CHECKPOINTS
 from monarch_titan.options.given import lookup
 
 

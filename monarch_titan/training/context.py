@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.contracts import EndEarly, JoinQuorum, Launch, Leave, Order, PeerGone, SaveNow, WindowLimit
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.control.reports import Report
 from monarch_titan.control.sources import Sources

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 import torch.distributed as dist
 
-from monarch_titan.control.folder.checkpoint_files import read_positions
+from monarch_titan.checkpoints.folder.files import read_positions
 from monarch_titan.control.reports import OuterStepCommitted, ShardOpened
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards

@@ -18,7 +18,7 @@ from operator import attrgetter
 from typing import Any, ClassVar, Self
 
 from monarch_titan import plugin, titan
-from monarch_titan.bucket.run_bucket import require_no_run
+from monarch_titan.checkpoints.bucket.run_bucket import require_no_run
 from monarch_titan.control.copies import StateFault
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.stock import is_stock_module

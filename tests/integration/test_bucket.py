@@ -13,16 +13,16 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from monarch_titan.bucket import objects, owner, run_bucket, transfers
-from monarch_titan.bucket.download import download_weights
-from monarch_titan.bucket.layout import read_history
-from monarch_titan.bucket.mover import move_share
-from monarch_titan.bucket.objects import Bucket
+from monarch_titan.checkpoints.bucket import objects, owner, run_bucket, transfers
+from monarch_titan.checkpoints.bucket.download import download_weights
+from monarch_titan.checkpoints.bucket.layout import read_history
+from monarch_titan.checkpoints.bucket.mover import move_share
+from monarch_titan.checkpoints.bucket.objects import Bucket
+from monarch_titan.checkpoints.folder.files import RankManifest, verified
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.control import events
-from monarch_titan.control.folder.checkpoint_files import RankManifest, verified
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.prepare import prepare
 from monarch_titan.runtime import tasks

@@ -6,7 +6,7 @@ import socket
 import fsspec.config
 import pytest
 
-from monarch_titan.bucket.objects import Bucket
+from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.cli import main
 from monarch_titan.control import events
 from tests.support.buckets import steps_in

@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
+from monarch_titan.checkpoints.folder.files import is_large, verified
 from monarch_titan.cli import main
 from monarch_titan.control import events
-from monarch_titan.control.folder.checkpoint_files import is_large, verified
 from tests.support import s3
 from tests.support.clusters.gateway import Gateway
 from tests.support.clusters.network import SWITCH, address, kill_processes, network

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.loader import find
 from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted, RunFinished
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.agents.job_queue import agent_command
 from monarch_titan.launch.contracts import JobEnded

@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from monarch_titan.checkpoints.folder.choice import newest_step_dir
 from monarch_titan.control.events import (
     CopyRestored,
     OuterStep,
@@ -17,7 +18,6 @@ from monarch_titan.control.events import (
     RunFinished,
     Step,
 )
-from monarch_titan.control.folder.checkpoints import newest_step_dir
 from tests.support.in_trainers.cues import cues
 from tests.support.runs.harness import TrainingRun
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan.checkpoints.folder.choice import ResumePoint, newest
 from monarch_titan.control.events import (
     HostsLent,
     OuterStep,
@@ -27,7 +28,6 @@ from monarch_titan.control.events import (
     RunStarted,
     Step,
 )
-from monarch_titan.control.folder.checkpoints import ResumePoint, newest
 from monarch_titan.launch.contracts import CommandFailed
 from monarch_titan.launch.schedulers.job_keeper import mesh_name
 from monarch_titan.launch.schedulers.slurm import Slurm

@@ -21,7 +21,7 @@ import monarch_titan.host.preload  # noqa: F401 (before anything of TorchTitan)
 import torch
 
 from monarch_titan import titan
-from monarch_titan.config.earlier_starts import keep_defaults
+from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import load
 from monarch_titan.estimate import overheads
 from monarch_titan.estimate.job import measure

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import cloudpickle
 
 from monarch_titan.actors.rank_runner import RankRunner
-from monarch_titan.config.run_checkpoints import RunCheckpoints
+from monarch_titan.checkpoints.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.control.contracts import Allocation, Failure, Leave
 from monarch_titan.control.events import SpareReady
 from monarch_titan.control.strikes import Strikes

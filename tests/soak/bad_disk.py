@@ -24,8 +24,8 @@ from unittest import mock
 
 import torch
 
+from monarch_titan.checkpoints.folder.files import RankManifest, manifest_path, read_positions, verified
 from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.control.folder.checkpoint_files import RankManifest, manifest_path, read_positions, verified
 from monarch_titan.runtime import tasks
 from monarch_titan.training.checkpoints.files import Activity, Item, Saver, Shares, discard
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter

@@ -11,10 +11,10 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from monarch_titan import titan
+from monarch_titan.checkpoints.resume.run_checkpoints import RunCheckpoints
+from monarch_titan.checkpoints.saved.previous import saved_run
 from monarch_titan.config.data import list_data
 from monarch_titan.config.loader import load
-from monarch_titan.config.previous import saved_run
-from monarch_titan.config.run_checkpoints import RunCheckpoints
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import (
     CheckpointSaved,

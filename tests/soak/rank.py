@@ -23,9 +23,9 @@ import torchtitan.trainer
 
 from monarch_titan import titan, upstream
 from monarch_titan.actors.rank_runner import RankRunner
+from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.control.contracts import Failure, Launch, Leave, WindowLimit
 from monarch_titan.control.events import SpareReady
-from monarch_titan.control.folder.checkpoint_files import RankManifest
 from monarch_titan.snapshots.memory import Memory
 from monarch_titan.training import recovery
 from monarch_titan.training.callbacks import Callbacks

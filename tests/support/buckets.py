@@ -6,14 +6,14 @@ import shutil
 from fsspec.implementations.memory import MemoryFileSystem
 from fsspec.spec import AbstractBufferedFile
 
-from monarch_titan.bucket.layout import Index, read_history, step_name, steps_of
-from monarch_titan.bucket.mover import Share, move_share
-from monarch_titan.bucket.transfers import Transfers
-from monarch_titan.bucket.upload import upload_missing
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.bucket.layout import Index, read_history, step_name, steps_of
+from monarch_titan.checkpoints.bucket.mover import Share, move_share
+from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.upload import upload_missing
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.saved.download import download_missing
+from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
-from monarch_titan.saved.download import download_missing
-from monarch_titan.saved.run import SavedRun
 from tests.support.checkpoints import save
 
 
@@ -70,7 +70,7 @@ def damage(bucket, step, replica, file="seal-0.json"):
 
 
 class Clock:
-    """The time of ``bucket.owner``. While a start waits, those that are alive renew their claims."""
+    """The time of ``checkpoints.bucket.owner``. While a start waits, those that are alive renew their claims."""
 
     def __init__(self):
         self.now = 0.0

@@ -3,10 +3,10 @@
 import dataclasses
 import pickle
 
-from monarch_titan.config.previous import choose, saved_run
-from monarch_titan.config.resume import keep_shards, require_resumable, with_changes
+from monarch_titan.checkpoints.folder.files import RankManifest
+from monarch_titan.checkpoints.resume.checks import keep_shards, require_resumable, with_changes
+from monarch_titan.checkpoints.saved.previous import choose, saved_run
 from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.control.folder.checkpoint_files import RankManifest
 from monarch_titan.training.checkpoints.files import Activity, Item, write_file
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 

@@ -10,14 +10,14 @@ from safetensors.torch import load_file
 from torchtitan.components.optim import EMA
 
 from monarch_titan import titan
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.files import read_options
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Resumed, Step
-from monarch_titan.control.folder.checkpoint_files import read_options
-from monarch_titan.control.folder.checkpoints import ResumePoint
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
-from monarch_titan.saved.run import SavedRun
 from monarch_titan.titan.checkpoint_reader import VERSION
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules

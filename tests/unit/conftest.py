@@ -7,7 +7,7 @@ import pytest
 import torch.distributed as dist
 
 from monarch_titan import upstream
-from monarch_titan.bucket import objects, owner, transfers
+from monarch_titan.checkpoints.bucket import objects, owner, transfers
 from tests.support.stores import new_store  # noqa: F401
 
 

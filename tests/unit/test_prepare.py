@@ -5,10 +5,10 @@ import os
 
 import pytest
 
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import RunStarted
 from monarch_titan.control.folder import requests
-from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.prepare import prepare
 from monarch_titan.released import VERSION

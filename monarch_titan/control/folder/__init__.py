@@ -1,1 +1,1 @@
-"""The files in a run's folder: checkpoints, the event log, and requests of commands."""
+"""The controller's files in a run's folder: the event log, the last failure, and requests of commands."""

@@ -11,8 +11,7 @@ from collections import deque
 from pathlib import Path
 
 from monarch_titan.control.events import Event, to_json
-from monarch_titan.control.folder.event_log import ends_within_a_line
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.control.folder.event_log import EVENTS, ends_within_a_line
 
 SEEN_BATCHES = re.compile(rb'"seen_batches": \[[^]]*]')
 """The field of a line that may differ between a rank's file and ``events.jsonl``."""
@@ -47,7 +46,7 @@ def merge_backlogs(folder: Path) -> None:
     """Append the events that ``events.jsonl`` lacks, in order of time, and remove the ranks' files."""
     if not (files := list(folder.glob("hosts/*.events"))):
         return
-    log = RunFolder(folder).events
+    log = folder / EVENTS
     times = {}
     with contextlib.suppress(OSError), log.open("a+b") as logged:  # a gap in the history must not prevent a restart
         for line in (line for file in files for line in file.read_bytes().splitlines()):

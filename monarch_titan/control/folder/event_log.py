@@ -12,6 +12,8 @@ from pathlib import Path
 from monarch_titan.control.events import Event, ObserverFailed, OuterStep, Step, WriteFailed, to_json
 from monarch_titan.errors import one_line
 
+EVENTS = "events.jsonl"
+
 KEEPS_UP_SECONDS = 5.0
 """Maximum wait for an observer to catch up at the end of a run."""
 

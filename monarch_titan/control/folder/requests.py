@@ -19,7 +19,7 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.control.folder.event_log import EVENTS
 from monarch_titan.released import moved_names
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import ANSWER_SECONDS
@@ -92,7 +92,7 @@ def is_running(folder: Path) -> bool:
 
 def ask(folder: Path, question: dict[str, object]) -> str:
     """Send a request to the run in the folder and return its answer. Raises Refused."""
-    if not RunFolder(folder).events.is_file():
+    if not (folder / EVENTS).is_file():
         raise Refused(f"{folder} must be the dump_folder of a run.")
     if not is_running(folder):
         raise Refused(f"the run in {folder} is over.")

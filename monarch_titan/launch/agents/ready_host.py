@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.bucket.mover import Outcome
+from monarch_titan.checkpoints.bucket.mover import Outcome
 from monarch_titan.launch.agents.session import Session
 from monarch_titan.launch.network.probe import Probe
 from monarch_titan.runtime.timeouts import (
@@ -63,7 +63,7 @@ class Host:
             self.checked.set_result(checked)
 
     async def move(self, share: Path) -> Outcome:
-        """Let the agent upload or download a share of a checkpoint; implements ``bucket.transfers.Mover``."""
+        """Let the agent upload or download a share of a checkpoint; implements ``checkpoints.bucket.transfers.Mover``."""
         moved = self.moves[str(share)] = asyncio.get_running_loop().create_future()
         self.connection.send(move=str(share))
         await asyncio.wait([moved, self.lost], return_when=asyncio.FIRST_COMPLETED)

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from monarch_titan import titan, versions
-from monarch_titan.control.folder.checkpoint_files import SKIP_DATA, write_options
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.files import SKIP_DATA, write_options
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup
 from monarch_titan.runtime.files import write_atomically
@@ -31,7 +31,7 @@ from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.local_text import keep_document_order
 
 if TYPE_CHECKING:
-    from monarch_titan.control.folder.checkpoints import ResumePoint
+    from monarch_titan.checkpoints.folder.choice import ResumePoint
 
 SECTIONS = ("torchtitan", "optimizer", "lr_scheduler")
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from monarch_titan.bucket.objects import check_url
-from monarch_titan.control.folder.checkpoint_files import MODELS
+from monarch_titan.checkpoints.bucket.objects import check_url
+from monarch_titan.checkpoints.folder.files import MODELS
 from monarch_titan.errors import ConfigError, message_of, reason_of
 from monarch_titan.options.given import at_least, lookup, positive, require
 from monarch_titan.stock import is_stock

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import versions
-from monarch_titan.control.folder.checkpoint_files import read_options
-from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed

@@ -6,10 +6,10 @@ import dataclasses
 import os
 from pathlib import Path
 
-from monarch_titan.control.folder.assets import MODEL, TOKENIZER, copy_assets, saved_assets
-from monarch_titan.control.folder.checkpoint_files import CONFIG
-from monarch_titan.control.folder.checkpoints import read_config
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, copy_assets, saved_assets
+from monarch_titan.checkpoints.folder.choice import read_config
+from monarch_titan.checkpoints.folder.files import CONFIG
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.data.documents import CHAT_TEMPLATE
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.titan.contract import TrainerConfig

@@ -30,9 +30,9 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan import upstream, versions
-from monarch_titan.control.folder.assets import TOKENIZER, saved_assets
-from monarch_titan.control.folder.checkpoint_files import PARTIAL, read_options
-from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.assets import TOKENIZER, saved_assets
+from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.files import PARTIAL, read_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.stock import is_stock

@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any
 
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan import installed, single_rank
 from monarch_titan.titan.registry import LOCAL_TEXT

@@ -25,9 +25,9 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import upstream
+from monarch_titan.checkpoints.folder.files import RankManifest, has_manifest
+from monarch_titan.checkpoints.folder.replacement import is_successor, replace_original, successor_of
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
-from monarch_titan.control.folder.checkpoint_files import RankManifest, has_manifest
-from monarch_titan.control.folder.replacement import is_successor, replace_original, successor_of
 from monarch_titan.control.reports import SaveStarted
 from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch

@@ -11,7 +11,7 @@ would save instead (``checkpoint.last_save_model_only``) goes to a separate fold
 A checkpoint that cannot be written, for example on a full disk, is reported and skipped so that training continues.
 Only the final checkpoint is retried, for up to an hour.
 
-``checkpoints.background`` writes them. ``saved.run`` decides which step the run resumes from.
+``checkpoints.background`` writes them. ``checkpoints.saved.run`` decides which step the run resumes from.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import titan
-from monarch_titan.control.events import CodeWarning, ExportRefused, WriteFailed
-from monarch_titan.control.folder.checkpoint_files import (
+from monarch_titan.checkpoints.folder.files import (
     DATA_LAYOUT,
     read_manifest,
     read_options,
     step_folder,
 )
-from monarch_titan.control.folder.retention import keep_before_spikes, newest_until, retire
+from monarch_titan.checkpoints.folder.retention import keep_before_spikes, newest_until, retire
+from monarch_titan.control.events import CodeWarning, ExportRefused, WriteFailed
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.stock import users_methods

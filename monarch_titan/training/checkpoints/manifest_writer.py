@@ -10,9 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.control.folder.assets import ASSETS, asset_files
-from monarch_titan.control.folder.checkpoint_files import (
+from monarch_titan.checkpoints.folder.assets import ASSETS, asset_files
+from monarch_titan.checkpoints.folder.files import (
     CONFIG,
     DATA_FILES,
     FIRST_MODEL,
@@ -20,7 +19,8 @@ from monarch_titan.control.folder.checkpoint_files import (
     write_options,
     write_positions,
 )
-from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.runtime.files import sync_paths, write_atomically
 from monarch_titan.titan.local_text import MANIFEST
 from monarch_titan.training.checkpoints.files import File

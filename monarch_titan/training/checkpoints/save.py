@@ -23,7 +23,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.distributed.tensor import DTensor
 
 from monarch_titan import upstream
-from monarch_titan.control.folder.checkpoint_files import manifest_path
+from monarch_titan.checkpoints.folder.files import manifest_path
 from monarch_titan.snapshots.snapshot import identity, is_plain
 from monarch_titan.training.checkpoints.files import File, Item, Shares
 from monarch_titan.training.checkpoints.rank_values import DATALOADER, RankPlan, hash_of, index_in_state, separate

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from monarch_titan.control.folder.checkpoint_files import (
+from monarch_titan.checkpoints.folder.files import (
     CheckpointCorrupt,
     FileDamaged,
     RankManifest,

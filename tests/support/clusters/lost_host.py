@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.events import HostsChanged, HostsLent, OuterStep, ReplicaFailed, Restarted, RunFinished, Step
 from monarch_titan.control.folder import requests
-from monarch_titan.control.folder.run_folder import RunFolder
 from tests.support.runs.harness import TrainingRun
 
 THREE_HOSTS = (

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch.distributed.checkpoint as dcp
 
 import monarch_titan as mt
-from monarch_titan.control.folder.checkpoint_files import RankManifest
+from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.snapshots import rdma, transfer
 from monarch_titan.snapshots.memory import Memory
 from monarch_titan.training.checkpoints import files

@@ -6,8 +6,8 @@ import contextlib
 import os
 import signal
 
+from monarch_titan.checkpoints.folder.choice import checkpoint_steps
 from monarch_titan.control.events import OuterStep
-from monarch_titan.control.folder.checkpoints import checkpoint_steps
 from tests.support.runs.harness import TrainingRun
 
 ENDLESS = (

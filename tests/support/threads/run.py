@@ -19,11 +19,11 @@ from unittest import mock
 import torch
 
 from monarch_titan.actors import rank_runner
-from monarch_titan.bucket.transfers import Transfers
-from monarch_titan.bucket.upload import upload_missing
+from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.upload import upload_missing
+from monarch_titan.checkpoints.folder.files import FileDamaged
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, OuterStep, Quorum, ReplicaFinished, ReplicaLeft, ReplicaLost
-from monarch_titan.control.folder.checkpoint_files import FileDamaged
 from monarch_titan.control.reports import Report
 from monarch_titan.prepare import prepare
 from monarch_titan.runtime.tasks import alongside

@@ -7,12 +7,12 @@ import copy
 import pytest
 
 from monarch_titan import ConfigError
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.files import read_options
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.folder.checkpoint_files import read_options
-from monarch_titan.control.folder.checkpoints import ResumePoint
-from monarch_titan.control.folder.run_folder import RunFolder
-from monarch_titan.saved.run import SavedRun
 from monarch_titan.titan.changed_defaults import with_version
 from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
 from tests.support.checkpoints import resume_point, save, seal

@@ -9,14 +9,15 @@ import pytest
 from safetensors.torch import load_file, save_file
 
 from monarch_titan import titan
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.files import RankManifest, write_options
+from monarch_titan.checkpoints.folder.retention import retire
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.saved.earlier_starts import keep_checkpoints, keep_first_model
 from monarch_titan.config.checks import check
-from monarch_titan.config.earlier_starts import keep_checkpoints, keep_defaults, keep_first_model
+from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.folder.checkpoint_files import RankManifest, write_options
-from monarch_titan.control.folder.checkpoints import ResumePoint
-from monarch_titan.control.folder.retention import retire
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import OuterOptimizer
 from monarch_titan.titan.checks.checkpoint_checks import recorded

@@ -12,12 +12,12 @@ import torchtitan.config
 
 import monarch_titan as mt
 from monarch_titan import prepare, titan
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.program import complete
 from monarch_titan.config.writer import REPLACED, require_same_code, to_toml
-from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Monarch
 from monarch_titan.titan import installed

@@ -12,6 +12,7 @@ import torchtitan.config
 
 import monarch_titan as mt
 from monarch_titan import api, plugin, titan
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.config.copies import copy_tree
 from monarch_titan.config.defaults import FOLLOWS
 from monarch_titan.config.loader import find, load_given
@@ -19,7 +20,6 @@ from monarch_titan.config.origins import CHECKPOINTS, ENABLE, NESTEROV, RANKS, S
 from monarch_titan.config.resolve import resolve
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import Base, FaultTolerance
 from monarch_titan.prepare import prepare

@@ -10,16 +10,16 @@ import torch.distributed.checkpoint as dcp
 from tokenizers import Tokenizer, models, normalizers
 
 from monarch_titan import titan
-from monarch_titan.bucket.download import StoredStep
+from monarch_titan.checkpoints.bucket.download import StoredStep
+from monarch_titan.checkpoints.folder.choice import NEW_RUN
+from monarch_titan.checkpoints.folder.files import read_manifest
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli import main
 from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.vocabulary import require_same_vocabulary, use_trained_tokenizer
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import Restarted, Resumed, RunStarted
-from monarch_titan.control.folder.checkpoint_files import read_manifest
-from monarch_titan.control.folder.checkpoints import NEW_RUN
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.hugging_face import byte_library

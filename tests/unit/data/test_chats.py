@@ -11,11 +11,11 @@ import transformers
 from torch.utils.data import DataLoader
 
 from monarch_titan import titan
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli import main
 from monarch_titan.config.data import CHANGED_CHATS, list_data, local_sources
 from monarch_titan.config.vocabulary import template_notes
-from monarch_titan.control.folder.checkpoints import ResumePoint
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.data.chats import IGNORED, answer_ends, label_chat
 from monarch_titan.data.documents import Chat, ReadOptions, Unusable, parse_json_line
 from monarch_titan.data.inventory import take_inventory

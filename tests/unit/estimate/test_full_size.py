@@ -12,7 +12,7 @@ import torch
 
 from monarch_titan import prepare, titan, upstream
 from monarch_titan.cli import main
-from monarch_titan.config.earlier_starts import keep_defaults
+from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.recipes import available, compose
 from monarch_titan.config.writer import to_toml

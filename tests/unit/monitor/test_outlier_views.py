@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from monarch_titan.checkpoints.folder.files import manifest_path
 from monarch_titan.control import events
-from monarch_titan.control.folder.checkpoint_files import manifest_path
 from monarch_titan.monitor import history as history_module
 from monarch_titan.monitor.dashboard import as_json, page
 from monarch_titan.monitor.history import History

@@ -48,6 +48,12 @@ ALSO_OUR_WORDS = {"loss", "model", "optimizer", "compile", "dataloader"}
 UPSTREAM = {"torch", "torchft", "torchtitan", "monarch"}
 
 
+def layer_of(name: str) -> str:
+    """The entry of ``LAYERS`` for a dotted name below monarch_titan."""
+    parts = name.split(".")
+    return "/".join(parts[:2]) if parts[0] == "checkpoints" else parts[0]
+
+
 @dataclass(frozen=True)
 class Module:
     name: str
@@ -56,7 +62,7 @@ class Module:
 
     @property
     def folder(self) -> str:
-        return self.name.split(".")[0]
+        return layer_of(self.name)
 
     def imports(self, *, for_types: bool = False) -> Iterator[str]:
         """Dotted names of all that is imported when the code runs, inside functions too, or also for types alone."""
@@ -89,7 +95,7 @@ def folder_of(imported: str) -> str | None:
     top, _, rest = imported.partition(".")
     if top != "monarch_titan":
         return None
-    folder = rest.split(".")[0]
+    folder = layer_of(rest)
     return folder if folder in RANK else "__init__"
 
 

@@ -8,10 +8,10 @@ import pytest
 import transformers
 
 from monarch_titan import titan
+from monarch_titan.checkpoints.folder.files import write_options
+from monarch_titan.checkpoints.saved.earlier_starts import keep_special_inputs
 from monarch_titan.config.data import list_data
-from monarch_titan.config.earlier_starts import keep_special_inputs
 from monarch_titan.config.loader import find, load_given
-from monarch_titan.control.folder.checkpoint_files import write_options
 from monarch_titan.data import token_formats
 from monarch_titan.data.text_files import Corpus, Cursor
 from monarch_titan.titan import installed

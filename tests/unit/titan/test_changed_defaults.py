@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 import torch
 
-from monarch_titan.config.earlier_starts import keep_defaults
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.files import read_options, write_options
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.saved.run import SavedRun
+from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.folder.checkpoint_files import read_options, write_options
-from monarch_titan.control.folder.checkpoints import ResumePoint
-from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.options.given import lookup
 from monarch_titan.released import VERSION
-from monarch_titan.saved.run import SavedRun
 from monarch_titan.titan.changed_defaults import (
     CHANGED,
     COMPILE,

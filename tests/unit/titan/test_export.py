@@ -19,9 +19,9 @@ from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
 
 from monarch_titan import upstream
+from monarch_titan.checkpoints.folder.choice import newest_step_dir
+from monarch_titan.checkpoints.folder.files import step_folder
 from monarch_titan.cli import main
-from monarch_titan.control.folder.checkpoint_files import step_folder
-from monarch_titan.control.folder.checkpoints import newest_step_dir
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.hf import export

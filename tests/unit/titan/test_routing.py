@@ -3,10 +3,10 @@
 import pytest
 import torch
 
+from monarch_titan.checkpoints.folder.files import write_options
 from monarch_titan.commands.validate import validate_options
-from monarch_titan.config.earlier_starts import keep_defaults
+from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import find, load
-from monarch_titan.control.folder.checkpoint_files import write_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.export import NO_EXPORT, is_exportable

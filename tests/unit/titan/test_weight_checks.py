@@ -12,9 +12,9 @@ from safetensors.torch import load_file, save_file
 from torchtitan.components.checkpointer import CheckpointManager, ModelWrapper
 
 from monarch_titan import titan
+from monarch_titan.checkpoints.folder.files import write_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import REPLACED, to_toml
-from monarch_titan.control.folder.checkpoint_files import write_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed
 from monarch_titan.titan.hf.export import Export, is_exportable

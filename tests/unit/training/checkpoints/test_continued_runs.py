@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch.distributed.checkpoint import FileSystemReader
 
+from monarch_titan.checkpoints.folder.files import RankManifest, read_manifest, read_positions, verified
 from monarch_titan.control.events import CheckpointSaved, Resumed, Step, WriteFailed
-from monarch_titan.control.folder.checkpoint_files import RankManifest, read_manifest, read_positions, verified
 from monarch_titan.control.reports import OuterStepCommitted, SaveStarted, TrainerFinished
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.training.checkpoints.manifest_writer import ManifestWriter

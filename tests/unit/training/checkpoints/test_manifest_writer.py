@@ -6,14 +6,14 @@ import stat
 
 import pytest
 
-from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.control.folder.checkpoint_files import (
+from monarch_titan.checkpoints.folder.files import (
     CheckpointCorrupt,
     RankManifest,
     read_options,
     read_positions,
     verified,
 )
+from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.titan.local_text import MANIFEST
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 from tests.support.checkpoints import save

@@ -1,0 +1,333 @@
+"""Selects the checkpoint that a run resumes from: the newest step that is intact in any replica's folder."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+import re
+import tomllib
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from monarch_titan.checkpoints.folder.files import (
+    DATA_LAYOUT,
+    STEP,
+    CheckpointCorrupt,
+    RankManifest,
+    has_manifest,
+    is_half_written,
+    is_model,
+    positions_path,
+    read_manifest,
+    read_options,
+    read_positions,
+    step_folder,
+    verified,
+    verify,
+)
+from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.runtime.files import link_folder, sync_paths
+
+ASIDE = re.compile(r"_aside_\d+$")
+"""Suffix of the folders that ``set_aside`` creates."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ResumePoint:
+    """The checkpoint that a start of the run resumes from."""
+
+    step: int = 0
+    """Step of the checkpoint; 0 if there is none and training starts from scratch."""
+    outer_step: int = 0
+    replicas: list[int] = field(default_factory=list)
+    """Replicas whose checkpoint is intact. The others heal from them."""
+    step_dirs: dict[int, Path] = field(default_factory=dict, compare=False)
+    """Replica -> its folder of the step, for each replica whose checkpoint is intact."""
+    start: str = ""
+    """The id of the start that saved it; empty before format 4."""
+    options: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
+    """The options that it was trained with, by full name; empty if they were not saved."""
+    config_file: Path | None = None
+    """The ``config.toml`` of the run's last start or, if the folder has none, that of the step."""
+    saved_replicas: int = 0
+    """``monarch.max_replicas`` when the checkpoint was written."""
+    saved_ranks: int = 0
+    saved_members: int = 0
+    """Number of replicas present when the checkpoint was written; 0 if unknown."""
+    within_window: bool = False
+    data_layout: int = 0
+    """How often the run had resharded its data by then."""
+    readers: list[dict[str, Any]] | None = field(default=None, repr=False)
+    """If this start reshards the data: the state of the dataset in each process that has read it."""
+    ignored: list[str] = field(default_factory=list)
+    """Reasons for skipping newer checkpoints, one line each."""
+    notes: list[str] = field(default_factory=list)
+    """Effects of options changed since the checkpoint was written, one line each."""
+
+    @property
+    def step_dir(self) -> Path | None:
+        """Any one folder of ``step_dirs``, for reading the files that all replicas have; None for a new run."""
+        return next(iter(self.step_dirs.values()), None)
+
+    def config_text(self) -> str:
+        """Return the content of ``config_file``; empty if there is none."""
+        with contextlib.suppress(OSError, ValueError):
+            return "" if self.config_file is None else self.config_file.read_text(encoding="utf-8-sig")
+        return ""
+
+    def config(self) -> dict[str, Any]:
+        """Return the tables of ``config_file``; empty if there is none."""
+        return {} if self.config_file is None else read_config(self.config_file)
+
+
+NEW_RUN = ResumePoint()
+"""The resume point of a run that starts from scratch."""
+
+
+def read_config(path: Path) -> dict[str, Any]:
+    """Return the tables of a stored ``config.toml``; empty if it cannot be read."""
+    with contextlib.suppress(OSError, ValueError):
+        return tomllib.loads(path.read_text(encoding="utf-8-sig"))
+    return {}
+
+
+def newest(
+    folders: Sequence[Path],
+    step: int | None = None,
+    manifests_of: Callable[[Path], list[RankManifest]] | None = None,
+) -> ResumePoint:
+    """Return the newest step of which any replica has an intact checkpoint, or step 0.
+
+    One replica's checkpoint is enough, because each holds the whole state of the run.
+
+    Args:
+        folders: checkpoint folders of all replicas, in order; they need not exist.
+        step: consider only this step.
+        manifests_of: returns the manifests in a step's folder or raises CheckpointCorrupt. The default judges each
+            file by its size.
+    """
+    steps = sorted(set().union(*map(_steps, folders)), reverse=True)
+    if step is not None:
+        steps = [saved for saved in steps if saved == step]
+    ignored: list[str] = []
+    manifests_of = manifests_of or functools.partial(verified, read=False)
+    points = (_intact_checkpoint(folders, candidate, ignored, manifests_of) for candidate in steps)
+    if (point := next(filter(None, points), None)) is None:
+        return ResumePoint(ignored=ignored)
+    # A replica that has saved alone may have trained past the step at which its peers ended the window and committed.
+    if point.within_window:
+        later = (each for each in steps if each < point.step and _outer_step(folders, each) > point.outer_step)
+        reason = f"step-{point.step}: saved without an outer step that other replicas have committed"
+        points = (_intact_checkpoint(folders, candidate, [*ignored, reason], manifests_of) for candidate in later)
+        return next(filter(None, points), point)
+    return point
+
+
+def _outer_step(folders: Sequence[Path], step: int) -> int:
+    """Return the highest outer step that any replica's checkpoint of a step claims to have."""
+    highest = 0
+    for folder in folders:
+        with contextlib.suppress(CheckpointCorrupt):
+            highest = max(highest, read_manifest(step_folder(folder, step), 0).outer_step)
+    return highest
+
+
+def newest_step_dir(folders: Sequence[Path], step: int | None = None) -> tuple[Path | None, list[str]]:
+    """Return one replica's folder of the step that ``newest`` selects, and the reasons for skipping newer steps.
+
+    Only that replica's files are read, because all replicas hold the same weights. Steps within a window, where
+    they do not, are skipped.
+    """
+    corrupt: dict[Path, CheckpointCorrupt] = {}
+
+    def manifests_of(step_dir: Path) -> list[RankManifest]:
+        if step_dir in corrupt:
+            raise corrupt[step_dir]
+        manifests = verified(step_dir, read=False)
+        if manifests[0].within_window:
+            raise CheckpointCorrupt("it was saved within a window; resume the run to average the replicas")
+        return manifests
+
+    while (point := newest(folders, step, manifests_of=manifests_of)).step:
+        step_dir = step_folder(folders[point.replicas[0]], point.step)
+        try:
+            verified(step_dir)
+        except CheckpointCorrupt as error:
+            corrupt[step_dir] = error
+        else:
+            return step_dir, point.ignored
+    return None, point.ignored
+
+
+def _intact_checkpoint(
+    folders: Sequence[Path], step: int, ignored: list[str], manifests_of: Callable[[Path], list[RankManifest]]
+) -> ResumePoint | None:
+    """Return the replicas' intact checkpoints of one step. Appends a line to ``ignored`` for each unusable one."""
+    groups: dict[tuple[tuple[int, str], ...], dict[int, RankManifest]] = {}
+    for replica, folder in enumerate(folders):
+        step_dir = step_folder(folder, step)
+        if not step_dir.is_dir():
+            continue
+        try:
+            manifests = manifests_of(step_dir)
+        except CheckpointCorrupt as error:
+            ignored.append(f"{folder.parent.name}/{folder.name}/{step_dir.name}: {error}")
+            continue
+        groups.setdefault(tuple((manifest.outer_step, manifest.state) for manifest in manifests), {})[replica] = (
+            manifests[0]
+        )
+    if not groups:
+        return None
+    # Checkpoints of one run are equal, unless a replica has saved without the outer step that its peers committed.
+    state = max(groups, key=lambda state: (state[0][0], len(groups[state])))
+    for replica, other in sorted((replica, each) for each in groups.keys() - {state} for replica in groups[each]):
+        reason = "a different run" if other[0][0] == state[0][0] else "an earlier outer step"
+        folder = folders[replica]
+        ignored.append(f"{folder.parent.name}/{folder.name}/step-{step}: from {reason} than the other replicas")
+    manifest = next(iter(groups[state].values()))
+    step_dirs = {replica: step_folder(folders[replica], step) for replica in groups[state]}
+    options = next(filter(None, map(read_options, step_dirs.values())), {})
+    return ResumePoint(
+        step=step,
+        outer_step=manifest.outer_step,
+        replicas=list(step_dirs),
+        step_dirs=step_dirs,
+        start=manifest.start,
+        options=options,
+        saved_replicas=manifest.replicas,
+        saved_ranks=manifest.ranks,
+        saved_members=manifest.members,
+        within_window=manifest.within_window,
+        data_layout=options.get(DATA_LAYOUT, 0),
+        ignored=list(ignored),
+    )
+
+
+def newest_worth_keeping(folders: Sequence[Path]) -> Path | None:
+    """Return the newest step with training results that a run starting from scratch would overwrite, if any.
+
+    Full checkpoints that were once complete and weights-only checkpoints count. Half-written ones do not.
+    """
+    steps = [(step, step_folder(folder, step)) for folder in folders for step in _steps(folder)]
+    return next(
+        (step_dir for _, step_dir in sorted(steps, reverse=True) if has_manifest(step_dir) or is_model(step_dir)), None
+    )
+
+
+def set_aside(folders: Sequence[Path], step: int) -> list[str]:
+    """Move the steps after ``step`` aside before a run resumes from it. Returns one message per folder.
+
+    They belong to a history that the run leaves. In place, they would be overwritten, or loaded by a later start.
+    Half-written steps stay, because they can never be loaded.
+    """
+    messages = []
+    for folder in folders:
+        newer = [step_folder(folder, saved) for saved in sorted(_steps(folder)) if saved > step]
+        if newer := [step_dir for step_dir in newer if not is_half_written(step_dir)]:
+            steps = ", ".join(step_dir.name for step_dir in newer)
+            aside = move_aside(newer)
+            messages.append(f"{folder.parent.name}/{folder.name}: {steps}, newer than step {step}, now in {aside.name}")
+    return messages
+
+
+def move_aside(step_dirs: Sequence[Path]) -> Path:
+    """Move steps of one replica into a new folder beside theirs, and return that."""
+    folder = step_dirs[0].parent
+    names = (folder.with_name(f"{folder.name}_aside_{number}") for number in itertools.count(1))
+    aside = next(path for path in names if not path.exists())
+    aside.mkdir()
+    for step_dir in step_dirs:
+        step_dir.rename(aside / step_dir.name)
+    sync_paths(folder)
+    return aside
+
+
+def replicas_to_load(folders: Sequence[Path], point: ResumePoint, replicas: Collection[int]) -> list[int]:
+    """Return the ids of the replicas whose checkpoints ``replicas`` load.
+
+    These are the members of ``replicas`` that wrote their own checkpoint, or else any one replica that has the step.
+    """
+    holders = [replica for replica in point.replicas if replica in replicas]
+    writers = [replica for replica in holders if writer(folders, replica, point.step) == replica]
+    return writers or (holders or point.replicas)[:1]
+
+
+def for_replicas(folders: Sequence[Path], point: ResumePoint, replicas: Collection[int]) -> ResumePoint:
+    """Return a checkpoint with only those of ``replicas`` that load it. Raises OSError.
+
+    If none of ``replicas`` has the step in its folder, the first of them gets links to another replica's files.
+    """
+    if not (point.step and replicas):
+        return point
+    if (holders := replicas_to_load(folders, point, replicas))[0] in replicas:
+        return dataclasses.replace(point, replicas=holders)
+    heir = min(replicas)
+    holder = holders[0]
+    source, target = (step_folder(folders[replica], point.step) for replica in (holder, heir))
+    note = f"replica {heir} loads the checkpoint of replica {holder}"
+    if target.exists() and not is_half_written(target):
+        note += f"; its own {target.name} is now in {move_aside([target]).name}"
+    _name_writer(source, holder)
+    link_folder(source, target)
+    return dataclasses.replace(
+        point, replicas=[heir], step_dirs=point.step_dirs | {heir: target}, notes=[*point.notes, note]
+    )
+
+
+def writer(folders: Sequence[Path], replica: int, step: int) -> int:
+    """Return the replica that wrote the checkpoint in a replica's folder. Raises CheckpointCorrupt."""
+    named = read_manifest(step_folder(folders[replica], step), 0).replica
+    return replica if named is None else named
+
+
+def _name_writer(step_dir: Path, replica: int) -> None:
+    """Add the replica's number to a manifest from before format 3."""
+    if (manifest := read_manifest(step_dir, 0)).replica is None:
+        dataclasses.replace(manifest, replica=replica).write(step_dir)
+
+
+def checkpoint_steps(folders: Iterable[Path]) -> list[int]:
+    """Return all steps for which any replica has saved a full checkpoint, without verifying them."""
+    return sorted({step for folder in folders for step in _steps(folder) if has_manifest(step_folder(folder, step))})
+
+
+def ledger(folders: Sequence[Path], point: ResumePoint) -> DataLedger:
+    """Return the position of each shard at a checkpoint, or at its reader's last checkpoint before that.
+
+    Args:
+        folders: checkpoint folders of all possible replicas, in order; they need not exist.
+    """
+    readers = enumerate(folders[: point.saved_replicas])
+    return DataLedger.restored({reader: _positions(folder, point) for reader, folder in readers})
+
+
+def _positions(folder: Path, point: ResumePoint) -> dict[int, dict[int, dict[int, Any]]]:
+    """Return rank -> shard -> batches drawn -> state from the newest usable step up to a checkpoint; empty if none."""
+    for saved in sorted((saved for saved in _steps(folder) if saved <= point.step), reverse=True):
+        step_dir = step_folder(folder, saved)
+        positions = {}
+        try:
+            first = read_manifest(step_dir, 0)
+            layout = first.replicas, first.ranks, read_options(step_dir).get(DATA_LAYOUT, 0)
+            if layout != (point.saved_replicas, point.saved_ranks, point.data_layout):
+                break
+            # The start that saved ``point`` may have restarted the data. If not, its steps have these positions too.
+            if first.start != point.start:
+                break
+            for rank in range(first.ranks):
+                verify(step_dir, read_manifest(step_dir, rank), positions_path(step_dir, rank).name)
+                positions[rank] = read_positions(step_dir, rank)
+        except CheckpointCorrupt:
+            continue
+        return positions
+    return {}
+
+
+def _steps(folder: Path) -> set[int]:
+    if not folder.is_dir():
+        return set()
+    return {int(match[1]) for entry in folder.iterdir() if (match := STEP.fullmatch(entry.name))}

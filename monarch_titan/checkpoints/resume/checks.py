@@ -1,0 +1,140 @@
+"""Checks a configuration against the checkpoint that it resumes from, and adapts each to the other."""
+
+from __future__ import annotations
+
+import dataclasses
+import tomllib
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan import titan
+from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config, replicas_to_load
+from monarch_titan.checkpoints.folder.files import CONFIG, SKIP_DATA, read_manifest
+from monarch_titan.checkpoints.resume.data_layout import with_data_layout
+from monarch_titan.checkpoints.saved.earlier_starts import keep_first_model, keep_special_inputs
+from monarch_titan.checkpoints.saved.run import SavedRun
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import is_within, leaves, with_source
+from monarch_titan.titan import installed
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+OF_THE_CLUSTER = (
+    *("dump_folder", "hf_assets_path", "training.steps", "monarch", "parallelism", "comm"),
+    *("checkpoint", "checkpointer", "metrics", "profiler", "debug.enable_structured_logging"),
+)
+"""The options that may differ when a run moves. Any other difference makes a start an experiment."""
+
+OF_ONE_START = ("load_step", "exclude_from_loading", "skip_data")
+"""The exceptions within ``OF_THE_CLUSTER``: setting one of these changes the training, but removing it does not."""
+
+
+def require_resumable(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> None:
+    """Raise ConfigError if the options name a checkpoint that is missing, or if the start would harm a saved one."""
+    options = installed.titan_options(config)
+    if not options.checkpoints:
+        return
+    if options.load_step != -1 and not point.step:
+        raise ConfigError.must("checkpoint.load_step", "be a step with a complete checkpoint", options.load_step)
+    if (skip := config.monarch.skip_data) and not point.step:
+        steps = ", ".join(map(str, saved.folder.steps()[-10:])) or "none"
+        raise ConfigError.must(SKIP_DATA, f"begin with a step that has a checkpoint in dump_folder ({steps})", skip)
+    if point.step > options.steps:
+        place, other = (options.bucket, "dump_folder and URL") if options.bucket else (saved.folder.path, "dump_folder")
+        raise ConfigError(
+            f"training.steps must be at least {point.step}, which the run in {place} has trained, got {options.steps}: "
+            f"raise it to resume, or use another {other} to start a new run.",
+            option="training.steps",
+        )
+    saved.require_usable(point)
+
+
+def require_no_experiment(saved: SavedRun, changed: list[str]) -> None:
+    """Raise ConfigError if a start with ``changed`` options would take the URL of a run whose folder is still there."""
+    if saved.remote is None or not saved.saves or (home := saved.other_home()) is None:
+        return
+    if changed:
+        ways = (
+            f"change that run in its own dump_folder, use another URL for a new run, or begin an experiment with "
+            f"monarch-titan branch {home.path} NEW_FOLDER"
+        )
+        cause = f"it belongs to the run in {home.path}, and this start has another {changed[0]}: {ways}."
+        raise saved.remote.bucket.refusal("be a URL that no other run is using", cause)
+
+
+def changed_options(point: ResumePoint, resolved: str) -> list[str]:
+    """Return the options with which a start trains differently from the start that saved its checkpoint.
+
+    Args:
+        resolved: the text of this start's ``config.toml``.
+    """
+    if point.step_dir is None:
+        return []
+    before = _by_name(read_config(point.step_dir / CONFIG) or point.config())
+    now = _by_name(tomllib.loads(resolved))
+    changed = []
+    for name in sorted(before | now):
+        if name.rpartition(".")[2] in OF_ONE_START:
+            counts = now.get(name) not in (None, -1, [])
+        else:
+            counts = not any(is_within(name, each) for each in OF_THE_CLUSTER)
+        if counts and before.get(name) != now.get(name):
+            changed.append(name)
+    return changed
+
+
+def _by_name(tables: dict[str, Any]) -> dict[str, Any]:
+    return {name: item.plain() for name, item in leaves(with_source(tables, ""))}
+
+
+def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:
+    """Return ``point`` with the replicas to load, the data's readers and notes, and update ``config`` to match.
+
+    Raises:
+        ConfigError: a changed option prevents loading.
+        CheckpointCorrupt: a file that had to be read is damaged. ``saved`` will not choose it again.
+    """
+    if point.step:
+        point = with_changes(config, saved, point)
+        checkpoint = point.step_dirs[point.replicas[0]]
+        titan.check_resumed(config, checkpoint)
+        point = dataclasses.replace(point, notes=[*point.notes, *titan.model_notes(config, checkpoint)])
+    keep_first_model(config, saved.folder, point)
+    keep_special_inputs(config, point)
+    return point
+
+
+def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:
+    """Adapt a checkpoint to the options that have changed, and to the replicas that start. Raises as ``adapt``."""
+    previous = titan.checkpoint_options(saved.folder, point)
+    titan.check_changes(previous, config)
+    replicas = replicas_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
+    if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
+        del replicas[1:]  # averaging gradients requires equal optimizer states, so the other replicas heal
+    notes = [*point.notes, *titan.change_notes(previous, config, point)]
+    return with_data_layout(dataclasses.replace(point, replicas=replicas, options=previous, notes=notes), config, saved)
+
+
+def keep_shards(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
+    """Keep the number of data shards, and thus the data order, if a run resumes with fewer replicas of the same size.
+
+    Returns notes.
+    """
+    monarch = config.monarch
+    shards = point.saved_replicas
+    notes = []
+    if (
+        one_shard := shards > 1 and not read_manifest(point.step_dirs[point.replicas[0]], 0).state
+    ):  # written before 0.3.0
+        notes.append(
+            f"step {point.step} was saved without fault tolerance, and has the position of 1 of {shards} data shards: "
+            "the others are not read without it, and from their beginning with it or on other ranks"
+        )
+    # Without fault tolerance, no replica takes over a shard.
+    keeps = config.fault_tolerance.enable or one_shard
+    if keeps and point.saved_ranks == monarch.ranks_per_replica and shards > monarch.data_shards:
+        if monarch.max_replicas is not None:
+            reason = f"the data stays divided among {shards}, as when the run began"
+            notes.append(f"monarch.max_replicas = {monarch.max_replicas} is not applied: {reason}")
+        monarch.max_replicas = shards
+    return notes

@@ -1,0 +1,97 @@
+"""Keeps the checkpoints and the first model of a resumed run."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan import titan
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.files import FIRST_MODEL
+from monarch_titan.checkpoints.folder.retention import KEEP, exempt_all
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.errors import ConfigError
+from monarch_titan.released import moved_names
+from monarch_titan.runtime.files import write_atomically
+from monarch_titan.titan import installed, stored_options
+from monarch_titan.titan.hf import hub
+from monarch_titan.titan.hf.safetensors_folder import digest
+from monarch_titan.titan.local_text import SPECIAL_INPUTS
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+__getattr__ = moved_names(__name__)
+
+
+def keep_checkpoints(config: MonarchTrainer.Config, run: RunFolder, previous: ResumePoint) -> list[str]:
+    """Protect the checkpoints that were written under a larger ``keep_latest_k`` from deletion. Returns notes.
+
+    Call it before the run's ``config.toml`` is replaced.
+    """
+    if not previous.step:
+        return []
+    limit = installed.checkpoint_format(config).options.keep_latest_k
+    before = stored_options.keep_latest_k(previous.config(), limit)
+    if not limit or 0 < before <= limit:
+        return []
+    try:
+        steps = exempt_all(run.all_checkpoints())
+    except OSError as error:
+        raise ConfigError.must("dump_folder", "be writable", f"{error.filename!r}: {error.strerror}") from error
+    option = installed.option_name("checkpoint.keep_latest_k")
+    note = f"the {len(steps)} checkpoints that were written with {option} = {before} stay until you delete them"
+    return [f"{note}, or their files {KEEP}"] if steps else []
+
+
+def keep_special_inputs(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
+    """Tell the trainers which special tokens the model has read so far. Unknown with initial weights."""
+    is_untrained = not (previous.step or titan.initial_weights(config))
+    read = [] if is_untrained else previous.options.get(SPECIAL_INPUTS)
+    config.torchtitan = config.torchtitan.with_start(dataclasses.replace(config.torchtitan.start, special_inputs=read))
+
+
+def keep_first_model(config: MonarchTrainer.Config, run: RunFolder, previous: ResumePoint) -> None:
+    """Record the published model of a new run. Raises ConfigError if a run resumes with another one."""
+    base = config.torchtitan
+    if not base.model or base.train_from_scratch:
+        return
+    folder = installed.checkpoint_format(config).options.initial_load_path
+    now = _identity(base.model, base.revision, folder)
+    first = _first_model(run, previous) if previous.step else now
+    if None not in (first["weights"], now["weights"]):
+        same = first["weights"] == now["weights"]
+    else:  # a folder may have moved, or have been downloaded
+        both_named = first["model"] and not any(hub.is_local(each["model"]) for each in (first, now))
+        same = not both_named or (first["model"], first["revision"]) == (base.model, base.revision)
+    if not same:
+        name, got = (f"{each['model']!r}{each['revision'] and ' at '}{each['revision'][:8]}" for each in (first, now))
+        raise ConfigError(
+            f"torchtitan.model must be the model that the run in {run.path} began with, {name}, got {got} with "
+            "other weights: use another dump_folder to start a new run.",
+            option="torchtitan.model",
+        )
+    with contextlib.suppress(OSError):  # writing config.toml reports a full disk
+        write_atomically(run.first_model, json.dumps(first if first["weights"] else first | now))
+
+
+def _identity(model: str, revision: str, weights: str | None) -> dict[str, Any]:
+    """Describe a model by its name, and by a checksum of the weights in a folder."""
+    return {"model": model, "revision": revision, "weights": digest(Path(weights)) if weights else None}
+
+
+def _first_model(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
+    base = previous.options.get("torchtitan", {})  # version 0.1.0 has no other record
+    model = base.get("model", "")
+    return recorded_model(run, previous) or _identity(model, base.get("revision", ""), model)
+
+
+def recorded_model(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
+    """Return the ``first_model.json`` of a checkpoint or of its run; empty if there is none."""
+    for folder in (*previous.step_dirs.values(), run.path):
+        with contextlib.suppress(OSError, ValueError):
+            return json.loads((folder / FIRST_MODEL).read_text(encoding="utf-8"))
+    return {}

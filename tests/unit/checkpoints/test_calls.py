@@ -1,0 +1,50 @@
+"""Single calls of a bucket: their limits and their errors."""
+
+import hashlib
+import os
+import threading
+
+import pytest
+
+from monarch_titan.checkpoints.bucket import objects
+from monarch_titan.checkpoints.bucket.objects import BucketError, File
+from tests.support.buckets import unreachable
+
+
+def test_many_objects_are_deleted_in_several_requests(bucket, monkeypatch):
+    monkeypatch.setattr(objects, "MAX_DELETED", 2)
+    for name in "abcdef":
+        bucket.write(name, "text")
+    bucket.delete(list("abcde"))
+    assert bucket.sizes() == {"f": 4}
+
+
+def test_silence_and_any_error_of_a_client_are_errors_of_the_bucket(bucket, store, monkeypatch):
+    monkeypatch.setattr(store, "cat_file", int)
+    with pytest.raises(BucketError, match="ValueError"):
+        bucket.read("a")
+    answered = threading.Event()
+    monkeypatch.setattr(store, "cat_file", lambda name: answered.wait(10))
+    with pytest.raises(BucketError, match="no answer within"):
+        bucket.with_timeout(0.01).read("a")
+    answered.set()
+
+
+def test_download_is_durable_before_it_gets_its_name(bucket, tmp_path, monkeypatch):
+    file = File(size=4, sha256=hashlib.sha256(b"text").hexdigest(), shared=False)
+    bucket.write(f"step/{file.sha256}", "text")
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda _: synced.append((tmp_path / "a.partial").read_text()))
+    assert bucket.get(tmp_path / "a", "step", file)
+    assert synced == ["text"]
+
+
+def test_failed_transfer_stops_the_others(bucket, tmp_path):
+    file = File(size=4, sha256=hashlib.sha256(b"text").hexdigest(), shared=False)
+    (tmp_path / "a").write_text("text")
+    with pytest.raises(ConnectionError):
+        bucket.transfer(unreachable, [file])
+    for move in (bucket.put, bucket.get):
+        with pytest.raises(BucketError, match="another transfer has failed"):
+            move(tmp_path / "a", "step", file)
+    assert bucket.sizes() == {}
