@@ -242,8 +242,15 @@ constraints: environments
 	$(VENV4)/$(FREEZE) > .ci/constraints/titan4.txt
 	$(VENV_CUDA)/$(FREEZE) > .ci/constraints/cuda.txt
 
-# The programs from conda-forge that tests need.
-programs: $(foreach name,actionlint apptainer hip-runtime-amd seaweedfs,$(PROGRAMS)/$(name)/.ready)
+# The programs from conda-forge that tests need, and Debian's kernel for the guest with real NFS.
+programs: $(foreach name,actionlint apptainer hip-runtime-amd seaweedfs linux,$(PROGRAMS)/$(name)/.ready)
+
+$(PROGRAMS)/linux/.ready:
+	rm -rf $(@D) && mkdir -p $(@D)
+	cd $(@D) && apt-get -qq download $$(apt-cache depends linux-image-amd64 | awk '/Depends: linux-image/ {print $$2}')
+	cd $(@D) && dpkg --extract *.deb . && rm *.deb && { [ -d lib ] || ln -s usr/lib lib; }
+	/sbin/depmod --basedir $(@D) $$(ls $(@D)/lib/modules)
+	@touch $@
 
 $(PROGRAMS)/hip-runtime-amd/.ready: PIN := =6.3.3
 $(PROGRAMS)/%/.ready:

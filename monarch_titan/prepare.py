@@ -15,7 +15,7 @@ from typing import Any
 
 from monarch_titan import titan, upstream, versions
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
+from monarch_titan.checkpoints.folder.files import CONFIG, CheckpointCorrupt
 from monarch_titan.checkpoints.folder.replacement import finish_replacements
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.resume.checks import (
@@ -136,7 +136,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             shard_notes = keep_shards(config, checkpoint)
             resume_notes = resolved.kept + shard_notes
             checkpoint, data = _adapt_to_checkpoint(config, saved, checkpoint, data)
-            require_same_code(checkpoint, text)
+            require_same_code(checkpoint, text, folder.config if saved.describes_checkpoints() else None)
             copy_assets_to_run(config, folder)
             # Check the files that were just copied. The user's may have changed during a long download.
             require_same_vocabulary(config, checkpoint)
@@ -145,11 +145,13 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
 
         monarch = config.monarch
         options = installed.titan_options(config)
+        requests.require_still_ours(folder.path)
         checkpoint = saved.begin(
             checkpoint, range(monarch.num_replicas), options.checkpoints_kept, changed=bool(changed)
         )
         resume_notes += keep_checkpoints(config, folder, checkpoint)
         checkpoint = replace(checkpoint, notes=[*checkpoint.notes, *resume_notes])
+        _write_config(text, folder.started_config)
         _write_config(text, folder.config)
         folder.last_failure.unlink(missing_ok=True)
         if options.bucket:  # replace the URL with the local folder, because trainers write only there
@@ -240,11 +242,11 @@ def _lock_folder(config: MonarchTrainer.Config, folder: RunFolder) -> Generator[
         try:
             wait = config.monarch.kubernetes.grace_seconds + LOCK_SECONDS if own_job.is_kubernetes_job() else 0
             stack.enter_context(requests.lock_folder(folder.path, wait))
+            stack.callback(_remove_if_unused, new)
+            yield
         except requests.InUse as other:
             remedy = f"stop the run in {folder.path}, or use another dump_folder"
             raise ConfigError(f"dump_folder is in use by {other}: {remedy}.", option="dump_folder") from other
-        stack.callback(_remove_if_unused, new)
-        yield
 
 
 def _remove_if_unused(new: list[Path]) -> None:
@@ -276,7 +278,7 @@ def _write_config(text: str, path: Path) -> None:
         write_atomically(path, text)
     except OSError as error:
         raise ConfigError.must(
-            "dump_folder", f"have room for {path.name}", f"{str(path.parent)!r}: {error.strerror}"
+            "dump_folder", f"have room for {CONFIG}", f"{str(path.parent)!r}: {error.strerror}"
         ) from error
 
 

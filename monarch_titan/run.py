@@ -71,6 +71,7 @@ def _event_log(plan: RunPlan, summary: Callable[[Event], None]) -> Generator[Eve
     """Yield the run's log after its first events, and end it with RunFinished whatever the outcome."""
     events = EventLog(plan.saved.folder.events)
     events.react(summary)
+    events.react(plan.saved.announced)
     for observer in plan.observers:
         events.watch(observer)
     began = time.time()

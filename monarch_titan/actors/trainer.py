@@ -33,6 +33,7 @@ from monarch_titan.host.rank_forks import allow_forks
 from monarch_titan.host.stacks import enable_dumps
 from monarch_titan.launch.contracts import ADDRESS
 from monarch_titan.launch.network.probe import Probe
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import lossy
 from monarch_titan.runtime.rotation import Log
 from monarch_titan.runtime.tasks import run_in_thread
@@ -145,6 +146,7 @@ class TrainerActor(Actor):
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(0 if launch is None else launch.attempt)
         installed.compat().start_logging()
         limit_structured_log(self.setup.log_bytes)
+        shared_files.refresh(RunFolder(self.setup.dump_folder).assets)  # the controller has just replaced them
         try:
             config = unpack(self.setup.config, self.setup.dump_folder, self._agree, self._warn)
         except FolderDeleted as error:

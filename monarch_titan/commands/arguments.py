@@ -19,6 +19,7 @@ from typing import Any, NoReturn
 from monarch_titan import versions
 from monarch_titan.errors import ConfigError, RunFailed, message_of
 from monarch_titan.runtime.files import escape_unencodable
+from monarch_titan.runtime.shared_files import Unreadable
 from monarch_titan.titan import installed
 
 PROGRAM = "monarch-titan"
@@ -50,6 +51,8 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
         return fail(error, 2)
     except RunFailed as failure:
         return fail(failure, 1)
+    except Unreadable as error:
+        return fail(f"{error}. Repeat the command once the file system has recovered.", 1)
     except (ImportError, AttributeError) as error:  # importing an incompatible version raises either
         if (message := versions.explain(error)) is None:
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import os
 import shutil
@@ -18,14 +19,19 @@ from monarch_titan.checkpoints.folder.files import (
     PARTIAL,
     STEP,
     CheckpointCorrupt,
+    RankManifest,
+    is_large,
     manifest_path,
     read_options,
+    step_of,
     verified,
 )
+from monarch_titan.checkpoints.folder.retention import holding
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.commands.arguments import PROGRAM, source_options
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
+from monarch_titan.runtime import shared_files
 from monarch_titan.titan import installed
 from monarch_titan.titan.inspection import inspecting
 
@@ -45,21 +51,27 @@ def export(options: argparse.Namespace) -> int:
     output = options.output
     if output is not None:
         _require_empty(output)
-    if isinstance(source, Path) and not (STEP.fullmatch(source.name) or manifest_path(source, 0).is_file()):
-        _export_run(source, options)
+    if isinstance(source, Path) and not (STEP.fullmatch(source.name) or shared_files.exists(manifest_path(source, 0))):
+        with terminable(), contextlib.ExitStack() as holds:
+            _export_run(source, options, holds)
     elif output is None:
         raise ConfigError("--output must be given for a step's folder or a URL, got none.")
     elif isinstance(source, Path):
-        _export_step(source, options)
+        with terminable(), holding([source]):
+            _export_step(source, options)
     else:
         _export_url(source, options)
     return 0
 
 
-def _export_run(run: Path, options: argparse.Namespace) -> None:
+def _export_run(run: Path, options: argparse.Namespace, holds: contextlib.ExitStack) -> None:
     """Export the newest whole checkpoint in a run's folder, or that of ``--step``."""
     from monarch_titan.checkpoints.folder.choice import newest_step_dir
     from monarch_titan.checkpoints.saved.look import find_run, own_step
+
+    def hold_and_verify(checkpoint: Path) -> None:
+        holds.enter_context(holding([checkpoint]))
+        _verify(checkpoint)
 
     found = find_run(run)
     point = own_step(found, options.step)
@@ -67,7 +79,7 @@ def _export_run(run: Path, options: argparse.Namespace) -> None:
         raise ConfigError(f"{run} must be the dump_folder of a run, or the folder of one of its steps.")
     config = _exportable(file, point.step_dir) if point.step else None  # refuse before the large files are read
     with _console().status(COMPARING):
-        checkpoint, ignored = newest_step_dir(found.all_checkpoints(), options.step)
+        checkpoint, ignored = newest_step_dir(found.all_checkpoints(), options.step, hold_and_verify)
     for line in ignored:
         _say(f"not exported: {line}")
     if checkpoint is None:
@@ -80,7 +92,7 @@ def _export_run(run: Path, options: argparse.Namespace) -> None:
     if any(folder.glob("*.safetensors")):
         raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
     if checkpoint != point.step_dir:
-        config = _exportable(file, checkpoint)
+        config = _exportable(own_step(found, step_of(checkpoint)).config_file or file, checkpoint)
     name = str(checkpoint.relative_to(run))
     _carry_out(_planned(config, checkpoint, name, folder, options), name)
 
@@ -88,15 +100,16 @@ def _export_run(run: Path, options: argparse.Namespace) -> None:
 def _export_url(url: str, options: argparse.Namespace) -> None:
     """Export a step in a bucket. Its small files decide whether the large ones are downloaded."""
     from monarch_titan.checkpoints.bucket.download import download_weights
+    from monarch_titan.titan.hf.export import weight_files
 
     plans: dict[Path, Export] = {}
 
-    def plan(checkpoint: Path, name: str) -> None:
+    def plan(checkpoint: Path, name: str) -> set[str]:
         plans[checkpoint] = _planned_step(checkpoint, name, options)
+        return weight_files(checkpoint)
 
     with terminable(), _folder_beside(options.output) as staging:
         checkpoint, name = download_weights(url, options.step, Path(staging, "step"), _say, plan)
-        _require_whole(checkpoint, name)
         _carry_out(plans[checkpoint], name)
 
 
@@ -113,11 +126,20 @@ def _require_whole(checkpoint: Path, name: str) -> None:
     """Raise ConfigError unless a step's folder, which the user knows as ``name``, has intact global weights."""
     try:
         with _console().status(COMPARING):
-            manifests = verified(checkpoint)
+            manifests = _verify(checkpoint)
     except CheckpointCorrupt as error:
         raise ConfigError(f"{name} must be a whole checkpoint: {error}.") from error
     if manifests[0].within_window:
         raise ConfigError(f"{name} must be a whole checkpoint: it was saved within a window; resume the run.")
+
+
+def _verify(checkpoint: Path) -> list[RankManifest]:
+    """Verify the files that an export reads, and the sizes of the others. Raises CheckpointCorrupt."""
+    with upstream.quiet_libraries():
+        from monarch_titan.titan.hf.export import weight_files
+
+    verified(checkpoint, read=lambda name: not is_large(name))  # these tell where the weights are
+    return verified(checkpoint, read=weight_files(checkpoint).__contains__)
 
 
 def _planned_step(checkpoint: Path, name: str, options: argparse.Namespace) -> Export:
@@ -130,7 +152,7 @@ def _planned_step(checkpoint: Path, name: str, options: argparse.Namespace) -> E
 
 
 def _first_config(*folders: Path) -> Path | None:
-    return next((folder / CONFIG for folder in folders if (folder / CONFIG).is_file()), None)
+    return next((folder / CONFIG for folder in folders if shared_files.exists(folder / CONFIG)), None)
 
 
 def _exportable(file: Path, checkpoint: Path | None) -> Any:

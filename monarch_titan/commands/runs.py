@@ -16,6 +16,7 @@ from monarch_titan.commands.branch import branch, branch_options
 from monarch_titan.commands.export import export, export_options
 from monarch_titan.control.folder import requests
 from monarch_titan.errors import ConfigError
+from monarch_titan.runtime import shared_files
 
 if TYPE_CHECKING:
     from monarch_titan.monitor.dashboard import Dashboard
@@ -115,6 +116,7 @@ def join(options: argparse.Namespace) -> int:
     from monarch_titan.host.host_agent import serve
     from monarch_titan.runtime.files import lossy
 
+    shared_files.refresh(options.run_dir)
     if not options.run_dir.is_dir():
         raise ConfigError(f"{options.run_dir} must be the dump_folder of a run, under the same path on all its hosts.")
     with contextlib.redirect_stdout(lossy(1)):  # the host outlives a closed connection
@@ -160,7 +162,7 @@ def report(options: argparse.Namespace) -> int:
 
 def _run_folder(options: argparse.Namespace) -> Path:
     folder: Path = options.run_dir
-    if not RunFolder(folder).events.is_file():
+    if not shared_files.exists(RunFolder(folder).events):
         raise ConfigError(f"{folder} must be the dump_folder of a run.")
     return folder
 

@@ -14,10 +14,14 @@ from monarch_titan.config.timeouts import contradictions
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.schedulers import kubernetes, skypilot
 from monarch_titan.options.given import lookup
+from monarch_titan.runtime import shared_files
 from monarch_titan.titan import installed, torchft_trainer
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
+
+MOUNTED_BUCKETS = ("fuse.rclone", "fuse.gcsfuse", "fuse.s3fs", "fuse.goofys", "fuse.geesefs")
+"""Their types in ``/proc/mounts``."""
 
 DATASET_FILES = {"c4": 1024}
 """The number of files of each streamed dataset that TorchTitan knows by name."""
@@ -36,6 +40,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *unused,
         *(f"{option} has no effect here: {reason}" for option, reason in titan.unmet_choices(config).items()),
         *no_checkpoint_notes(config),
+        *mount_notes(config),
         *sync_delay_notes(config),
         *loss_notes(config),
         *checkpoint_delay_notes(config),
@@ -52,6 +57,17 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *scheduler_notes(config),
         *trace_protocol_notes(config),
         *contradictions(config),
+    ]
+
+
+def mount_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if the checkpoints go to a mounted bucket."""
+    kind = shared_files.file_system_of(Path(config.dump_folder))
+    if kind not in MOUNTED_BUCKETS or not installed.titan_options(config).checkpoints:
+        return []
+    return [
+        f"dump_folder is on a mounted bucket ({kind}), where a saved checkpoint may not be stored yet, and hosts do "
+        "not see each other's files in time: use a file system, and give the bucket's URL as checkpoint.folder"
     ]
 
 

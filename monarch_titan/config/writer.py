@@ -10,7 +10,7 @@ from typing import Any
 
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, saved_assets
-from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config
+from monarch_titan.checkpoints.folder.choice import ResumePoint, config_text, read_config
 from monarch_titan.checkpoints.folder.files import CONFIG
 from monarch_titan.config.loader import base_config, find, load_given
 from monarch_titan.config.published import COPIES
@@ -34,22 +34,25 @@ def _replaced(text: str) -> set[str]:
 
 
 def replaced_in(previous: ResumePoint) -> set[str]:
-    """Return the sections that a program has replaced at the last start of a run."""
+    """Return the sections that a program had replaced when a checkpoint was saved."""
     return _replaced(previous.config_text())
 
 
-def require_same_code(previous: ResumePoint, resolved: str) -> None:
+def require_same_code(previous: ResumePoint, resolved: str, run_config: Path | None = None) -> None:
     """Raise ConfigError if a run would resume without the trainer or the loss that a program has given it.
 
     Args:
         resolved: the new text of its ``config.toml``.
+        run_config: the run's ``config.toml``, in which a user consents by deleting the comment.
     """
     before, now = (each.get("torchtitan", {}) for each in (previous.config(), tomllib.loads(resolved)))
     if any(before.get(name) != now.get(name) for name in ("module", "config")):  # the code may have moved there
         return
-    if lost := {"trainer", "loss"} & replaced_in(previous) - _replaced(resolved):
-        is_in_checkpoint = any(previous.config_file == folder / CONFIG for folder in previous.step_dirs.values())
-        file = f"the {CONFIG} that monarch-titan branch writes" if is_in_checkpoint else previous.config_file
+    lost = {"trainer", "loss"} & replaced_in(previous) - _replaced(resolved)
+    if lost and run_config is not None:
+        lost &= _replaced(config_text(run_config))
+    if lost:
+        file = run_config or f"the {CONFIG} that monarch-titan branch writes"
         remedy = f"resume with that program, or delete the comment on it in {file}"
         rule = "be the one that a program has given this run, got that of [torchtitan]"
         raise ConfigError(f"the {min(lost)} must {rule}: {remedy}.")

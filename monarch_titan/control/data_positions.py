@@ -37,6 +37,8 @@ class DataLedger:
         """Shard -> replica that read it last."""
         self._pinned: dict[int, deque[dict[int, tuple[int, Any]]]] = {}
         """Shard -> for each pin, rank -> (batches drawn, position)."""
+        self._saved: set[int] = set()
+        """The shards that are still at their position in the checkpoint, which each replica's files have."""
 
     @classmethod
     def restored(cls, saved: Mapping[int, Mapping[int, Mapping[int, Mapping[int, Any]]]]) -> DataLedger:
@@ -51,11 +53,14 @@ class DataLedger:
         ledger = cls()
         for batches, reader, shard, rank, position in sorted(entries, key=lambda entry: entry[:2]):
             ledger.record(shard, rank, batches, position, reader=reader)
+        if len(saved) == 1:  # else some replicas' files lack positions
+            ledger._saved = set(ledger._positions)
         return ledger
 
     def record(self, shard: int, rank: int, batches: int, position: Any, *, reader: int) -> None:
         """Record the position of a rank's dataloader."""
         self._readers[shard] = reader
+        self._saved.discard(shard)
         positions = self._positions.setdefault(shard, {}).setdefault(rank, {})
         positions.pop(batches, None)
         positions[batches] = position
@@ -68,6 +73,7 @@ class DataLedger:
             for rank, positions in ranks.items():
                 for batches, position in positions.items():
                     self.record(shard, rank, batches, position, reader=other._readers[shard])
+        self._saved = set(other._saved)
 
     def pin(self, replica: int) -> None:
         """Keep the oldest known positions of the shards that a replica reads, until PINNED newer pins replace them."""
@@ -83,10 +89,14 @@ class DataLedger:
         """Return the positions of a replica's own shard and of the shards that it read last."""
         return self.of({replica, *(shard for shard, reader in self._readers.items() if reader == replica)})
 
-    def for_launch(self, replica: int, running: Collection[int]) -> Positions:
-        """Return the positions of all shards that a replica may have to read while the ``running`` ones stay up."""
+    def for_launch(self, replica: int, running: Collection[int], *, loads: bool = False) -> Positions:
+        """Return the positions of all shards that a replica may have to read while the ``running`` ones stay up.
+
+        Args:
+            loads: whether it loads the checkpoint. Sending its positions to all would cost the square of the replicas.
+        """
         unread = {shard for shard, reader in self._readers.items() if reader not in running}
-        return self.left_by(replica) | self.of(unread)
+        return self.left_by(replica) | self.of(unread - self._saved if loads else unread)
 
     def of(self, shards: Collection[int]) -> Positions:
         """Return the positions of these shards, if any are known."""

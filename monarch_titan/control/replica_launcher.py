@@ -18,7 +18,7 @@ from monarch_titan.control.contracts import (
     Replica,
     lost_already,
 )
-from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.control.data_positions import DataLedger, Positions
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action
 from monarch_titan.control.replica_record import ReplicaRecord
@@ -169,7 +169,7 @@ class ReplicaLauncher:
             replica=record.replica_id,
             attempt=record.attempt.number,
             action=action,
-            positions=self._ledger.for_launch(record.replica_id, self._running()),
+            positions=self._positions_for(record),
             lighthouse_attempt=self._lighthouse.attempt,
             sources=self._sources_of(record),
             secret=self._secret,
@@ -209,10 +209,15 @@ class ReplicaLauncher:
         orders: list[Order] = [*(self._gone() - launch.gone)]
         if launch.lighthouse_attempt != self._lighthouse.attempt:
             orders.append(LighthouseRestarts(self._lighthouse.attempt))
-        positions = self._ledger.for_launch(launch.replica, self._running())
+        positions = self._positions_for(self._records[launch.replica])
         if positions.keys() - launch.positions.keys():
             orders.append(DataPositions(positions))
         return orders
+
+    def _positions_for(self, record: ReplicaRecord) -> Positions:
+        origin = record.attempt.origin
+        loads = origin is not None and bool(origin.step) and record.copies.location is None
+        return self._ledger.for_launch(record.replica_id, self._running(), loads=loads)
 
     def _running(self) -> set[int]:
         """Return the replicas whose exit and data positions will be broadcast to their peers."""

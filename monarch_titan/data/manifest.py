@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from monarch_titan.checkpoints.folder.files import DATA_MANIFESTS
 from monarch_titan.data.files import File, Format
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 
 PROBE_BYTES = 2**12
@@ -110,5 +111,6 @@ def write_manifest(run: Path, sources: list[ListedSource]) -> Path:
 @functools.lru_cache(maxsize=2)  # that of the training data, and that of the validation data
 def read_manifest(path: str) -> list[ListedSource]:
     """Return the sources of a manifest. Raises OSError, and ValueError for a damaged file."""
+    shared_files.refresh(Path(path).parent)
     tables: list[dict[str, Any]] = json.loads(Path(path).read_bytes())["sources"]
     return [ListedSource(**table | {"entries": [Entry(*row) for row in table["entries"]]}) for table in tables]

@@ -154,12 +154,17 @@ def _own_and_common_bytes(config: MonarchTrainer.Config, estimate: Estimate) -> 
     return own, common
 
 
+def loading_bytes(config: MonarchTrainer.Config, estimate: Estimate) -> float:
+    """Return the bytes that a rank verifies before it loads a checkpoint: its own state, and all the common state."""
+    return sum(_own_and_common_bytes(config, estimate))
+
+
 def loading_seconds(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates) -> float:
     """Return the time in which ranks verify a checkpoint. They then load it from the page cache.
 
     A disk is assumed to read as fast as it writes.
     """
-    return sum(_own_and_common_bytes(config, estimate)) / min(rates.disk / estimate.procs_per_host, rates.hashing)
+    return loading_bytes(config, estimate) / min(rates.disk / estimate.procs_per_host, rates.hashing)
 
 
 def transfer_seconds(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates) -> float:

@@ -78,6 +78,8 @@ class Plan:
     """Seconds for which a checkpoint is written in the background."""
     loading: float
     """Seconds in which the ranks verify and load a checkpoint."""
+    loading_bytes: float
+    """The bytes that all replicas read from the file system meanwhile."""
     transfer: float
     """Seconds in which the hosts upload a checkpoint to a bucket, or download it."""
     has_bucket: bool
@@ -301,6 +303,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         checkpoint_bytes=overheads.checkpoint_bytes(config, estimate) * replica_layout.ranks * replicas,
         writing=writing,
         loading=loading,
+        loading_bytes=overheads.loading_bytes(config, estimate) * replica_layout.ranks * replicas,
         transfer=overheads.transfer_seconds(config, estimate, rates),
         has_bucket=bool(installed.titan_options(config).bucket),
         mirrored=mirrored,

@@ -131,6 +131,11 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
 
 def _storage_lines(job: Plan) -> Iterator[str]:
     yield f"a start from a checkpoint waits {job.loading:,.0f} s while the ranks verify and load it"
+    if job.loading:
+        yield (
+            f"all hosts then read {_size(job.loading_bytes)}, at {job.loading_bytes / job.loading / 1e9:,.0f} GB/s "
+            f"together; a host reads its {_size(job.loading_bytes / job.hosts)} twice if its page cache is smaller"
+        )
     hosts = job.hosts
     rate = job.checkpoint_bytes / hosts / job.transfer
     yield (

@@ -47,7 +47,7 @@ from monarch_titan.launch.agents.session import AgentSession, Session, monarch_t
 from monarch_titan.launch.contracts import ADDRESS, host_name, job_log, job_owner, reserved_port
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.network.interfaces import NoInterface
-from monarch_titan.runtime import stop_signals
+from monarch_titan.runtime import shared_files, stop_signals
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.files import lossy, raise_open_file_limit
 from monarch_titan.runtime.tasks import first_result
@@ -58,7 +58,7 @@ TOO_SMALL = "OOMKilled: the memory limit of its container is too small even to l
 
 async def serve(folder: Path, job: str | None) -> int:
     """Serve the run in ``folder`` and return the exit code. Without ``job``, join until the run ends."""
-    if not folder.is_dir():
+    if not shared_files.exists(folder):
         print(f"this host cannot find the run's folder {folder}", flush=True)
         return 1
     raise_open_file_limit()
@@ -109,9 +109,9 @@ async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> in
 
 async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] | None:
     """Connect to the controller; return None if there is none at the moment."""
-    if (endpoint := ControllerEndpoint.read(folder)) is None:
-        return None
     try:
+        if (endpoint := ControllerEndpoint.read(folder, retry=False)) is None:
+            return None
         return await endpoint.connect(), endpoint
     except NotOurController as error:
         _print_once(str(error))

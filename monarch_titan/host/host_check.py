@@ -14,6 +14,7 @@ from typing import Any
 from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.host.processes import describe_exit
 from monarch_titan.launch.contracts import host_name
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.timeouts import CLUSTER_SUM_SECONDS, GPU_CHECK_SECONDS
 from monarch_titan.versions import running
 
@@ -96,6 +97,7 @@ async def _probe(module: str, environment: dict[str, str], start: list[str], sec
 def unmet_requirement(files: list[str], versions: dict[str, str]) -> str | None:
     """Describe the first missing file or mismatched package version; return None if there is none."""
     for file in files:
+        shared_files.refresh(Path(file).parent)
         if not Path(file).exists():
             return f"it cannot find {file}"
     for package, version in versions.items():

@@ -11,6 +11,7 @@ from typing import Any
 
 from monarch_titan.control import events
 from monarch_titan.control.folder.event_log import SeenBatches
+from monarch_titan.runtime import shared_files
 
 BLOCK = 8 * 2**20
 """Bytes per read."""
@@ -34,6 +35,8 @@ class EventFile:
     """
 
     def __init__(self, path: Path, *, merge_steps: bool = True) -> None:
+        shared_files.refresh(path.parent)
+        self._path = path
         self._file = path.open("rb")
         self._merge_steps = merge_steps
         self._partial_line = b""
@@ -46,6 +49,7 @@ class EventFile:
 
     def new(self) -> Iterator[events.Event]:
         """Yield the events written since the last call, except an unterminated last line."""
+        shared_files.refresh_content(self._path)
         while block := self._file.read(BLOCK):
             complete, newline, self._partial_line = (self._partial_line + block).rpartition(b"\n")
             if newline:

@@ -21,6 +21,7 @@ from monarch_titan.control import events
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import COLOURS
 from monarch_titan.runtime.rotation import OLDER, rotated_path
 
@@ -102,6 +103,8 @@ class _Log:
 
     def read(self) -> Iterator[LogLine]:
         """Yield the complete lines written since the last call."""
+        shared_files.refresh(self._path.parent)
+        shared_files.refresh_content(self._path)
         while text := self._file.readline() or self._next_file():
             self._partial_line += text
             if not text.endswith("\n"):

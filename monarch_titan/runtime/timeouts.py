@@ -315,6 +315,17 @@ MAX_MOVER_PAUSE_SECONDS = 3600.0
 MOVER_SILENCE_SECONDS = 3 * BUCKET_CALL_SECONDS
 """Time without a moved block after which a transfer's process is killed."""
 
+# The shared folder
+
+READ_RETRY_SECONDS = 30.0
+"""Time for which a read of the run's folder is repeated after an I/O error."""
+
+VISIBLE_SECONDS = 90.0
+"""Time for which a host waits for a file that another host has announced. NFS caches names for up to 60 s."""
+
+SIGN_OF_LIFE_SECONDS = 10.0
+"""Time in which a controller must take an empty request to count as alive, if its lock is free."""
+
 # Commands
 
 ANSWER_SECONDS = 15.0

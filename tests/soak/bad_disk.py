@@ -27,7 +27,7 @@ import torch
 from monarch_titan.checkpoints.folder.files import RankManifest, manifest_path, read_positions, verified
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.runtime import tasks
-from monarch_titan.training.checkpoints.files import Activity, Item, Saver, Shares, discard
+from monarch_titan.training.checkpoints.files import MAX_SHARES, Activity, Item, Saver, Shares, discard
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 
 REPLICAS = 16
@@ -111,10 +111,11 @@ class Save:
         assert sealed == (outcome == "complete") or outcome == "killed", (self._seed, replica, outcome)
         if sealed:
             (manifest,) = verified(folder)
-            assert sum(name.endswith(".distcp") for name in manifest.files) == REPLICAS + 1, (self._seed, replica)
+            assert sum(name.endswith(".distcp") for name in manifest.files) == MAX_SHARES + 1, (self._seed, replica)
             assert all(loader_states == {1: shard} for shard, loader_states in read_positions(folder, 0).items())
-        for file, (item,) in written:
-            assert (folder / file.name).read_bytes() == self._saved.get(item.name, b"own"), (self._seed, replica)
+        for file, items in written:
+            content = b"".join(self._saved.get(item.name, b"own") for item in items)
+            assert (folder / file.name).read_bytes() == content, (self._seed, replica)
 
 
 def _saved(value):

@@ -1,10 +1,7 @@
-"""A bucket in memory, and a run's folder that saves to it without a trainer."""
+"""A run's folder that saves to a bucket in memory without a trainer."""
 
 import asyncio
 import shutil
-
-from fsspec.implementations.memory import MemoryFileSystem
-from fsspec.spec import AbstractBufferedFile
 
 from monarch_titan.checkpoints.bucket.layout import Index, read_history, step_name, steps_of
 from monarch_titan.checkpoints.bucket.mover import Share, move_share
@@ -15,39 +12,6 @@ from monarch_titan.checkpoints.saved.download import download_missing
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
 from tests.support.checkpoints import save
-
-
-class ObjectStore(MemoryFileSystem):
-    """As in S3, an object appears when its upload is closed. ``changes`` lists those written or deleted, in order."""
-
-    cachable = False  # codespell:ignore
-
-    def __init__(self):
-        super().__init__()
-        self.store = {}
-        self.pseudo_dirs = ["", "/runs"]
-        self.changes = []
-
-    def open(self, path, mode="rb", **options):
-        return _Upload(self, path, mode, **options)
-
-    def pipe_file(self, path, value):
-        super().open(path, "wb").write(value)
-        self.changes.append(path.removeprefix("runs/a/"))
-
-    def rm(self, paths):
-        for path in paths:
-            self.rm_file(path)
-            self.changes.append(path.removeprefix("runs/a/"))
-
-
-class _Upload(AbstractBufferedFile):
-    received = b""
-
-    def _upload_chunk(self, final=False):
-        self.received += self.buffer.getvalue()
-        if final:
-            self.fs.pipe_file(self.path, self.received)
 
 
 def unreachable(*_, **__):

@@ -7,6 +7,7 @@ from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.checkpoints.resume.checks import keep_shards, require_resumable, with_changes
 from monarch_titan.checkpoints.saved.previous import choose, saved_run
 from monarch_titan.control.data_positions import KnownPositions
+from monarch_titan.runtime import shared_files
 from monarch_titan.training.checkpoints.files import Activity, Item, write_file
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 
@@ -14,6 +15,7 @@ from monarch_titan.training.checkpoints.manifest_writer import Capture, Manifest
 def save(folder, step, *, state="a", ranks=2, replicas=2, positions=None, options=None, **fields):
     """A replica's whole checkpoint; positions are by shard and batches drawn, the same on each rank."""
     part = folder / f"step-{step}"
+    shared_files.refresh(part)
     part.mkdir(parents=True)
     (part / ".metadata").write_bytes(b"train_state")
     fields = {"outer_step": step // 5, "batches": step} | fields

@@ -8,7 +8,16 @@ import torch.distributed as dist
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.bucket import objects, owner, transfers
+from monarch_titan.runtime import shared_files
+from tests.support.object_store import ObjectStore
 from tests.support.stores import new_store  # noqa: F401
+
+
+@pytest.fixture(autouse=True)
+def _impatient_reads(monkeypatch):
+    """An I/O error or a missing file is given up at once, unless a test asks for the real limits."""
+    monkeypatch.setattr(shared_files, "READ_RETRY_SECONDS", 0)
+    monkeypatch.setattr(shared_files, "VISIBLE_SECONDS", 0)
 
 
 @pytest.fixture
@@ -49,7 +58,7 @@ def store(bucket):
 @pytest.fixture
 def bucket(monkeypatch):
     """All URLs lead to one store in memory, and waits for an owner take no time."""
-    from tests.support.buckets import Clock, Folder, Host, ObjectStore  # it loads TorchTitan
+    from tests.support.buckets import Clock, Folder, Host  # it loads TorchTitan
 
     monkeypatch.setitem(objects.PACKAGES, "s3", "fsspec")
     monkeypatch.setattr(objects.Bucket, "_files", ObjectStore())

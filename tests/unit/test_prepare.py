@@ -28,7 +28,7 @@ def test_plan_is_frozen_and_its_folder_is_locked(tmp_path):
         assert last_start(ResumePoint(config_file=tmp_path / "config.toml")).version == VERSION
         with pytest.raises(dataclasses.FrozenInstanceError):
             plan.checkpoint = None
-        in_use = rf"^dump_folder is in use by process {os.getpid()}: stop the run in {tmp_path},"
+        in_use = rf"^dump_folder is in use by process {os.getpid()} on \S+: stop the run in {tmp_path},"
         with pytest.raises(ConfigError, match=in_use), prepare(on_a_cluster(tmp_path), []):
             pass
     with requests.lock_folder(tmp_path):

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Generator, Mapping
 from pathlib import Path
 
 from monarch_titan.checkpoints.bucket.layout import Index, ReplicaFiles, hashes, read_history, step_name, steps_of
 from monarch_titan.checkpoints.bucket.objects import STEP_NAME, Bucket
 from monarch_titan.checkpoints.folder.files import is_large
+from monarch_titan.checkpoints.folder.retention import new_hold
 from monarch_titan.errors import reason_of
 from monarch_titan.runtime.files import link_or_copy, sync_paths
+from monarch_titan.runtime.timeouts import BUCKET_PROBE_SECONDS
 
 
 class StoredStep:
@@ -26,15 +29,17 @@ class StoredStep:
         self.intact = {file.sha256 for file in files if sizes.get(file.sha256) == file.size}
         """The hashes of the objects that have the expected size, and in which no download has found damage."""
 
-    def download(self, parts: Mapping[int, ReplicaFiles], staging: Path, *, large: bool) -> dict[int, Path]:
+    def download(
+        self, parts: Mapping[int, ReplicaFiles], staging: Path, large: Callable[[int, str], bool]
+    ) -> dict[int, Path]:
         """Download and verify replicas' checkpoints, and return the folder of each intact one.
 
         Args:
             staging: the folder for the results. Files that an earlier call has left there are used.
-            large: whether to include the files of tensors.
+            large: tells whether to include a large file, given its replica and its name.
         """
         wanted = {
-            replica: {name: file for name, file in checkpoint.items() if large or not is_large(name)}
+            replica: {name: file for name, file in checkpoint.items() if not is_large(name) or large(replica, name)}
             for replica, checkpoint in parts.items()
             if hashes(checkpoint) <= self.intact
         }
@@ -49,6 +54,19 @@ class StoredStep:
             for replica, checkpoint in wanted.items()
             if hashes(checkpoint) <= self.intact
         }
+
+    @contextlib.contextmanager
+    def held(self) -> Generator[None]:
+        """Exempt the step from ``keep_latest_k`` within the block, if the credentials may write."""
+        hold = f"{self.name}/{new_hold()}"
+        bucket = self.bucket.with_timeout(BUCKET_PROBE_SECONDS)
+        try:
+            with contextlib.suppress(OSError):
+                bucket.write(hold, "")
+            yield
+        finally:
+            with contextlib.suppress(OSError):
+                bucket.delete([hold])
 
     def problems(self, parts: Mapping[int, ReplicaFiles]) -> list[str]:
         """Return a line for each file that makes some of these replicas' checkpoints unusable."""
@@ -104,8 +122,11 @@ def download_step(
         for name in (name for each, name in names.items() if step in (None, each)):
             if (index := Index.read(bucket, name)) is None:
                 skip(f"{bucket.url}/{name}: its index is missing or damaged")
-            elif parts := take(stored := StoredStep(bucket, name, index)):
-                return stored, parts
+                continue
+            stored = StoredStep(bucket, name, index)
+            with stored.held():
+                if parts := take(stored):
+                    return stored, parts
     except OSError as error:
         raise bucket.refusal("be a bucket that can be downloaded", reason_of(error)) from error
     rule = "have a whole checkpoint" + ("" if step is None else f" of step {step}")
@@ -117,12 +138,13 @@ def download_weights(
     step: int | None,
     staging: Path,
     say: Callable[[str], None],
-    check: Callable[[Path, str], object] = lambda checkpoint, url: None,
+    needed: Callable[[Path, str], Collection[str] | None] = lambda checkpoint, url: None,
 ) -> tuple[Path, str]:
     """Download one replica's checkpoint of a step that has the global weights, as ``download_step`` does.
 
     Args:
-        check: gets a folder with only the checkpoint's small files, and the step's URL. It may raise ConfigError.
+        needed: gets a folder with only the checkpoint's small files, and the step's URL. It returns the names of the
+            large files to download, or None for all. It may raise ConfigError.
 
     Returns:
         The checkpoint's folder in ``staging``, and the URL of its step.
@@ -137,11 +159,12 @@ def download_weights(
             return {}
         for replica, files in stored.index.parts.items():
             checkpoint = {replica: files}
-            if small := stored.download(checkpoint, staging, large=False):
-                check(small[replica], stored.url)
+            if small := stored.download(checkpoint, staging, lambda *_: False):
+                if (names := needed(small[replica], stored.url)) is not None:
+                    checkpoint = {replica: {name: files[name] for name in files if name in names or not is_large(name)}}
                 say(stored.announcement(checkpoint))
-            if whole := stored.download(checkpoint, staging, large=True):
-                return whole
+                if whole := stored.download(checkpoint, staging, lambda *_: True):
+                    return whole
             skip(stored.problems(checkpoint)[0])
         shutil.rmtree(staging, ignore_errors=True)  # make room for the step before
         return {}

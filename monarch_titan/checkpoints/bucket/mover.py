@@ -22,7 +22,7 @@ from setproctitle import setproctitle
 from monarch_titan.checkpoints.bucket.layout import read_history
 from monarch_titan.checkpoints.bucket.objects import Bucket, BucketError, File
 from monarch_titan.errors import ConfigError, reason_of
-from monarch_titan.runtime import stop_signals, tasks
+from monarch_titan.runtime import shared_files, stop_signals, tasks
 from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
 from monarch_titan.runtime.timeouts import BUCKET_PROBE_SECONDS, EXIT_CODE_SECONDS, MOVER_SILENCE_SECONDS
 
@@ -106,6 +106,8 @@ def move_share(path: Path, on_block: Callable[[], object] = lambda: None) -> Out
 
     def move(file: File) -> bool:
         paths = list(map(Path, files[file]))
+        for announced in paths[:1] if share.upload else {each.parent for each in paths}:
+            shared_files.wait_for(announced)
         if share.upload:
             intact = bucket.put(paths[0], share.step_name, file)
         else:
@@ -120,6 +122,7 @@ def move_share(path: Path, on_block: Callable[[], object] = lambda: None) -> Out
         return intact
 
     try:
+        shared_files.wait_for(path)
         share = Share.read(path)
         bucket = Bucket(share.url, on_block=on_block)
         if read_history(bucket.with_timeout(BUCKET_PROBE_SECONDS)).run != share.run:

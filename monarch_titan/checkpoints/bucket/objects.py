@@ -106,6 +106,11 @@ class Bucket:
 
         return self._bounded(fsspec.filesystem, self._scheme, use_listings_cache=False)
 
+    def _drop_client(self) -> None:
+        """Make the next call build a new client, which reads the credentials again: they may have been renewed."""
+        if (files := self.__dict__.pop("_files", None)) is not None:
+            files.clear_instance_cache()
+
     def sizes(self, folder: str = "") -> dict[str, int]:
         """Return the names and sizes of a folder's objects and subfolders."""
         try:
@@ -210,7 +215,10 @@ class Bucket:
         try:
             error = call.exception(self._seconds)
         except TimeoutError:
+            self._drop_client()
             raise BucketError(f"no answer within {self._seconds:g} s") from None
+        if error is not None and not isinstance(error, FileNotFoundError):
+            self._drop_client()
         if error is None or isinstance(error, OSError):
             return call.result()
         raise BucketError(one_line(error)) from error

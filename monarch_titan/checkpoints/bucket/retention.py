@@ -5,10 +5,18 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from monarch_titan.checkpoints.bucket.layout import step_name, steps_of
-from monarch_titan.checkpoints.bucket.objects import STEP_NAME, Bucket
+from monarch_titan.checkpoints.bucket.objects import STEP_NAME, Bucket, BucketError
 from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
 from monarch_titan.checkpoints.folder.history import History
-from monarch_titan.checkpoints.folder.retention import KEEP, KEPT_IN_BUCKET, kept_steps, marked_steps
+from monarch_titan.checkpoints.folder.retention import (
+    KEEP,
+    KEPT_IN_BUCKET,
+    expired,
+    is_held,
+    is_limited,
+    kept_steps,
+    marked_steps,
+)
 
 
 def retire(remote: RunBucket, newest: int) -> str:
@@ -22,8 +30,9 @@ def retire(remote: RunBucket, newest: int) -> str:
     listing = bucket.sizes()
     steps = steps_of(history, listing)
     kept = _sync_keep_files(remote, history, steps)
-    limited = [step_name(history, step) for step in steps if step <= newest and _counts(history, step)]
-    old = [name for name in limited if bucket.read(f"{name}/{KEEP}") is None][now.keep :]
+    limits = {step: _limit_of(remote, history, step) for step in steps if step <= newest}
+    names = (step_name(history, step) for step in expired(limits, now.keep))
+    old = [name for name in names if not is_held(bucket.sizes(name))]
     unfinished = [
         match[0]
         for match in map(STEP_NAME.fullmatch, listing)
@@ -38,19 +47,26 @@ def retire(remote: RunBucket, newest: int) -> str:
     return "it keeps deleted objects, unless a lifecycle rule removes them" if old and bucket.is_versioned else ""
 
 
-def _counts(history: History, step: int) -> bool:
-    """Return whether the limit applies to a step. As on disk, a lower limit deletes no earlier steps."""
+def _limit_of(remote: RunBucket, history: History, step: int) -> int:
+    """Return the ``keep_latest_k`` that a step was saved with, or 0 if it is exempt."""
     saver = history.start_of(step)
     now = history.starts[-1]
-    return history.is_ours(saver) and saver.torchtitan == now.torchtitan and 0 < saver.keep <= now.keep
+    if not (history.is_ours(saver) and saver.torchtitan == now.torchtitan and is_limited(saver.keep, now.keep)):
+        return 0
+    return saver.keep if remote.bucket.read(f"{step_name(history, step)}/{KEEP}") is None else 0
 
 
 def _delete(bucket: Bucket, prefix: str, names: Collection[str]) -> bool:
-    """Delete objects of one folder, and return whether they are gone: s3fs ignores a refusal."""
+    """Delete objects of one folder, and return whether they are gone. Raises OSError if the bucket does not answer.
+
+    The listing decides, because s3fs ignores a refusal, and gcsfs reports it like any other error.
+    """
     try:
         bucket.delete([prefix + name for name in names])
-    except PermissionError:
-        return False
+    except BucketError:
+        raise
+    except OSError:
+        pass
     return bucket.sizes(prefix).keys().isdisjoint(names)
 
 

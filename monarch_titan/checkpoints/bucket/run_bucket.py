@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from monarch_titan.checkpoints.bucket.layout import HISTORY, complete_steps, read_history, steps_of
 from monarch_titan.checkpoints.bucket.objects import Bucket, BucketError
 from monarch_titan.checkpoints.bucket.owner import Owner, UrlInUse
+from monarch_titan.checkpoints.folder.announced import Announced
 from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable, NewerLayout
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
@@ -20,10 +21,11 @@ class OtherRun(BucketError):
 class RunBucket:
     """The bucket of one start, whose id is ``start``."""
 
-    def __init__(self, bucket: Bucket, folder: RunFolder, start: str) -> None:
+    def __init__(self, bucket: Bucket, folder: RunFolder, start: str, announced: Announced) -> None:
         self.bucket = bucket
         self.folder = folder
         self.start = start
+        self.announced = announced
         self.owner = Owner(bucket.with_timeout(BUCKET_PROBE_SECONDS), folder, start)
         self.compared = False
         """Whether the two histories have been compared. After an outage at the start, an upload does that."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from monarch_titan.checkpoints.bucket.layout import Index, ReplicaFiles, hashes, step_name, steps_of
+from monarch_titan.checkpoints.bucket.layout import HISTORY, Index, ReplicaFiles, hashes, step_name, steps_of
 from monarch_titan.checkpoints.bucket.mover import Content
 from monarch_titan.checkpoints.bucket.objects import BucketError, File
 from monarch_titan.checkpoints.bucket.retention import retire
@@ -62,6 +62,8 @@ async def upload_missing(
 
 def _next_step(remote: RunBucket, *, ended: bool) -> tuple[_Step | None, int]:
     """Return the step to upload now, if any, and the number of the newest one in the folder."""
+    if unseen := remote.announced.wait():
+        raise BucketError(f"{unseen[0]} is saved, but the controller's host does not see it")
     history = remote.publish()
     local = _LocalSteps(remote, history, ended=ended)
     last = local.newest()
@@ -180,13 +182,14 @@ def _hold(content: Content, folder: Path) -> Content:
 
 def _complete(remote: RunBucket, step: _Step, damaged: set[str]) -> None:
     """Write the step's index, listing each fully uploaded replica. Raises OSError if the bucket lacks a file."""
-    remote.publish()  # another start may have taken over during the upload
+    history = remote.publish()  # another start may have taken over during the upload
     missing = _missing_contents(remote, step)
     absent = {content.sha256 for content in missing}
     if intact := {
         replica: checkpoint for replica, checkpoint in step.index.parts.items() if not hashes(checkpoint) & absent
     }:
         dataclasses.replace(step.index, parts=intact).write(remote.bucket, step.name)
+        remote.bucket.write(HISTORY, history.to_json())  # a rule of expiry must not delete it before the step
     if missing:
         problem = "has changed since it was written" if missing[0].sha256 in damaged else "has not arrived"
         raise BucketError(f"{Path(missing[0].paths[0]).relative_to(remote.folder.path)} {problem}")

@@ -21,15 +21,12 @@ from monarch_titan.checkpoints.folder.files import (
     has_manifest,
     is_half_written,
     is_model,
-    positions_path,
     read_manifest,
     read_options,
-    read_positions,
     step_folder,
     verified,
-    verify,
 )
-from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_folder, sync_paths
 
 ASIDE = re.compile(r"_aside_\d+$")
@@ -52,7 +49,7 @@ class ResumePoint:
     options: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
     """The options that it was trained with, by full name; empty if they were not saved."""
     config_file: Path | None = None
-    """The ``config.toml`` of the run's last start or, if the folder has none, that of the step."""
+    """The step's ``config.toml``. Before format 4, that of the run's last start comes first."""
     saved_replicas: int = 0
     """``monarch.max_replicas`` when the checkpoint was written."""
     saved_ranks: int = 0
@@ -75,9 +72,7 @@ class ResumePoint:
 
     def config_text(self) -> str:
         """Return the content of ``config_file``; empty if there is none."""
-        with contextlib.suppress(OSError, ValueError):
-            return "" if self.config_file is None else self.config_file.read_text(encoding="utf-8-sig")
-        return ""
+        return "" if self.config_file is None else config_text(self.config_file)
 
     def config(self) -> dict[str, Any]:
         """Return the tables of ``config_file``; empty if there is none."""
@@ -89,10 +84,17 @@ NEW_RUN = ResumePoint()
 
 
 def read_config(path: Path) -> dict[str, Any]:
-    """Return the tables of a stored ``config.toml``; empty if it cannot be read."""
-    with contextlib.suppress(OSError, ValueError):
-        return tomllib.loads(path.read_text(encoding="utf-8-sig"))
+    """Return the tables of a stored ``config.toml``; empty if it is absent or damaged. Raises OSError."""
+    with contextlib.suppress(ValueError):
+        return tomllib.loads(config_text(path))
     return {}
+
+
+def config_text(path: Path) -> str:
+    """Return the text of a stored ``config.toml``; empty if it is absent or no text. Raises OSError."""
+    with contextlib.suppress(ValueError):
+        return shared_files.read(path, functools.partial(Path.read_text, encoding="utf-8-sig")) or ""
+    return ""
 
 
 def newest(
@@ -110,7 +112,7 @@ def newest(
         manifests_of: returns the manifests in a step's folder or raises CheckpointCorrupt. The default judges each
             file by its size.
     """
-    steps = sorted(set().union(*map(_steps, folders)), reverse=True)
+    steps = sorted(set().union(*map(steps_in, folders)), reverse=True)
     if step is not None:
         steps = [saved for saved in steps if saved == step]
     ignored: list[str] = []
@@ -136,11 +138,16 @@ def _outer_step(folders: Sequence[Path], step: int) -> int:
     return highest
 
 
-def newest_step_dir(folders: Sequence[Path], step: int | None = None) -> tuple[Path | None, list[str]]:
+def newest_step_dir(
+    folders: Sequence[Path], step: int | None = None, check: Callable[[Path], object] = verified
+) -> tuple[Path | None, list[str]]:
     """Return one replica's folder of the step that ``newest`` selects, and the reasons for skipping newer steps.
 
     Only that replica's files are read, because all replicas hold the same weights. Steps within a window, where
     they do not, are skipped.
+
+    Args:
+        check: verifies the files that the caller needs, or raises CheckpointCorrupt.
     """
     corrupt: dict[Path, CheckpointCorrupt] = {}
 
@@ -155,7 +162,7 @@ def newest_step_dir(folders: Sequence[Path], step: int | None = None) -> tuple[P
     while (point := newest(folders, step, manifests_of=manifests_of)).step:
         step_dir = step_folder(folders[point.replicas[0]], point.step)
         try:
-            verified(step_dir)
+            check(step_dir)
         except CheckpointCorrupt as error:
             corrupt[step_dir] = error
         else:
@@ -170,7 +177,7 @@ def _intact_checkpoint(
     groups: dict[tuple[tuple[int, str], ...], dict[int, RankManifest]] = {}
     for replica, folder in enumerate(folders):
         step_dir = step_folder(folder, step)
-        if not step_dir.is_dir():
+        if not (shared_files.exists(step_dir) and step_dir.is_dir()):
             continue
         try:
             manifests = manifests_of(step_dir)
@@ -212,7 +219,7 @@ def newest_worth_keeping(folders: Sequence[Path]) -> Path | None:
 
     Full checkpoints that were once complete and weights-only checkpoints count. Half-written ones do not.
     """
-    steps = [(step, step_folder(folder, step)) for folder in folders for step in _steps(folder)]
+    steps = [(step, step_folder(folder, step)) for folder in folders for step in steps_in(folder)]
     return next(
         (step_dir for _, step_dir in sorted(steps, reverse=True) if has_manifest(step_dir) or is_model(step_dir)), None
     )
@@ -226,7 +233,7 @@ def set_aside(folders: Sequence[Path], step: int) -> list[str]:
     """
     messages = []
     for folder in folders:
-        newer = [step_folder(folder, saved) for saved in sorted(_steps(folder)) if saved > step]
+        newer = [step_folder(folder, saved) for saved in sorted(steps_in(folder)) if saved > step]
         if newer := [step_dir for step_dir in newer if not is_half_written(step_dir)]:
             steps = ", ".join(step_dir.name for step_dir in newer)
             aside = move_aside(newer)
@@ -238,7 +245,7 @@ def move_aside(step_dirs: Sequence[Path]) -> Path:
     """Move steps of one replica into a new folder beside theirs, and return that."""
     folder = step_dirs[0].parent
     names = (folder.with_name(f"{folder.name}_aside_{number}") for number in itertools.count(1))
-    aside = next(path for path in names if not path.exists())
+    aside = next(path for path in names if not shared_files.exists(path))
     aside.mkdir()
     for step_dir in step_dirs:
         step_dir.rename(aside / step_dir.name)
@@ -269,7 +276,7 @@ def for_replicas(folders: Sequence[Path], point: ResumePoint, replicas: Collecti
     holder = holders[0]
     source, target = (step_folder(folders[replica], point.step) for replica in (holder, heir))
     note = f"replica {heir} loads the checkpoint of replica {holder}"
-    if target.exists() and not is_half_written(target):
+    if shared_files.exists(target) and not is_half_written(target):
         note += f"; its own {target.name} is now in {move_aside([target]).name}"
     _name_writer(source, holder)
     link_folder(source, target)
@@ -292,42 +299,9 @@ def _name_writer(step_dir: Path, replica: int) -> None:
 
 def checkpoint_steps(folders: Iterable[Path]) -> list[int]:
     """Return all steps for which any replica has saved a full checkpoint, without verifying them."""
-    return sorted({step for folder in folders for step in _steps(folder) if has_manifest(step_folder(folder, step))})
+    return sorted({step for folder in folders for step in steps_in(folder) if has_manifest(step_folder(folder, step))})
 
 
-def ledger(folders: Sequence[Path], point: ResumePoint) -> DataLedger:
-    """Return the position of each shard at a checkpoint, or at its reader's last checkpoint before that.
-
-    Args:
-        folders: checkpoint folders of all possible replicas, in order; they need not exist.
-    """
-    readers = enumerate(folders[: point.saved_replicas])
-    return DataLedger.restored({reader: _positions(folder, point) for reader, folder in readers})
-
-
-def _positions(folder: Path, point: ResumePoint) -> dict[int, dict[int, dict[int, Any]]]:
-    """Return rank -> shard -> batches drawn -> state from the newest usable step up to a checkpoint; empty if none."""
-    for saved in sorted((saved for saved in _steps(folder) if saved <= point.step), reverse=True):
-        step_dir = step_folder(folder, saved)
-        positions = {}
-        try:
-            first = read_manifest(step_dir, 0)
-            layout = first.replicas, first.ranks, read_options(step_dir).get(DATA_LAYOUT, 0)
-            if layout != (point.saved_replicas, point.saved_ranks, point.data_layout):
-                break
-            # The start that saved ``point`` may have restarted the data. If not, its steps have these positions too.
-            if first.start != point.start:
-                break
-            for rank in range(first.ranks):
-                verify(step_dir, read_manifest(step_dir, rank), positions_path(step_dir, rank).name)
-                positions[rank] = read_positions(step_dir, rank)
-        except CheckpointCorrupt:
-            continue
-        return positions
-    return {}
-
-
-def _steps(folder: Path) -> set[int]:
-    if not folder.is_dir():
-        return set()
-    return {int(match[1]) for entry in folder.iterdir() if (match := STEP.fullmatch(entry.name))}
+def steps_in(folder: Path) -> set[int]:
+    """Return the steps that have an entry in a replica's folder of checkpoints, complete or not."""
+    return {int(match[1]) for name in shared_files.names_in(folder) if (match := STEP.fullmatch(name))}

@@ -18,6 +18,9 @@ files are on disk::
 A step that lacks a rank's manifest was being written when the run was killed, and is never loaded. A manifest holds the
 size and SHA-256 of each file, and a hash of the global parameters. That hash is equal for the same rank of all
 replicas, so it distinguishes checkpoints written by different runs.
+
+Only an absent file or a wrong content makes a checkpoint corrupt. After an I/O error, the functions here raise
+``shared_files.Unreadable``.
 """
 
 from __future__ import annotations
@@ -28,12 +31,13 @@ import json
 import os
 import pickle
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 
 MODELS = "model"
@@ -61,6 +65,8 @@ DATA_LAYOUT = "data_layout"
 """The key in a step's options that counts how often the run has resharded its data."""
 
 STEP = re.compile(r"step-(\d+)")
+
+MISSING = "cannot be read (No such file or directory)"
 
 Hashes: TypeAlias = dict[tuple[int, int, str], str]
 """The hashes of the files that were read, so that a file with several links is read once."""
@@ -137,7 +143,16 @@ def manifest_path(folder: Path, rank: int) -> Path:
 
 def has_manifest(folder: Path) -> bool:
     """Return whether rank 0 has completed a step's folder. Nothing is written into it afterwards."""
-    return manifest_path(folder, 0).exists()
+    return shared_files.exists(manifest_path(folder, 0))
+
+
+def is_complete(folder: Path) -> bool:
+    """Return whether all ranks have completed a step's folder."""
+    try:
+        ranks = read_manifest(folder, 0).ranks
+    except CheckpointCorrupt:
+        return False
+    return {manifest_path(folder, rank).name for rank in range(ranks)} <= set(shared_files.names_in(folder))
 
 
 def positions_path(folder: Path, rank: int) -> Path:
@@ -158,7 +173,10 @@ def write_positions(folder: Path, rank: int, positions: dict[int, dict[int, Any]
 
 def read_positions(folder: Path, rank: int) -> dict[int, dict[int, Any]]:
     """Return shard -> batches drawn -> dataloader state, for all shards that a rank read."""
-    return pickle.loads(positions_path(folder, rank).read_bytes())
+    path = positions_path(folder, rank)
+    if (content := shared_files.read_file(path)) is None:
+        raise FileDamaged(path.name, MISSING)
+    return pickle.loads(content)
 
 
 def write_options(folder: Path, options: dict[str, Any]) -> str:
@@ -171,8 +189,8 @@ def write_options(folder: Path, options: dict[str, Any]) -> str:
 def read_options(folder: Path) -> dict[str, Any]:
     """Return the options that a step was trained with, by full name; empty if they were not saved."""
     try:
-        return json.loads((folder / OPTIONS).read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+        return json.loads(shared_files.read_file(folder / OPTIONS) or b"")
+    except ValueError:
         return {}
 
 
@@ -189,14 +207,14 @@ def step_of(step_dir: Path) -> int:
 def read_manifest(folder: Path, rank: int) -> RankManifest:
     """Read a rank's manifest from a step's folder. Raises CheckpointCorrupt."""
     path = manifest_path(folder, rank)
+    if (content := shared_files.read_file(path)) is None:
+        raise CheckpointCorrupt(f"rank {rank} had not finished writing a full state")
     try:
-        fields = json.loads(path.read_text(encoding="utf-8"))
+        fields = json.loads(content)
         if "checksum" in fields and fields.pop("checksum") != _checksum(fields):
             raise FileDamaged(path.name, "has changed since it was written")
         return RankManifest(**fields)
-    except FileNotFoundError:
-        raise CheckpointCorrupt(f"rank {rank} had not finished writing a full state") from None
-    except (OSError, ValueError, TypeError) as error:
+    except (ValueError, TypeError) as error:
         raise CheckpointCorrupt(f"{path.name} cannot be read") from error
 
 
@@ -207,58 +225,77 @@ def read_manifests(folder: Path) -> list[RankManifest]:
 
 
 def is_large(name: str) -> bool:
-    """Return whether a file has tensors. Hosts read and move these files, and the controller the others."""
-    return name.endswith(".distcp")
+    """Return whether a file has tensors, or the positions of all shards.
+
+    Hosts read and move these files, and the controller the others.
+    """
+    return name.endswith(".distcp") or is_positions(name)
+
+
+def is_positions(name: str) -> bool:
+    """Return whether a name is that of ``positions_path``."""
+    return name.startswith("data-") and name.endswith(".pickle")
 
 
 def is_model(folder: Path) -> bool:
     """Whether a step's folder holds complete weights but no training state."""
-    if any(folder.glob("*.safetensors")):
+    if any(name.endswith(".safetensors") for name in shared_files.names_in(folder)):
         return True
-    try:
-        return b"train_state" not in (folder / ".metadata").read_bytes()
-    except OSError:
-        return False
+    metadata = shared_files.read_file(folder / ".metadata")
+    return metadata is not None and b"train_state" not in metadata
 
 
 def is_half_written(folder: Path) -> bool:
     """Whether a step's folder holds the remains of a save. Damaged checkpoints and TorchTitan's do not count."""
+    names = shared_files.read(folder, os.listdir)
     try:
-        ranks = read_manifest(folder, 0).ranks if has_manifest(folder) else 1
-        if all(manifest_path(folder, rank).exists() for rank in range(ranks)):
+        if names is None or is_complete(folder):
             return False
-        if (folder / ".metadata").exists():
-            return any(folder.glob("data-*.pickle")) or any(folder.glob("__*_share*"))
-        return all(path.name.startswith(("__", ".metadata")) for path in folder.iterdir())
-    except (CheckpointCorrupt, OSError):
+        if has_manifest(folder):
+            read_manifest(folder, 0)
+    except CheckpointCorrupt:
         return False
+    if ".metadata" in names:
+        return any(is_positions(name) or (name.startswith("__") and "_share" in name) for name in names)
+    return all(name.startswith(("__", ".metadata")) for name in names)
 
 
-def verified(folder: Path, *, read: bool = True, hashes: Hashes | None = None) -> list[RankManifest]:
-    """Return all ranks' manifests after checking file sizes and, with ``read``, hashes. Raises CheckpointCorrupt."""
+def verified(
+    folder: Path, *, read: bool | Callable[[str], bool] = True, hashes: Hashes | None = None
+) -> list[RankManifest]:
+    """Return all ranks' manifests after checking file sizes and hashes. Raises CheckpointCorrupt.
+
+    Args:
+        read: whether to check the hashes, or a function that tells it for the name of each file.
+    """
     manifests = read_manifests(folder)
     files = [(manifest, name) for manifest in manifests for name in manifest.files]
+
+    def check(file: tuple[RankManifest, str]) -> None:
+        verify(folder, *file, read=read if isinstance(read, bool) else read(file[1]), hashes=hashes)
+
     with ThreadPoolExecutor() as pool:  # hashing releases the GIL
-        list(pool.map(lambda file: verify(folder, *file, read=read, hashes=hashes), files))
+        list(pool.map(check, files))
     return manifests
 
 
 def verify(folder: Path, manifest: RankManifest, name: str, *, read: bool = True, hashes: Hashes | None = None) -> None:
     """Raise FileDamaged unless a file matches its manifest."""
-    path = folder / name
     size, sha256 = manifest.files.get(name, (-1, ""))
-    try:
+    hashes = {} if hashes is None else hashes
+
+    def has_content(path: Path) -> bool:
         status = path.stat()
-        hashes = {} if hashes is None else hashes
         key = status.st_dev, status.st_ino, sha256
-        same = status.st_size == size
-        if same and read and (status.st_nlink == 1 or key not in hashes):
+        if status.st_nlink == 1 or key not in hashes:
             hashes[key] = _sha256(path)
-        same = same and (not read or hashes[key] == sha256)
-    except OSError as error:
-        raise FileDamaged(name, f"cannot be read ({error.strerror})") from error
+        return hashes[key] == sha256
+
+    same = shared_files.has_size(folder / name, size)
+    if same and read:
+        same = shared_files.read(folder / name, has_content)
     if not same:
-        raise FileDamaged(name, "has changed since it was written")
+        raise FileDamaged(name, MISSING if same is None else "has changed since it was written")
 
 
 def _sha256(path: Path) -> str:

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 
 NEW = ".replacing"
@@ -26,8 +27,12 @@ def replace_original(new: Path) -> None:
     """Give a complete successor the name of its step, and delete the old checkpoint. Raises OSError."""
     step_dir = new.with_suffix("")
     old = new.with_suffix(OLD)
-    if old.exists():
+    if shared_files.exists(old):
         _finish(old)
+    if not shared_files.exists(step_dir):  # the rank could not read the folder when it chose this name
+        new.rename(step_dir)
+        sync_paths(step_dir.parent)
+        return
     step_dir.rename(old)
     try:
         new.rename(step_dir)
@@ -38,20 +43,24 @@ def replace_original(new: Path) -> None:
 
 
 def finish_replacements(folders: Iterable[Path]) -> None:
-    """Complete what a crash has interrupted in the replicas' checkpoint folders. No replica may be saving."""
+    """Complete what a crash has interrupted in the replicas' checkpoint folders. No replica may be saving.
+
+    Raises OSError, because the start would not find a step that is between its two names.
+    """
     for folder in folders:
-        with contextlib.suppress(OSError):  # a start refuses a folder that is not writable
-            for old in folder.glob(f"step-*{OLD}"):
+        names = [Path(name) for name in shared_files.names_in(folder) if name.startswith("step-")]
+        with contextlib.suppress(PermissionError):  # a start refuses a folder that is not writable
+            for old in (folder / name for name in names if name.suffix == OLD):
                 _finish(old)
-            for unfinished in folder.glob(f"step-*{NEW}"):
-                shutil.rmtree(unfinished)
+            for unfinished in (folder / name for name in names if name.suffix == NEW):
+                shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def _finish(old: Path) -> None:
     """Delete a replaced checkpoint. Its successor gets its marks, such as ``KEEP``, and a user's files."""
     step_dir = old.with_suffix("")
-    if not step_dir.exists():
-        if not successor_of(step_dir).exists():  # the old checkpoint is all that is left of this step
+    if not shared_files.exists(step_dir):
+        if not shared_files.exists(successor_of(step_dir)):  # the old checkpoint is all that is left of this step
             old.rename(step_dir)
             return
         successor_of(step_dir).rename(step_dir)

@@ -1,18 +1,20 @@
-"""Which of a replica's checkpoints ``checkpoint.keep_latest_k`` deletes."""
+"""Which checkpoints ``checkpoint.keep_latest_k`` deletes. The bucket takes the same rule, ``expired``."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable
+import re
+import secrets
+import time
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 from pathlib import Path
 
 from monarch_titan.checkpoints.folder.files import (
     STEP,
-    CheckpointCorrupt,
+    is_complete,
     is_half_written,
-    manifest_path,
-    read_manifest,
 )
+from monarch_titan.runtime import shared_files
 
 KEEP = "KEEP"
 """A file that exempts its step's folder from deletion."""
@@ -27,24 +29,70 @@ DELETED = ".deleted"
 """Ending of a folder that is being deleted, so that an interrupted deletion leaves no damaged checkpoint."""
 
 
+HOLD = re.compile(r"KEEP\.until-(\d+)-[0-9a-f]+")
+"""Exempts a step while a command reads it. The name has a time, because the command may be killed."""
+
+HOLD_SECONDS = 3 * 24 * 3600
+
+
+def expired(limits: Mapping[int, int], keep: int) -> list[int]:
+    """Return the steps that may be deleted so that ``keep`` remain, the oldest first.
+
+    A lower limit deletes no step that was saved under a higher one.
+
+    Args:
+        limits: each complete step that is not exempt -> the ``keep_latest_k`` of the start that saved it.
+    """
+    return sorted(step for step, limit in limits.items() if is_limited(limit, keep))[:-keep]
+
+
+def is_limited(saved_with: int, keep: int) -> bool:
+    """Return whether the limit ``keep`` applies to a step that was saved with another. 0 means no limit."""
+    return 0 < saved_with <= keep
+
+
+def new_hold() -> str:
+    """Return the name of a file that matches ``HOLD``."""
+    return f"KEEP.until-{int(time.time()) + HOLD_SECONDS}-{secrets.token_hex(4)}"
+
+
+def is_held(names: Iterable[str]) -> bool:
+    """Return whether a command is reading the step that has these files."""
+    return any(int(match[1]) > time.time() for match in map(HOLD.fullmatch, names) if match)
+
+
+@contextlib.contextmanager
+def holding(step_dirs: Iterable[Path]) -> Generator[None]:
+    """Exempt steps within the block, where this user may write."""
+    holds = [step_dir / new_hold() for step_dir in step_dirs]
+    try:
+        for hold in holds:
+            with contextlib.suppress(OSError):
+                hold.touch()
+        yield
+    finally:
+        for hold in holds:
+            with contextlib.suppress(OSError):
+                hold.unlink()
+
+
+def _steps(folder: Path) -> dict[int, Path]:
+    """Return the entries named ``step-N``, in ascending order."""
+    matches = map(STEP.fullmatch, shared_files.names_in(folder))
+    return dict(sorted((int(match[1]), folder / match[0]) for match in matches if match))
+
+
 def _own_steps(folder: Path) -> dict[int, Path]:
     """Return the folders named ``step-N``, in ascending order. A link is not ours."""
-    matches = ((STEP.fullmatch(path.name), path) for path in folder.glob("step-*") if not path.is_symlink())
-    return dict(sorted((int(match[1]), path) for match, path in matches if match))
-
-
-def _is_complete(path: Path) -> bool:
-    with contextlib.suppress(CheckpointCorrupt):
-        return all(manifest_path(path, rank).is_file() for rank in range(read_manifest(path, 0).ranks))
-    return False
+    return {step: path for step, path in _steps(folder).items() if not path.is_symlink()}
 
 
 def marked_steps(folders: Iterable[Path], marker: str) -> dict[int, list[Path]]:
     """Return step -> its folders that have the file ``marker``."""
     steps: dict[int, list[Path]] = {}
-    for path in (path for folder in folders for path in folder.glob(f"step-*/{marker}")):
-        if match := STEP.fullmatch(path.parent.name):
-            steps.setdefault(int(match[1]), []).append(path.parent)
+    for step, path in (each for folder in folders for each in _steps(folder).items()):
+        if shared_files.exists(path / marker):
+            steps.setdefault(step, []).append(path)
     return steps
 
 
@@ -57,7 +105,7 @@ def newest_until(folder: Path, last: int) -> int | None:
     """Return the newest complete step up to ``last``; None if there is none, or the folder cannot be read."""
     with contextlib.suppress(OSError):
         for step, path in reversed(_own_steps(folder).items()):
-            if step <= last and _is_complete(path):
+            if step <= last and is_complete(path):
                 return step
     return None
 
@@ -74,27 +122,30 @@ def keep_before_spikes(folder: Path, healthy_steps: Iterable[int]) -> None:
                 (path / BEFORE_SPIKE).unlink()
 
 
-def retire(folder: Path, saving: int, keep: int, exempt: Callable[[int], bool]) -> list[Path]:
-    """Rename the checkpoints that make room for the step ``saving``, and return all folders that are to be deleted.
+def retire(folder: Path, saved: int, keep: int, limit_of: Callable[[int], int]) -> list[Path]:
+    """Rename the checkpoints that the new step ``saved`` replaces, and return all folders that are to be deleted.
 
     Half-written steps before it go too: their links would keep the files of deleted steps on the disk.
+
+    Args:
+        limit_of: returns the ``keep_latest_k`` that a step was saved with, or 0 to exempt it.
+
+    Raises:
+        OSError: the folder cannot be read, and nothing has changed.
     """
-    steps = _own_steps(folder).items()
     kept = kept_steps([folder]) | marked_steps([folder], KEPT_IN_BUCKET)
-    older = [path for step, path in steps if step < saving and step not in kept and not exempt(step)]
-    counted = [path for path in older if _is_complete(path)]
-    for path in [*counted[: max(0, len(counted) - (keep - 1))], *filter(is_half_written, older)]:
+    steps = {step: path for step, path in _own_steps(folder).items() if step < saved and step not in kept}
+    limits = {step: limit for step in steps if is_limited(limit := limit_of(step), keep)}
+    complete = {step: limit for step, limit in limits.items() if is_complete(steps[step])}
+    old = [steps[step] for step in expired(complete | {saved: keep}, keep)]
+    unfinished = [steps[step] for step in limits if step not in complete and is_half_written(steps[step])]
+    for path in [path for path in (*old, *unfinished) if not is_held(shared_files.names_in(path))]:
         with contextlib.suppress(OSError):  # the next save tries again
             path.rename(path.with_name(path.name + DELETED))
-    return [path for path in folder.glob(f"step-*{DELETED}") if STEP.fullmatch(path.name.removesuffix(DELETED))]
+    deleted = (name for name in shared_files.names_in(folder) if name.endswith(DELETED))
+    return [folder / name for name in deleted if STEP.fullmatch(name.removesuffix(DELETED))]
 
 
-def exempt_all(folders: Iterable[Path]) -> list[int]:
-    """Exempt the present checkpoints, and return their steps. Raises OSError."""
-    steps = set()
-    for folder in folders:
-        for step, path in _own_steps(folder).items():
-            if _is_complete(path):
-                (path / KEEP).touch()
-                steps.add(step)
-    return sorted(steps)
+def complete_steps(folders: Iterable[Path]) -> list[Path]:
+    """Return the replicas' folders of complete steps. Raises OSError."""
+    return [path for folder in folders for path in _own_steps(folder).values() if is_complete(path)]

@@ -20,6 +20,7 @@ from monarch_titan.checkpoints.folder.files import (
 )
 from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.control.folder.event_log import EVENTS
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 
 CHECKPOINTS = "checkpoint"
@@ -61,6 +62,11 @@ class RunFolder:
     def config(self) -> Path:
         """The configuration of the last start."""
         return self.path / CONFIG
+
+    @property
+    def started_config(self) -> Path:
+        """A copy of ``config`` for the start's checkpoints, because a user may edit that file for the next start."""
+        return self.path / f".{CONFIG}"
 
     @property
     def events(self) -> Path:
@@ -114,8 +120,8 @@ class RunFolder:
     def history(self) -> History:
         """Read the history, which is empty without its file. Raises OSError."""
         for path in (self.starts, self._starts_of_0_3):
-            if path.exists():
-                return History.parse(path.read_bytes(), path)
+            if (content := shared_files.read_file(path)) is not None:
+                return History.parse(content, path)
         return History()
 
     def store_history(self, history: History) -> None:
@@ -128,9 +134,10 @@ class RunFolder:
         if not path.is_relative_to(self.path) or path == self.path:
             return self.path.is_relative_to(path)
         name = path.relative_to(self.path).parts[0]
-        files = (self.config, self.events, self.controller_log, self.fork_server_log, self.starts, self.last_failure)
+        files = (self.config, self.started_config, self.starts, self.last_failure)
+        logs = (self.events, self.controller_log, self.fork_server_log)
         folders = (self.first_model, self.assets, self.data_manifests, self.transfers)
-        return self.path / name in (*files, *folders) or bool(OTHER_ENTRIES.fullmatch(name))
+        return self.path / name in (*files, *logs, *folders) or bool(OTHER_ENTRIES.fullmatch(name))
 
     # Files of replicas -----------------------------------------------------------------------------------------------
 
@@ -153,7 +160,7 @@ class RunFolder:
 
     def replicas(self) -> list[int]:
         """Return the replicas that have a folder, in ascending order."""
-        matches = (REPLICA.fullmatch(path.name) for path in self.path.glob("replica_*"))
+        matches = map(REPLICA.fullmatch, shared_files.names_in(self.path))
         return sorted(int(match[1]) for match in matches if match)
 
     def all_checkpoints(self, replicas: int = 0) -> list[Path]:

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.choice import ResumePoint, ledger, read_config, writer
-from monarch_titan.checkpoints.folder.files import CONFIG, read_manifest, read_positions
+from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config, writer
+from monarch_titan.checkpoints.folder.files import CONFIG, positions_path, read_manifest, read_positions
+from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.config.data import local_sources
 from monarch_titan.errors import ConfigError, reason_of
@@ -110,6 +111,7 @@ def _earlier_layout(saved: SavedRun, point: ResumePoint) -> RankLayout | None:
         count = len(readers_in({key.removeprefix(LOADER): None for key in keys}))
         return RankLayout(dp=count) if count else None
     shard = writer(saved.folder.all_checkpoints(), point.replicas[0], point.step)
+    saved.files.require_intact(checkpoint, [positions_path(checkpoint, rank).name for rank in range(ranks)])
     readers: list[int] = []
     for rank in range(ranks):
         if loader_states := read_positions(checkpoint, rank).get(shard):
@@ -155,7 +157,7 @@ def _loader_states(saved: SavedRun, point: ResumePoint) -> dict[str, Any]:
     # A sync delay leaves trained batches uncommitted. Within a window, replicas return to the global parameters.
     for checkpoint in (checkpoint for checkpoint in checkpoints if not read_manifest(checkpoint, 0).within_window):
         counts = list(map(max, counts, _values(saved, checkpoint, TRAINED).get(TRAINED, counts)))
-    positions = ledger(saved.folder.all_checkpoints(), point).of(range(len(counts)))
+    positions = ledger(saved.folder.all_checkpoints(), point, saved.files.fetch).of(range(len(counts)))
     merged = {}
     for shard, count in enumerate(counts):
         if count:

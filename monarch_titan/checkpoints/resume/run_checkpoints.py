@@ -11,8 +11,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.bucket.transfers import Transfers
-from monarch_titan.checkpoints.folder.choice import ResumePoint, ledger
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import SKIP_DATA, CheckpointCorrupt
+from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.resume.checks import adapt
 from monarch_titan.checkpoints.saved.download import download_missing
 from monarch_titan.checkpoints.saved.run import SavedRun
@@ -21,6 +22,7 @@ from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import Event, Resumed
 from monarch_titan.control.restart import Checkpoint, Damage
 from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import BUCKET_OUTAGE_SECONDS, RETRY_SECONDS
 from monarch_titan.titan import installed
@@ -162,6 +164,8 @@ class RunCheckpoints:
     def _return_to(self, point: ResumePoint, replicas: Sequence[int]) -> ResumePoint:
         try:
             point = self._saved.return_to(point, replicas)
+        except shared_files.Unreadable:
+            raise
         except (OSError, CheckpointCorrupt) as error:  # the replicas that have a checkpoint can still resume
             logger.warning("could not prepare step %d for the restart: %s", point.step, error)
         for line in point.ignored:
@@ -172,7 +176,7 @@ class RunCheckpoints:
         """Return the data positions of a checkpoint, or none if the run's dataloaders start without a position."""
         loads = installed.titan_options(self._config).loads_data_position and point.readers is None
         if point.step and (loads or point.start == self.start):
-            return ledger(self._saved.folder.all_checkpoints(), point)
+            return ledger(self._saved.folder.all_checkpoints(), point, self._saved.files.fetch)
         return DataLedger()
 
 

@@ -18,6 +18,7 @@ from monarch_titan.checkpoints.folder.files import (
     step_of,
     verified,
 )
+from monarch_titan.checkpoints.folder.retention import holding
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved.look import find_run, own_step
 from monarch_titan.errors import ConfigError
@@ -63,7 +64,7 @@ def _from_bucket(url: str, step: int | None, new: RunFolder, say: Callable[[str]
     def intact_checkpoints(stored: StoredStep) -> dict[int, Path]:
         shutil.rmtree(new.transfers, ignore_errors=True)
         say(stored.announcement(stored.index.parts))
-        parts = stored.download(stored.index.parts, new.transfers, large=True)
+        parts = stored.download(stored.index.parts, new.transfers, lambda *_: True)
         for problem in stored.problems(stored.index.parts):
             skip(problem)
         return parts
@@ -84,7 +85,8 @@ def _from_step_folder(step_dir: Path, step: int | None, new: RunFolder) -> int:
         verified(step_dir, read=False)
     except CheckpointCorrupt as error:
         raise ConfigError(f"{step_dir} must be a whole checkpoint: {error}.") from error
-    _copy_checkpoint(step_dir, new.step_dir(0, step_of(step_dir)), {})
+    with holding([step_dir]):
+        _copy_checkpoint(step_dir, new.step_dir(0, step_of(step_dir)), {})
     if (run := RunFolder.of_step_dir(step_dir)) is not None:
         _copy_run_files(run, new)
     return step_of(step_dir)
@@ -99,8 +101,9 @@ def _from_run(run: RunFolder, step: int | None, new: RunFolder, say: Callable[[s
         steps = ", ".join(map(str, run.steps())) or "none"
         raise ConfigError(f"RUN_DIR must have a whole checkpoint{wanted}, got '{run.path}': its steps are {steps}.")
     copied: dict[str, Path] = {}
-    for replica, step_dir in point.step_dirs.items():
-        _copy_checkpoint(step_dir, new.step_dir(replica, point.step), copied)
+    with holding(point.step_dirs.values()):
+        for replica, step_dir in point.step_dirs.items():
+            _copy_checkpoint(step_dir, new.step_dir(replica, point.step), copied)
     _copy_run_files(run, new)
     return point.step
 

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import FIRST_MODEL
-from monarch_titan.checkpoints.folder.retention import KEEP, exempt_all
+from monarch_titan.checkpoints.folder.files import CONFIG, FIRST_MODEL
+from monarch_titan.checkpoints.folder.retention import KEEP, complete_steps, is_limited
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.released import moved_names
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan import installed, stored_options
 from monarch_titan.titan.hf import hub
@@ -28,23 +29,26 @@ __getattr__ = moved_names(__name__)
 
 
 def keep_checkpoints(config: MonarchTrainer.Config, run: RunFolder, previous: ResumePoint) -> list[str]:
-    """Protect the checkpoints that were written under a larger ``keep_latest_k`` from deletion. Returns notes.
+    """Return a note if the checkpoint was written under a larger ``keep_latest_k``, so that earlier steps stay.
 
-    Call it before the run's ``config.toml`` is replaced.
+    Steps before format 3 do not record their limit, and get a file ``KEEP``. So call this before the run's
+    ``config.toml`` is replaced.
     """
     if not previous.step:
         return []
     limit = installed.checkpoint_format(config).options.keep_latest_k
     before = stored_options.keep_latest_k(previous.config(), limit)
-    if not limit or 0 < before <= limit:
+    if not limit or is_limited(before, limit):
         return []
+    step_dirs = complete_steps(run.all_checkpoints())
     try:
-        steps = exempt_all(run.all_checkpoints())
+        for step_dir in step_dirs:
+            if not shared_files.exists(step_dir / CONFIG):
+                (step_dir / KEEP).touch()
     except OSError as error:
         raise ConfigError.must("dump_folder", "be writable", f"{error.filename!r}: {error.strerror}") from error
     option = installed.option_name("checkpoint.keep_latest_k")
-    note = f"the {len(steps)} checkpoints that were written with {option} = {before} stay until you delete them"
-    return [f"{note}, or their files {KEEP}"] if steps else []
+    return [f"the checkpoints that were written with {option} = {before} stay until you delete them"]
 
 
 def keep_special_inputs(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
@@ -92,6 +96,6 @@ def _first_model(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
 def recorded_model(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
     """Return the ``first_model.json`` of a checkpoint or of its run; empty if there is none."""
     for folder in (*previous.step_dirs.values(), run.path):
-        with contextlib.suppress(OSError, ValueError):
-            return json.loads((folder / FIRST_MODEL).read_text(encoding="utf-8"))
+        with contextlib.suppress(ValueError):
+            return json.loads(shared_files.read_file(folder / FIRST_MODEL) or b"")
     return {}

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import functools
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from monarch_titan.checkpoints.bucket.download import StoredStep
@@ -98,8 +97,7 @@ class SavedFiles:
                 for manifest in (each for each in read_manifests(step_dir) if name in each.files):
                     verify(step_dir, manifest, name)
             except CheckpointCorrupt as fault:
-                is_unreadable = isinstance(fault.__cause__, OSError) and fault.__cause__.errno != errno.ENOENT
-                if is_unreadable or self._downloads[step_dir / name] >= MAX_DOWNLOADS:
+                if self._downloads[step_dir / name] >= MAX_DOWNLOADS:
                     raise OSError(str(fault)) from fault
                 if isinstance(fault, FileDamaged) and is_large(fault.name):
                     self.damaged |= dict.fromkeys(self._links(step_dir, name), fault)
@@ -114,19 +112,28 @@ class SavedFiles:
                     links.append(path)
         return links
 
-    def require_intact(self, step_dir: Path, names: Iterable[str]) -> None:
+    def require_intact(self, step_dir: Path, names: Collection[str]) -> None:
         """Get and verify large files that this process is about to read. Raises CheckpointCorrupt, OSError."""
-        step = step_of(step_dir)
+        self.fetch(step_dir, names)
         for name in filter(is_large, names):
-            for content in (each for each in self.missing(step) if str(step_dir / name) in each.paths):
-                stored = self.stored[step]
-                file = File(size=content.size, sha256=content.sha256, shared=False)
-                if stored.bucket.get(step_dir / name, stored.name, file):
-                    self.damaged.pop(step_dir / name, None)
-                else:
-                    self.note_downloaded(step, [content], Outcome(damaged=[content.sha256]))
             if fault := self.examine(step_dir, name):
                 raise fault
+
+    def fetch(self, step_dir: Path, names: Collection[str]) -> None:
+        """Download those of a replica's files that only the bucket has. Raises CheckpointCorrupt, OSError."""
+        step = step_of(step_dir)
+        if (stored := self.stored.get(step)) is None:
+            return
+        for manifest in read_manifests(step_dir):
+            for name in manifest.files.keys() & names:
+                size, sha256 = manifest.files[name]
+                if sha256 not in stored.intact or not self._fault(step_dir, manifest, name):
+                    continue
+                if stored.bucket.get(step_dir / name, stored.name, File(size=size, sha256=sha256, shared=False)):
+                    self.damaged.pop(step_dir / name, None)
+                else:
+                    content = Content(size=size, sha256=sha256, paths=[str(step_dir / name)])
+                    self.note_downloaded(step, [content], Outcome(damaged=[sha256]))
 
     # Downloads -------------------------------------------------------------------------------------------------------
 

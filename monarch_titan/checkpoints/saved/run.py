@@ -18,6 +18,7 @@ from monarch_titan.checkpoints.bucket.layout import Index, step_name, steps_of
 from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.bucket.owner import UrlInUse
 from monarch_titan.checkpoints.bucket.run_bucket import OtherRun, RunBucket
+from monarch_titan.checkpoints.folder.announced import Announced
 from monarch_titan.checkpoints.folder.choice import (
     ResumePoint,
     for_replicas,
@@ -27,11 +28,12 @@ from monarch_titan.checkpoints.folder.choice import (
     read_config,
     set_aside,
 )
-from monarch_titan.checkpoints.folder.files import CONFIG, CheckpointCorrupt, RankManifest, step_of
-from monarch_titan.checkpoints.folder.history import History, Start, new_id
+from monarch_titan.checkpoints.folder.files import CONFIG, CheckpointCorrupt, RankManifest, is_positions, step_of
+from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable, Start, new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.checkpoints.saved.files import SavedFiles
 from monarch_titan.errors import ConfigError, reason_of
+from monarch_titan.runtime import shared_files
 from monarch_titan.titan import stored_options
 
 
@@ -49,7 +51,8 @@ class SavedRun:
         self.folder = folder
         self.saves = saves
         self.start = new_id()
-        self.remote = None if bucket is None else RunBucket(bucket, folder, self.start)
+        self.announced = Announced(folder)
+        self.remote = None if bucket is None else RunBucket(bucket, folder, self.start, self.announced)
         self.history = History()
         self.files = SavedFiles(folder)
         self._new_folder = False
@@ -67,7 +70,7 @@ class SavedRun:
         self._new_folder = not self.folder.steps()
         try:
             self.history = History() if self._new_folder else self.folder.history()
-        except OSError as error:
+        except HistoryUnreadable as error:
             if self.remote is not None:  # without a bucket, a new history loses nothing
                 cause = f"{reason_of(error)}: replace it with history.json of {self.remote.bucket.url}."
                 raise self._refusal("hold the run's history", cause) from error
@@ -76,6 +79,8 @@ class SavedRun:
         shutil.rmtree(self.folder.transfers, ignore_errors=True)  # of a start that was killed
         try:
             self.history = self.remote.compare(self.history, say, saves=self.saves)
+        except shared_files.Unreadable:
+            raise
         except OSError as error:
             self._outage = reason_of(error)
 
@@ -105,12 +110,15 @@ class SavedRun:
             return dataclasses.replace(point, notes=[note])
         try:
             return self._choose_with(bucket, point, step)
+        except shared_files.Unreadable:
+            raise
         except OSError as error:
             rule = f"be a bucket that can be downloaded to {self.folder.path}"
             raise bucket.refusal(rule, reason_of(error)) from error
 
     def choose_here(self, step: int | None = None) -> ResumePoint:
         """Return the result of ``choose`` without asking the bucket."""
+        self.announced.wait()  # one that stays away is gone
         usable_manifests = self.files.checker()
 
         def manifests_of(checkpoint: Path) -> list[RankManifest]:
@@ -128,18 +136,24 @@ class SavedRun:
     def _config_file(self, point: ResumePoint) -> Path | None:
         """Return the ``config.toml`` that describes a checkpoint, if any.
 
-        The file in the run's folder is preferred to the checkpoint's own, unless the start that wrote it did not know
-        this step.
+        That is the step's own, because the file in the run's folder can be edited. Before format 4, the run's file is
+        preferred, unless the start that wrote it did not know this step.
         """
         if not point.step:
             return None
-        stored = read_config(self.folder.config)
-        is_ours = bool(stored) and stored_options.saved_checkpoints(stored)
-        is_ours = is_ours and local_name(stored_options.checkpoint_location(stored)) == self.folder.checkpoint_name
-        files = [self.folder.config] if is_ours else []
         own = point.step_dirs[point.replicas[0]]
-        files.insert(0 if (point.step, own) in self._fetched else len(files), own / CONFIG)
-        return next((file for file in files if file.is_file()), None)
+        files = [own / CONFIG]
+        if self.describes_checkpoints():
+            is_first = not point.start and (point.step, own) not in self._fetched
+            files.insert(0 if is_first else 1, self.folder.config)
+        return next(filter(shared_files.exists, files), None)
+
+    def describes_checkpoints(self) -> bool:
+        """Return whether the run's ``config.toml`` is that of a start which has used these checkpoints."""
+        stored = read_config(self.folder.config)
+        if not (stored and stored_options.saved_checkpoints(stored)):
+            return False
+        return local_name(stored_options.checkpoint_location(stored)) == self.folder.checkpoint_name
 
     def _choose_with(self, bucket: Bucket, point: ResumePoint, wanted: int | None) -> ResumePoint:
         """Go back through the steps of the bucket until none can be better than the folder's ``point``."""
@@ -167,13 +181,14 @@ class SavedRun:
         usable = self.files.usable_replicas(step)
         parts = {replica: checkpoint for replica, checkpoint in stored.index.parts.items() if replica not in usable}
         staging = self.folder.transfers / f"{stored.name}.small"
-        folders = stored.download(parts, staging, large=False)
+        first = min(parts, default=0)  # the controller reads its positions
+        folders = stored.download(parts, staging, lambda replica, name: replica == first and is_positions(name))
         lines = stored.problems(parts)
         self.folder.store_history(self.history)  # a step without it would be another run
         for replica, folder in folders.items():
             target = self.folder.step_dir(replica, step)
             target.parent.mkdir(parents=True, exist_ok=True)
-            if target.exists():
+            if shared_files.exists(target):
                 aside = move_aside([target]).name
                 lines.append(f"{target.relative_to(self.folder.path)}: damaged, now in {aside}")
             shutil.move(folder, target)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from monarch_titan.control.events import Event, to_json
 from monarch_titan.control.folder.event_log import EVENTS, ends_within_a_line
+from monarch_titan.runtime import shared_files
 
 SEEN_BATCHES = re.compile(rb'"seen_batches": \[[^]]*]')
 """The field of a line that may differ between a rank's file and ``events.jsonl``."""
@@ -44,7 +45,8 @@ class EventBacklog:
 
 def merge_backlogs(folder: Path) -> None:
     """Append the events that ``events.jsonl`` lacks, in order of time, and remove the ranks' files."""
-    if not (files := list(folder.glob("hosts/*.events"))):
+    hosts = folder / "hosts"
+    if not (files := [hosts / name for name in shared_files.names_in(hosts) if name.endswith(".events")]):
         return
     log = folder / EVENTS
     times = {}

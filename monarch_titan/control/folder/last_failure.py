@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 
 
@@ -29,7 +30,7 @@ class LastFailure:
     def read(cls, path: Path) -> Self | None:
         """Return None if the file is missing or unreadable, because that must not keep a run from starting."""
         try:
-            return cls(**json.loads(path.read_bytes()))
+            return cls(**json.loads(shared_files.read_file(path) or b""))
         except (OSError, ValueError, TypeError):
             return None
 

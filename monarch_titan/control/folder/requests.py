@@ -1,37 +1,56 @@
-"""Requests of commands to a running job.
+"""Requests of commands to a running job, from any host that shares its folder.
 
-A lock file shows that the run is alive, and two files carry a command's request and answer. Files also work from other
-hosts that share the folder.
+Two files carry a request and its answer. The run deletes a request before it carries it out, and a command deletes one
+to withdraw it, so exactly one of them succeeds. That also shows whether a run is alive: it takes an empty request.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import json
 import logging
 import os
 import sys
+import threading
 import time
 import uuid
+from collections import Counter
 from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.control.folder import lock
 from monarch_titan.control.folder.event_log import EVENTS
 from monarch_titan.released import moved_names
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
-from monarch_titan.runtime.timeouts import ANSWER_SECONDS
+from monarch_titan.runtime.timeouts import ANSWER_SECONDS, SIGN_OF_LIFE_SECONDS
 
 logger = logging.getLogger(__name__)
 
 __getattr__ = moved_names(__name__)
 
-LOCK = "run.lock"
+LOCK = lock.LOCK
 
-# Interval at which a run checks for requests.
 POLL_SECONDS = 1.0
+"""Interval at which a run checks for requests."""
+
+ANSWER_POLL_SECONDS = 0.1
+
+PROBE = "ask-alive-"
+"""The beginning of the name of an empty request."""
+
+PROBES = {PROBE: "{}", "scale-alive-": '{"replicas": 0}'}
+"""Name -> content. The second is for 3c8985f, which takes only requests to scale, and refuses this one."""
+
+NO_ANSWER = "the run has taken the request, but its answer has not arrived: do not repeat it, and see the run's report"
+
+_served: Counter[Path] = Counter()
+"""The folders whose requests ``serve`` answers now."""
+
+_silent: set[tuple[Path, str, int]] = set()
+"""The folders that have given no sign of life, each with the text of its lock and the size of its events then."""
 
 
 class Refused(ValueError):
@@ -42,59 +61,142 @@ class InUse(Exception):
     """Another run is using the folder; the message names its process."""
 
 
+# Whether a run is alive ----------------------------------------------------------------------------------------------
+
+
 @contextlib.contextmanager
 def lock_folder(folder: Path, wait: float = 0) -> Generator[None]:
-    """Lock the folder for this run. Raises InUse if another run still holds the lock after ``wait`` seconds."""
-    lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
-    try:
-        try:
-            _acquire(lock, folder, wait)
-        except BlockingIOError:
-            raise InUse(f"process {os.read(lock, 20).decode() or 'unknown'}") from None
-        except OSError as error:  # some network file systems have no locks
-            logger.warning("%s cannot be locked (%s): make sure that no other run writes there", folder, error.strerror)
-        os.ftruncate(lock, 0)
-        os.pwrite(lock, str(os.getpid()).encode(), 0)
+    """Take the folder for this run. Raises InUse if another run is still alive after ``wait`` seconds."""
+    shared_files.exists(folder / LOCK)  # outlasts a short error
+    file = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, file)  # releases the locks, as exiting would
+        _wait_until_free(file, folder, wait)
+        _remove_old_requests(folder)
+        lock.write_text(file, lock.own_text())
+        stack.callback(_note_end, file, folder)
+        ended = threading.Event()
+        thread = threading.Thread(target=_show_life, args=(folder, ended), name="sign of life", daemon=True)
+        thread.start()
+        stack.callback(thread.join, POLL_SECONDS)  # the folder may hang
+        stack.callback(ended.set)
         yield
-    finally:
-        os.close(lock)  # releases the lock, as exiting would
 
 
-def _acquire(lock: int, folder: Path, wait: float) -> None:
+def require_still_ours(folder: Path) -> None:
+    """Raise InUse if another start has taken the folder at the same moment, on a host that does not see our locks."""
+    if lock.read_text(folder) not in ("", lock.own_text()):
+        raise InUse(lock.holder(folder))
+
+
+def _wait_until_free(file: int, folder: Path, wait: float) -> None:
     deadline = time.monotonic() + wait
     announced = False
-    while True:
-        try:
-            return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            if time.monotonic() >= deadline:
-                raise
+    while not _is_free(file, folder):
+        if time.monotonic() >= deadline:
+            raise InUse(lock.holder(folder))
         if not announced:
             announced = True
             print(f"waiting up to {wait:g} s for another controller to release {folder / LOCK}", file=sys.stderr)
         time.sleep(POLL_SECONDS)
 
 
-def is_running(folder: Path) -> bool:
-    """Whether a run holds the folder's lock."""
+def _is_free(file: int, folder: Path) -> bool:
     try:
-        lock = os.open(folder / LOCK, os.O_RDONLY)  # enough for a shared lock, and allowed to a colleague
-    except FileNotFoundError:
+        lock.acquire(file)
+    except BlockingIOError:
         return False
-    try:
-        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        return False
-    except OSError:  # locked, or locks are unsupported: then a request to a finished run times out
+    except OSError as error:  # some network file systems have no locks
+        logger.warning("%s cannot be locked: %s", folder, error.strerror)
+    if lock.has_ended(folder):
         return True
+    print(f"waiting up to {SIGN_OF_LIFE_SECONDS:g} s to see whether {lock.holder(folder)} is alive", file=sys.stderr)
+    return not _takes_probe(folder)
+
+
+def _remove_old_requests(folder: Path) -> None:
+    for name in shared_files.names_in(folder):
+        if name.startswith("ask-"):
+            with contextlib.suppress(OSError):
+                (folder / name).unlink()
+
+
+def _note_end(file: int, folder: Path) -> None:
+    with contextlib.suppress(OSError, InUse):  # the next start then waits for a sign of life
+        require_still_ours(folder)
+        lock.write_text(file, lock.own_text() + lock.ENDED)
+
+
+def _show_life(folder: Path, ended: threading.Event) -> None:
+    """Take the empty requests, also while the controller is busy. Refuse the others while nothing serves them."""
+
+    def refuse(question: object) -> str:
+        raise Refused(f"the run in {folder} is starting or ending: repeat the command later; {_how_to_stop(folder)}.")
+
+    while not ended.wait(POLL_SECONDS):
+        for request in _requests(folder):
+            if request.name.startswith(PROBE):
+                _withdraw(request)
+            elif not _served[folder.absolute()]:
+                _answer(request, refuse)
+
+
+def is_running(folder: Path) -> bool:
+    """Return whether a run is alive. Waits a little if its controller was killed on another host. Raises Unreadable."""
+    if lock.is_held(folder):
+        return True
+    if lock.has_ended(folder):
+        return False
+    state = folder, lock.read_text(folder), shared_files.size_of(folder / EVENTS) or 0
+    if state not in _silent and _takes_probe(folder):
+        return True
+    _silent.add(state)
+    return False
+
+
+def _takes_probe(folder: Path) -> bool:
+    """Return whether a controller takes a request that changes nothing. False if none can be written."""
+    probes: list[Path] = []
+    try:
+        with contextlib.suppress(OSError):
+            for name, content in PROBES.items():
+                probe = folder / f"{name}{uuid.uuid4().hex}.request"
+                write_atomically(probe, content)
+                probes.append(probe)
+        if names := {probe.name for probe in probes}:
+            _wait_until(lambda: not names <= set(shared_files.names_in(folder)), SIGN_OF_LIFE_SECONDS)
     finally:
-        os.close(lock)
+        withdrawn = [_withdraw(probe) for probe in probes]
+    return not all(withdrawn)
+
+
+def _wait_until(condition: Callable[[], bool], seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(ANSWER_POLL_SECONDS)
+
+
+def _withdraw(request: Path) -> bool:
+    """Delete a request. Returns False if the other side has done so."""
+    try:
+        request.unlink()
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
+    return True
+
+
+# Requests ------------------------------------------------------------------------------------------------------------
 
 
 def ask(folder: Path, question: dict[str, object]) -> str:
-    """Send a request to the run in the folder and return its answer. Raises Refused."""
-    if not (folder / EVENTS).is_file():
+    """Send a request to the run in the folder and return its answer. Raises Refused if it is not carried out."""
+
+    def is_over() -> bool:
+        return lock.has_ended(folder) and not lock.is_held(folder)
+
+    if not shared_files.exists(folder / EVENTS) and is_over():
         raise Refused(f"{folder} must be the dump_folder of a run.")
-    if not is_running(folder):
+    if is_over():
         raise Refused(f"the run in {folder} is over.")
     request = folder / f"ask-{uuid.uuid4().hex}.request"
     answer = request.with_suffix(".answer")
@@ -102,56 +204,63 @@ def ask(folder: Path, question: dict[str, object]) -> str:
         write_atomically(request, json.dumps(question))
     except OSError as error:
         raise Refused(f"a request cannot be written to {folder}: {error.strerror}; {_how_to_stop(folder)}.") from error
-    deadline = time.monotonic() + ANSWER_SECONDS
+
+    def has_answer() -> bool:
+        return answer.name in shared_files.names_in(folder)
+
     try:
-        while not answer.exists():
-            if not is_running(folder) and not answer.exists():
-                raise Refused(f"the run in {folder} has just ended.")
-            if time.monotonic() > deadline:
-                silence = f"the run in {folder} gave no answer within {ANSWER_SECONDS:g} s"
-                raise Refused(f"{silence}; {_how_to_stop(folder)}.")  # its answer may not fit on the disk
-            time.sleep(0.05)
-        reply = json.loads(answer.read_text(encoding="utf-8"))
+        _wait_until(lambda: has_answer() or is_over(), ANSWER_SECONDS)
     finally:
-        request.unlink(missing_ok=True)
-        answer.unlink(missing_ok=True)
+        is_withdrawn = _withdraw(request)
+    if is_withdrawn and is_over():
+        raise Refused(f"the run in {folder} has just ended.")
+    if is_withdrawn:
+        silence = f"the run in {folder} gave no answer within {ANSWER_SECONDS:g} s, and nothing was changed"
+        raise Refused(f"{silence}; {_how_to_stop(folder)}.")
+    _wait_until(lambda: has_answer() or is_over(), ANSWER_SECONDS)
+    if (text := shared_files.read_file(answer)) is None:  # it may not fit on the disk
+        return NO_ANSWER
+    _withdraw(answer)
+    reply = json.loads(text)
     if "refused" in reply:
         raise Refused(reply["refused"])
     return reply["answer"]
 
 
 def _how_to_stop(folder: Path) -> str:
-    pid = ""
-    with contextlib.suppress(OSError):
-        pid = (folder / LOCK).read_text(encoding="ascii", errors="replace")
-    return f"to stop the run, send SIGTERM to its controller, process {pid or 'unknown'} on the host that started it"
+    return f"to stop the run, send SIGTERM to its controller, {lock.holder(folder)}"
 
 
 async def serve(folder: Path, handle: Callable[[dict[str, Any]], str]) -> None:
-    """Answer new requests in the folder. Never returns.
+    """Answer the requests in a folder that ``lock_folder`` has taken. Never returns.
 
     Args:
         handle: carries out a request and returns a one-line answer, or raises Refused.
     """
-    for stale in folder.glob("ask-*"):
-        with contextlib.suppress(OSError):
-            stale.unlink()
-    while True:
-        with contextlib.suppress(OSError):  # the folder may be temporarily unreachable
-            for request in sorted(folder.glob("ask-*.request")):
-                # The request may have been withdrawn, or be unreadable.
-                with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+    _served[folder.absolute()] += 1
+    try:
+        while True:
+            for request in _requests(folder):
+                if not request.name.startswith(PROBE):
                     _answer(request, handle)
-        await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
+    finally:
+        _served[folder.absolute()] -= 1
+
+
+def _requests(folder: Path) -> list[Path]:
+    with contextlib.suppress(OSError):  # the folder may be temporarily unreachable
+        names = shared_files.names_in(folder, retry=False)
+        return [folder / name for name in names if name.startswith("ask-") and name.endswith(".request")]
+    return []
 
 
 def _answer(request: Path, handle: Callable[[dict[str, Any]], str]) -> None:
-    question = json.loads(request.read_text(encoding="utf-8"))
-    request.unlink()
-    try:
-        kind = "answer"
-        reply = handle(question)
-    except Refused as refused:
-        kind = "refused"
-        reply = str(refused)
-    write_atomically(request.with_suffix(".answer"), json.dumps({kind: reply}))
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # it may be withdrawn, or unreadable
+        question = json.loads(request.read_text(encoding="utf-8"))
+        request.unlink()
+        try:
+            reply = {"answer": handle(question)}
+        except Refused as refused:
+            reply = {"refused": str(refused)}
+        write_atomically(request.with_suffix(".answer"), json.dumps(reply))

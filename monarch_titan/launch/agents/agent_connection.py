@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import hmac
 import json
 import math
@@ -34,6 +35,7 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan.launch.agents.ownership import OWNER, is_copy
 from monarch_titan.released import moved_names
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import (
     CONNECT_SECONDS,
@@ -133,16 +135,23 @@ class ControllerEndpoint:
     """Job name -> the scheduler's job id."""
 
     @classmethod
-    def read(cls, folder: Path) -> ControllerEndpoint | None:
-        """Read the file in a run's folder; return None if it is missing, corrupt or copied from another run."""
-        if is_copy(folder):
+    def read(cls, folder: Path, *, retry: bool = True) -> ControllerEndpoint | None:
+        """Read the file in a run's folder. Raises OSError.
+
+        Returns None if it is missing, corrupt, another user's, or copied from another run.
+        """
+        if is_copy(folder, retry=retry):
             return None
         try:
-            saved = dict(json.loads((folder / HOSTS_FILE).read_text(encoding="utf-8")))
+            saved = dict(json.loads(shared_files.read_file(folder / HOSTS_FILE, retry=retry) or b""))
             token = saved.pop("word")
             return cls(token=token, **saved)
-        except (OSError, ValueError, TypeError, KeyError):
-            return None
+        except shared_files.Unreadable as error:
+            if error.errno != errno.EACCES:
+                raise
+        except (ValueError, TypeError, KeyError):
+            pass
+        return None
 
     async def connect(self) -> AgentConnection:
         """Connect to the controller, which must prove that it knows the token before we do. Raises OSError."""
@@ -190,7 +199,7 @@ class ControllerEndpoint:
     def is_removed(folder: Path) -> bool:
         """Return whether the file is missing, rather than unreachable."""
         try:
-            return folder.is_dir() and not (folder / HOSTS_FILE).exists()
+            return folder.is_dir() and not shared_files.exists(folder / HOSTS_FILE, retry=False)
         except OSError:
             return False
 

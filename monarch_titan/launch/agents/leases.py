@@ -17,6 +17,7 @@ from enum import Enum
 from pathlib import Path
 
 from monarch_titan.launch.agents.ownership import is_copy
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.tasks import run_in_thread, suspend_running_loop
 from monarch_titan.runtime.timeouts import LEASE_RENEWAL_SECONDS, LEASE_SECONDS
@@ -46,13 +47,15 @@ class Lease:
         """Return the leases in a run's folder; none if they were copied from another run."""
         if is_copy(folder):
             return []
-        sessions = {path.stem for state in LeaseState for path in folder.glob(f"hosts/*{state.value}")}
+        files = map(Path, shared_files.names_in(folder / "hosts"))
+        sessions = {file.stem for file in files if file.suffix in {state.value for state in LeaseState}}
         return [cls(folder, session) for session in sessions]
 
     @contextlib.contextmanager
     def held(self) -> Generator[None]:
         """Create the file and remove it on exit. On a full disk, the host trains without one."""
         try:
+            shared_files.refresh(self._paths[LeaseState.HELD].parent)
             self._paths[LeaseState.HELD].write_bytes(_stamp(busy=True))
             self._created = True
         except OSError as error:
@@ -65,6 +68,7 @@ class Lease:
     def renew(self, *, busy: bool = True) -> LeaseState | None:
         """Rewrite the file and return its state, or None if it was revoked. ``busy``: the host has unsaved work."""
         for state, path in self._paths.items():
+            shared_files.refresh(path.parent)  # or a renamed file would still open under its old name
             try:
                 with path.open("r+b") as file:
                     file.write(_stamp(busy=busy))
@@ -79,9 +83,8 @@ class Lease:
         """Return the content: None if there is no file, and empty if it cannot be read."""
         for path in self._paths.values():
             try:
-                return path.read_bytes()
-            except FileNotFoundError:
-                continue
+                if (content := shared_files.read_file(path, retry=False)) is not None:
+                    return content
             except OSError:
                 return b""
         return None
@@ -94,6 +97,7 @@ class Lease:
     def revoke(self) -> None:
         """Delete the file, which tells the host to kill its trainers."""
         for path in self._paths.values():
+            shared_files.refresh(path.parent)
             with contextlib.suppress(OSError):
                 path.unlink()
 
@@ -157,6 +161,6 @@ def keeping_hosts(folder: Path) -> Generator[None]:
 def starting_stamp(folder: Path) -> bytes:
     """Return a value that keeps changing while a controller is in ``keeping_hosts``."""
     try:
-        return (folder / STARTING).read_bytes()
+        return shared_files.read_file(folder / STARTING, retry=False) or b""
     except OSError:
         return b""

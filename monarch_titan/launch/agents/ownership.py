@@ -5,10 +5,12 @@ In a copy of the folder, ``hosts.json``, the leases and the records of Monarch's
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from pathlib import Path
 
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 
 OWNER = "hosts/owner.json"
@@ -18,17 +20,22 @@ agents of earlier versions could not read a ``hosts.json`` with more keys."""
 LIVE_RECORDS = ("hosts.json", "hosts/*.lease", "hosts/*.ending", "hosts/*.job", "hosts/*.stage")
 
 
-def is_copy(folder: Path) -> bool:
-    """Return whether a folder's records were made in another folder. False if an earlier version stored no owner."""
+def is_copy(folder: Path, *, retry: bool = True) -> bool:
+    """Return whether a folder's records were made in another folder. False if an earlier version stored no owner.
+
+    Raises OSError.
+    """
     try:
-        resolved, given = json.loads((folder / OWNER).read_text(encoding="utf-8"))
-    except (OSError, ValueError, TypeError):
+        paths = json.loads(shared_files.read_file(folder / OWNER, retry=retry) or b"")
+        found = (shared_files.read(Path(path), os.stat, retry=retry) for path in paths)
+        original = next(filter(None, found), None)  # a container may have only one of the two paths
+    except (ValueError, TypeError):
         return False
-    try:
-        # A container may have only one of the two paths.
-        return not folder.samefile(resolved if os.path.exists(resolved) else given)
-    except OSError:
-        return True
+    except shared_files.Unreadable as error:
+        if error.errno != errno.EACCES:
+            raise
+        return error.filename != str(folder / OWNER)  # a colleague's folder is not this one
+    return original is None or not os.path.samestat(original, folder.stat())
 
 
 def claim(folder: Path) -> None:

@@ -63,7 +63,7 @@ class Host:
             self.checked.set_result(checked)
 
     async def move(self, share: Path) -> Outcome:
-        """Let the agent upload or download a share of a checkpoint; implements ``checkpoints.bucket.transfers.Mover``."""
+        """Let the agent upload or download a share of a checkpoint; implements ``transfers.Mover``."""
         moved = self.moves[str(share)] = asyncio.get_running_loop().create_future()
         self.connection.send(move=str(share))
         await asyncio.wait([moved, self.lost], return_when=asyncio.FIRST_COMPLETED)

@@ -22,6 +22,7 @@ from monarch_titan.checkpoints.folder.files import SKIP_DATA, write_options
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan import installed
 from monarch_titan.titan.changed_defaults import RunDefaults, last_start
@@ -115,9 +116,9 @@ def checkpoint_options(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
 def _keep_config_of_0_3(run: RunFolder) -> None:
     """Back up a ``config.toml`` of TorchTitan 0.3 before a newer version replaces it, to allow a downgrade."""
     if versions.torchtitan() > 3:
+        text = shared_files.read_file(run.config) or b""
         with contextlib.suppress(OSError, ValueError):
-            text = run.config.read_text(encoding="utf-8")
-            if "checkpoint" in tomllib.loads(text):  # later versions have no such section
+            if "checkpoint" in tomllib.loads(text.decode("utf-8-sig")):  # later versions have no such section
                 write_atomically(run.path / CONFIG_OF_0_3, text)
 
 

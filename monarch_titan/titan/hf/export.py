@@ -34,6 +34,7 @@ from monarch_titan.checkpoints.folder.assets import TOKENIZER, saved_assets
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import PARTIAL, read_options
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
@@ -221,6 +222,7 @@ class Export:
         Args:
             progress: wraps the list of file numbers, for example in a progress bar.
         """
+        shared_files.wait_for(self.partial)  # rank 0 has made it
         reader = self._reader()
         stored = _weights(reader.read_metadata())
         convert = self._converter(stored)
@@ -368,6 +370,13 @@ def _weights(checkpoint: Metadata) -> dict[str, TensorStorageMetadata]:
         for name, stored in checkpoint.state_dict_metadata.items()
         if len(checkpoint.planner_data[name]) == 1 and isinstance(stored, TensorStorageMetadata)
     }
+
+
+def weight_files(checkpoint: Path) -> set[str]:
+    """Return the names of the large files that an export reads. Raises ConfigError if this torch is too old."""
+    metadata = Reader(checkpoint).read_metadata()
+    weights = _weights(metadata)
+    return {place.relative_path for index, place in metadata.storage_data.items() if index.fqn in weights}
 
 
 def _empty(stored: Mapping[str, TensorStorageMetadata], device: str) -> dict[str, torch.Tensor]:

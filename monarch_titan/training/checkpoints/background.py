@@ -25,13 +25,13 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.files import RankManifest, has_manifest
+from monarch_titan.checkpoints.folder.files import RankManifest, manifest_path
 from monarch_titan.checkpoints.folder.replacement import is_successor, replace_original, successor_of
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.control.reports import SaveStarted
 from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch
-from monarch_titan.runtime import tasks
+from monarch_titan.runtime import shared_files, tasks
 from monarch_titan.snapshots.slots import Written
 from monarch_titan.snapshots.snapshot import Snapshot, identity, is_plain
 from monarch_titan.training.checkpoints import save
@@ -104,7 +104,7 @@ class BackgroundSaves:
         A step is saved again if its state has changed without an inner step, as in an outer step after a resume.
         """
         self.wait()
-        return from_rank_0(lambda: successor_of(folder) if _is_complete(folder) else folder)
+        return from_rank_0(lambda: folder if _has_manifest(folder) is False else successor_of(folder))
 
     def start(self, step: int, folder: Path) -> None:
         """Start to save, after the save before has ended. A failure is reported, and its files are removed."""
@@ -179,7 +179,8 @@ class BackgroundSaves:
         def saver(replica: int, attempt: int) -> Saver:
             step_dir = context.folder_of(replica, folder)
             return Saver(
-                folder=step_dir, is_done=lambda: context.members.has_ended(replica, attempt) or _is_complete(step_dir)
+                folder=step_dir,
+                is_done=lambda: context.members.has_ended(replica, attempt) or bool(_has_manifest(step_dir)),
             )
 
         return Shares(
@@ -309,11 +310,11 @@ def _staged(snapshot: Snapshot, written: Future[Written], tensor: torch.Tensor) 
     return lambda: written.result().memory.tensor(written.result().blocks[index]).view(dtype).view(shape)
 
 
-def _is_complete(step_dir: Path) -> bool:
-    """Return whether a step's folder has a manifest. A failing disk fails the save later, and not the trainer here."""
+def _has_manifest(step_dir: Path) -> bool | None:
+    """Return whether a step's folder has a manifest, or None if the disk does not tell. Training must not wait here."""
     with contextlib.suppress(OSError):
-        return has_manifest(step_dir)
-    return False
+        return shared_files.exists(manifest_path(step_dir, 0), retry=False)
+    return None
 
 
 def _error_of(write: Callable[[], None], activity: Activity) -> OSError | None:

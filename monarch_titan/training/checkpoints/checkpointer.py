@@ -16,6 +16,7 @@ Only the final checkpoint is retried, for up to an hour.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 from collections.abc import Callable
@@ -29,7 +30,9 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import titan
+from monarch_titan.checkpoints.folder.choice import read_config
 from monarch_titan.checkpoints.folder.files import (
+    CONFIG,
     DATA_LAYOUT,
     read_manifest,
     read_options,
@@ -40,7 +43,7 @@ from monarch_titan.control.events import CodeWarning, ExportRefused, WriteFailed
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.stock import users_methods
-from monarch_titan.titan import installed
+from monarch_titan.titan import installed, stored_options
 from monarch_titan.titan.checkpoint_reader import load_alone
 from monarch_titan.titan.compat import forget_model_state, full_state, save_model
 from monarch_titan.titan.contract import Exporter
@@ -128,6 +131,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
     def join_loop(self, table: StateTable, saved: Saved, exporter: Exporter) -> None:
         """Load our parts of the state after TorchTitan has loaded its own, and include them in later checkpoints."""
         self.__saved = saved
+        self.__limits: dict[int, int] = {}
         self.__sync = saved.sync
         self.__exporter = exporter
         if not self.enable:
@@ -329,9 +333,19 @@ class ReplicaCheckpoints(titan.Checkpointer):
         TorchTitan's purge would also delete a user's duplicates of checkpoints, and count damaged checkpoints as kept.
         """
         if self.keep_latest_k > 0:
-            keep_before_spikes(Path(self.folder), self.__sync.steps_before_spikes())
-            for folder in retire(Path(self.folder), saved, self.keep_latest_k, self.keeps):
-                self.purge_queue.put(str(folder))
+            with contextlib.suppress(OSError):  # the next save tries again
+                keep_before_spikes(Path(self.folder), self.__sync.steps_before_spikes())
+                for folder in retire(Path(self.folder), saved, self.keep_latest_k, self.__limit_of):
+                    self.purge_queue.put(str(folder))
+
+    def __limit_of(self, step: int) -> int:
+        """Return the ``keep_latest_k`` that a step was saved with, or 0 if it is exempt."""
+        if self.keeps(step):
+            return 0
+        if step not in self.__limits:
+            stored = read_config(step_folder(Path(self.folder), step) / CONFIG)
+            self.__limits[step] = stored_options.keep_latest_k(stored, self.keep_latest_k)
+        return self.__limits[step]
 
     def __write_last(self, step: int, write: Callable[[], object], folder: Path) -> None:
         """Call ``write`` until it succeeds. Raises OSError at the deadline."""

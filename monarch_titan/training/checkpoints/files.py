@@ -1,11 +1,12 @@
 """The data files of one rank in a checkpoint: its own, and the shares of the state that all replicas have in common.
 
-Each replica writes one share, and makes hard links to the shares of the same rank of its peers. So the disk has them
-once, and yet every replica's folder is complete by itself: it can be copied, moved and deleted like any other.
+Up to ``MAX_SHARES`` replicas write one share each, and all make hard links to the shares of the same rank of their
+peers. So the disk has them once, and yet every replica's folder is complete by itself: it can be copied, moved and
+deleted like any other. With more replicas, the owner of share 0 also collects the data positions of all.
 
-A replica waits only for the owner of a share, and only until a deadline. It writes the share itself if the owner has
-failed, is late or has other bytes, or if links are not possible. Owners write before they wait, so no two replicas can
-wait for each other.
+A replica waits only until a deadline. It writes a share itself if the owner has failed, is late or has other bytes, or
+if links are not possible. Everything that a peer waits for is written before its writer waits for more than positions,
+and those are offered first. So no two replicas can wait for each other.
 """
 
 from __future__ import annotations
@@ -26,12 +27,15 @@ from typing import Any, BinaryIO, cast
 import torch
 import xxhash
 
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths, write_atomically
 from monarch_titan.runtime.timeouts import SHARE_WAIT_SECONDS
 from monarch_titan.snapshots.snapshot import as_bytes
 
 logger = logging.getLogger(__name__)
 
+MAX_SHARES = 8
+"""Each replica has a name for each share, so one share per replica would cost the square of the replicas."""
 WRITE_BYTES = 2**23
 SYNC_BYTES = 2**28
 """Bytes between two calls of fsync. A single fsync at the file's end could take so long that it looks like a hang."""
@@ -39,6 +43,8 @@ FIRST_POLL_SECONDS = 0.02
 LONGEST_POLL_SECONDS = 1.0
 NOTE = ".note"
 """Ending of the small files in which a rank tells its peers about its share and its data positions."""
+POSITIONS = "positions"
+ALL_POSITIONS = "all_positions"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -188,32 +194,61 @@ class Shares:
         for path in sorted(self.savers[self.own].folder.glob(f"__{self.rank}_*"), reverse=True):
             path.unlink()
 
+    @property
+    def _owners(self) -> list[int]:
+        """The index of the saver that writes each share. Ranks take turns, so that all hosts write about as much."""
+        count = min(len(self.savers), MAX_SHARES)
+        return [(self.rank * count + share) % len(self.savers) for share in range(count)]
+
+    @property
+    def _collector(self) -> int | None:
+        """The saver that passes on the positions of all, unless each saver reads the notes of all anyway."""
+        return self._owners[0] if len(self.savers) > MAX_SHARES else None
+
     def write(self, own: Sequence[Item], common: Sequence[Item]) -> list[tuple[File, Sequence[Item]]]:
         """Write or link all files, and return each with its items. Raises OSError."""
         small = [item for item in own if item.for_controller]
         large = [item for item in own if not item.for_controller]
         began = time.monotonic()
-        shares = divide(common, len(self.savers))
+        owners = self._owners
+        shares = divide(common, len(owners))
         files: list[tuple[File | None, Sequence[Item]]] = []
-        files.append((self._write_own_share(shares[self.own]), shares[self.own]))  # first: the peers wait for it
-        files.append((write_file(self._path(self.own, "0.distcp"), large, self.activity), large))
-        if small:
-            files.append((write_file(self._path(self.own, "0.positions"), small, self.activity), small))
+        try:
+            if self.own in owners:  # first: the peers wait for it
+                index = owners.index(self.own)
+                files.append((self._write_own_share(index, shares[index]), shares[index]))
+            files.append((write_file(self._path(self.own, "0.distcp"), large, self.activity), large))
+            if small:
+                files.append((write_file(self._path(self.own, "0.positions"), small, self.activity), small))
+        except OSError:
+            if self.own == self._collector:
+                self._tell(ALL_POSITIONS, pickled=None)
+            raise
         now = time.monotonic()
         deadline = now + min(max(SHARE_WAIT_SECONDS, 2 * (now - began)), self.longest_wait)
-        for index, items in enumerate(shares):
-            if index != self.own:
-                note = self._wait_for_note(index, deadline)
+        if self.own == self._collector:
+            notes = [self._wait_for_note(saver, POSITIONS, deadline) for saver in range(len(self.savers))]
+            self._tell(ALL_POSITIONS, pickled=[note["pickled"] for note in notes if note is not None])
+        for index, (owner, items) in enumerate(zip(owners, shares, strict=True)):
+            if owner != self.own:
+                note = self._wait_for_note(owner, f"share{index}", deadline)
+                if note is None and self.own not in owners:  # its own files do not tell how long a share takes
+                    note = self._wait_while_growing(owner, f"share{index}", now + self.longest_wait)
                 files.append((self._link(index, items, note) or self._write_share(index, items), items))
+        if self._collector is not None:
+            self._wait_for_note(self._collector, ALL_POSITIONS, deadline)
         return [(file, items) for file, items in files if file is not None]
 
     def offer_positions(self, positions: bytes) -> None:
         """Give the peers this rank's data positions. Call it before ``write``."""
-        self._tell("positions", pickled=base64.b64encode(positions).decode())
+        self._tell(POSITIONS, pickled=base64.b64encode(positions).decode())
 
     def offered_positions(self) -> list[bytes]:
         """Return the data positions that the peers have offered. Call it after ``write``, which waits for them."""
-        notes = (self._note(index, "positions") for index in range(len(self.savers)) if index != self.own)
+        collected = None if self._collector is None else self._note(self._collector, ALL_POSITIONS)
+        if collected is not None and collected["pickled"] is not None:
+            return list(map(base64.b64decode, collected["pickled"]))
+        notes = (self._note(index, POSITIONS) for index in range(len(self.savers)) if index != self.own)
         return [base64.b64decode(note["pickled"]) for note in notes if note is not None]
 
     def _path(self, saver: int, name: str) -> Path:
@@ -222,11 +257,11 @@ class Shares:
     def _write_share(self, index: int, items: Sequence[Item]) -> File | None:
         return write_file(self._path(self.own, f"share{index}.distcp"), items, self.activity) if items else None
 
-    def _write_own_share(self, items: Sequence[Item]) -> File | None:
+    def _write_own_share(self, index: int, items: Sequence[Item]) -> File | None:
         """Write this replica's share, then its note. A failed write also leaves a note, so that peers stop waiting."""
-        name = f"share{self.own}"
+        name = f"share{index}"
         try:
-            file = self._write_share(self.own, items)
+            file = self._write_share(index, items)
         except OSError:
             with contextlib.suppress(OSError):
                 self._path(self.own, f"{name}.distcp").unlink()  # makes room for the note
@@ -245,7 +280,7 @@ class Shares:
         link = self.savers[self.own].folder / file.name
         if note["contents"] == _contents(items):
             try:
-                os.link(self.savers[index].folder / file.name, link)
+                os.link(self.savers[self._owners[index]].folder / file.name, link)
                 sync_paths(link)
                 if link.stat().st_size == file.size:  # the peer may have failed since its note, and be trying again
                     return file
@@ -261,23 +296,34 @@ class Shares:
                 write_atomically(self._path(self.own, name + NOTE), json.dumps({"occasion": self.occasion, **values}))
 
     def _note(self, saver: int, name: str) -> dict[str, Any] | None:
-        """Return a peer's note of this save. Opening its folder clears NFS's cached "file not found"."""
+        """Return a peer's note of this save, or None if this host sees none yet."""
         path = self._path(saver, name + NOTE)
         try:
-            os.close(os.open(path.parent, os.O_RDONLY))
-            note = json.loads(path.read_bytes())
+            note = json.loads(shared_files.read_file(path, retry=False) or b"")
         except (OSError, ValueError):
             return None
         return note if note["occasion"] == self.occasion else None
 
-    def _wait_for_note(self, saver: int, deadline: float) -> dict[str, Any] | None:
-        """Return a peer's note about its share, or None once the peer has ended or the deadline has passed."""
+    def _wait_for_note(self, saver: int, name: str, deadline: float) -> dict[str, Any] | None:
+        """Return a peer's note, or None once the peer has ended or the deadline has passed."""
         pause = FIRST_POLL_SECONDS
         while True:
             over = self.savers[saver].is_done() or time.monotonic() > deadline
-            if (note := self._note(saver, f"share{saver}")) is not None or over:
+            if (note := self._note(saver, name)) is not None or over:
                 return note
             time.sleep(pause := min(1.2 * pause, LONGEST_POLL_SECONDS))
+
+    def _wait_while_growing(self, saver: int, name: str, deadline: float) -> dict[str, Any] | None:
+        """Return a peer's note about its share, or None once that file stands still or the deadline has passed."""
+        last_size = None
+        with contextlib.suppress(OSError):
+            while (size := shared_files.size_of(self._path(saver, f"{name}.distcp"), retry=False)) != last_size:
+                last_size = size
+                if note := self._wait_for_note(saver, name, min(time.monotonic() + SHARE_WAIT_SECONDS, deadline)):
+                    return note
+                if time.monotonic() > deadline:
+                    break
+        return None
 
 
 def discard(folder: Path) -> None:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_folder
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.training.context import ReplicaContext
@@ -85,6 +86,7 @@ def _try_link(claim: Path, folder: Path, context: ReplicaContext, deadline: floa
             ended = replica == context.replica or context.members.has_ended(replica, attempt)
             return False if ended or time.monotonic() > deadline else None
         if (source := context.folder_of(replica, folder)) != folder:
+            shared_files.refresh(source)
             link_folder(source, folder)
     except (OSError, ValueError):
         return False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import pickle
 import shutil
 from collections.abc import Sequence
@@ -21,6 +20,7 @@ from monarch_titan.checkpoints.folder.files import (
 )
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.data_positions import KnownPositions
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths, write_atomically
 from monarch_titan.titan.local_text import MANIFEST
 from monarch_titan.training.checkpoints.files import File
@@ -55,7 +55,6 @@ class ManifestWriter:
         self._options = options
         self._known = known
         self._run_files = _read_run_files(RunFolder(run), options) if rank == 0 else {}
-        """Read now, because a user may edit them for the next start."""
         self._last: LoaderStates = {}
 
     def write(self, folder: Path, capture: Capture, files: Sequence[File], offered: Sequence[bytes]) -> None:
@@ -101,11 +100,10 @@ class ManifestWriter:
 
 def _read_run_files(run: RunFolder, options: dict[str, Any]) -> dict[str, bytes]:
     """Return the run's files that each step has, by their names there."""
-    paths = {CONFIG: run.config, FIRST_MODEL: run.first_model, **asset_files(run.assets)}
+    shared_files.refresh(run.assets)
+    config = run.started_config if shared_files.exists(run.started_config) else run.config
+    paths = {CONFIG: config, FIRST_MODEL: run.first_model, **asset_files(run.assets)}
     if MANIFEST in options:
         paths[DATA_FILES] = run.data_manifests / options[MANIFEST]
-    contents = {}
-    for name, path in paths.items():
-        with contextlib.suppress(FileNotFoundError):  # a missing file must not prevent checkpoints
-            contents[name] = path.read_bytes()
-    return contents
+    contents = {name: shared_files.read_file(path) for name, path in paths.items()}
+    return {name: each for name, each in contents.items() if each is not None}  # a missing one prevents no checkpoint

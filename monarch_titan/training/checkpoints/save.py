@@ -24,6 +24,7 @@ from torch.distributed.tensor import DTensor
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.files import manifest_path
+from monarch_titan.runtime import shared_files
 from monarch_titan.snapshots.snapshot import identity, is_plain
 from monarch_titan.training.checkpoints.files import File, Item, Shares
 from monarch_titan.training.checkpoints.rank_values import DATALOADER, RankPlan, hash_of, index_in_state, separate
@@ -163,6 +164,7 @@ class _Writer(dcp.FileSystemWriter):
     def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
         """Remove the remains of an earlier save. No rank writes before all have done so."""
         with self._shares.activity.on_disk():
+            shared_files.refresh(self._folder)  # the controller may have moved the step of this name aside
             self._folder.mkdir(parents=True, exist_ok=True)
             for name in (manifest_path(Path(), dist.get_rank()), ".metadata"):
                 (self._folder / name).unlink(missing_ok=True)

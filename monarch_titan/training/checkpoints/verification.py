@@ -15,6 +15,7 @@ from monarch_titan.checkpoints.folder.files import (
     read_manifest,
     verify,
 )
+from monarch_titan.runtime import shared_files
 from monarch_titan.training.progress import Phase, Progress
 
 THREADS = 4
@@ -48,6 +49,7 @@ def files_of_rank(folder: Path, rank: int, ranks: int) -> list[tuple[RankManifes
 
 def _first_fault(folder: Path, progress: Progress) -> FileDamaged | None:
     try:
+        shared_files.wait_for(manifest_path(folder, 0))  # the controller has seen it
         files = files_of_rank(folder, dist.get_rank(), dist.get_world_size())
     except CheckpointCorrupt as error:
         return FileDamaged(manifest_path(folder, 0).name, f"or another manifest is not usable: {error}")

@@ -18,9 +18,11 @@ from tests.support import ROOT
 MOUNTS = "MONARCH_TITAN_NFS_MOUNTS"
 """Variable that is set in the guest, to the folder that holds the mounts ``a`` and ``b``."""
 
+KERNEL = ROOT / "build/programs/linux"
+
 NEEDED = {
     "/usr/bin/qemu-system-x86_64": "qemu-system-x86",
-    "/vmlinuz": "linux-image-amd64",
+    KERNEL / ".ready": "the kernel that make programs unpacks",
     "/usr/share/doc/busybox-static": "busybox-static",
     "/usr/sbin/rpc.nfsd": "nfs-kernel-server",
 }
@@ -61,6 +63,10 @@ def run_on_nfs(command, tmp_path, seconds):
     return TIMED_OUT, f"{output}\nThe guest was ended after {seconds} s. Its console:\n{console}"
 
 
+def _kernel():
+    return next(KERNEL.glob("boot/vmlinuz-*"))
+
+
 def _script(command):
     variables = {
         MOUNTS: "/run",
@@ -77,8 +83,8 @@ def _script(command):
 
 def _pack_first_files(folder):
     """Write the archive that the kernel starts from: guest.sh, BusyBox, and the modules in the order of loading."""
-    version = Path("/vmlinuz").resolve().name.removeprefix("vmlinuz-")
-    command = ["/sbin/modprobe", "--set-version", version, "--show-depends", "--all", *MODULES]
+    version = _kernel().name.removeprefix("vmlinuz-")
+    command = ["/sbin/modprobe", "--dirname", KERNEL, "--set-version", version, "--show-depends", "--all", *MODULES]
     lines = subprocess.check_output(command, text=True, timeout=30).splitlines()
     modules = dict.fromkeys(line.split()[1] for line in lines if line.startswith("insmod"))
     files = {f"modules/{number:02}.ko": module for number, module in enumerate(modules)}
@@ -99,7 +105,7 @@ def _boot(folder, seconds):
         *("setpriv", "--pdeathsig", "KILL"),  # ends the guest even if this process is killed
         *("qemu-system-x86_64", "-accel", "tcg", "-cpu", "Nehalem", "-m", "3G", "-no-reboot"),
         *("-nodefaults", "-nic", "none", "-display", "none", "-serial", "stdio"),
-        *("-kernel", "/vmlinuz", "-initrd", "initrd"),
+        *("-kernel", _kernel(), "-initrd", "initrd"),
         *("-append", "console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests tsc=reliable"),
         *("-virtfs", "local,path=/,mount_tag=machine,security_model=none,multidevs=remap,readonly=on"),
         *("-virtfs", "local,path=.,mount_tag=test,security_model=none"),

@@ -21,7 +21,6 @@ from torchtitan.components.checkpointer import CheckpointManager
 from monarch_titan.checkpoints.folder.choice import (
     ResumePoint,
     for_replicas,
-    ledger,
     newest,
     newest_worth_keeping,
     set_aside,
@@ -33,6 +32,7 @@ from monarch_titan.checkpoints.folder.files import (
     positions_path,
     step_folder,
 )
+from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved.run import SavedRun
@@ -228,7 +228,7 @@ def test_retention_deletes_the_remains_of_saves_and_nothing_else_that_lacks_a_ma
             (step_folder(folder, step) / name).touch()
     manifest_path(save(folder, 60), 0).write_text("{")
     assert not is_half_written(save(folder, 70))
-    deleted = sorted(path.name for path in retire(folder, 80, 5, lambda _: False))
+    deleted = sorted(path.name for path in retire(folder, 80, 5, lambda _: 5))
     assert deleted == ["step-10.deleted", "step-20.deleted", "step-30.deleted"]
 
 
@@ -248,7 +248,7 @@ def test_data_goes_on_where_whoever_read_it_has_saved_last(folders):
     save(reader, 20, positions={1: {20: "c"}, 0: {20: "d"}})
     save(reader, 30, positions={1: {30: "too late"}})
     found = ledger(folders, newest(folders, 20))
-    assert found.left_by(1) == {0: {0: {10: "a", 20: "d"}, 1: {10: "a", 20: "d"}}, 1: {0: {20: "c"}, 1: {20: "c"}}}
+    assert found.left_by(1) == {0: {0: {20: "d"}, 1: {20: "d"}}, 1: {0: {20: "c"}, 1: {20: "c"}}}
     assert found.for_launch(0, running={0, 1}).keys() == {0}
 
 

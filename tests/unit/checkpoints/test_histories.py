@@ -1,10 +1,14 @@
 """Random histories of what users do to runs. No run may lose a saved step, or take one from another.
 
 The test knows each step's ancestry, and judges only by files and objects. ``make soak-histories`` plays 1,000.
+
+The folders are on the imitation of NFS. The controller, the ranks, the host that moves files and the user's commands
+each have their own caches, and the judge has none.
 """
 
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import random
@@ -14,13 +18,15 @@ from dataclasses import dataclass
 import pytest
 
 from monarch_titan.checkpoints.bucket.download import download_weights
+from monarch_titan.checkpoints.bucket.mover import move_share
 from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.folder.files import read_options, verified
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.saved.branch import branch
 from monarch_titan.checkpoints.saved.look import look
 from monarch_titan.errors import ConfigError
-from tests.support.buckets import Folder, unreachable
+from tests.support.buckets import Folder, Host, unreachable
+from tests.support.file_systems.imitation import Imitation
 
 HISTORIES = int(os.environ.get("MONARCH_TITAN_HISTORIES", "10"))
 ACTIONS = 25
@@ -40,11 +46,35 @@ class Saved:
     lr: float
 
 
+class Hosts:
+    """The hosts that share the folders. A call comes from the controller's unless a block says otherwise."""
+
+    def __init__(self, imitation):
+        self.named = imitation.host
+        self.advance = imitation.advance
+        self._numbers = itertools.count()
+
+    def new(self):
+        """A host without any cached name."""
+        return self.named(f"new {next(self._numbers)}")
+
+
+class Mover(Host):
+    def __init__(self, hosts):
+        super().__init__()
+        self._hosts = hosts
+
+    async def move(self, share):
+        with self._hosts.named("mover"):
+            return move_share(share)
+
+
 class Place(Folder):
     """A folder, and what its user believes about it."""
 
-    def __init__(self, path, url):
-        super().__init__(path, url and Bucket(url))
+    def __init__(self, path, url, hosts):
+        self._hosts = hosts
+        self.settle(path, url and Bucket(url))
         self.trains = False
         self.head = None
         """The step that it has last loaded or saved."""
@@ -53,16 +83,23 @@ class Place(Folder):
         self.stash = None
         """Its files, head, home and options on the cluster that it has left."""
 
+    def settle(self, path, bucket):
+        with self._hosts.new():
+            Folder.__init__(self, path, bucket)
+        self.hosts = [Mover(self._hosts)]
+
     @property
     def url(self):
         return self.bucket and self.bucket.url
 
     def contents(self):
-        return {path: path.read_bytes() for path in self.path.rglob("*") if path.is_file()}
+        with self._hosts.new():
+            return {path: path.read_bytes() for path in self.path.rglob("*") if path.is_file()}
 
 
 class Users:
-    def __init__(self, root, seed, store, monkeypatch):
+    def __init__(self, root, seed, store, monkeypatch, hosts):
+        self.hosts = hosts
         self.root = root
         self.dice = random.Random(seed)
         self.store = store
@@ -90,11 +127,12 @@ class Users:
             others = {each: each.contents() for each in self.places if each is not place}
             indexes = self.indexes()
             action(place)
+            self.hosts.advance(self.dice.choice([0, 0, 0, 5, 40]))
             assert {each: each.contents() for each in others} == others
             self.judge_bucket(indexes, place if action == self.train else None)
 
     def new_place(self, url):
-        self.places.append(Place(self.new_path(), url))
+        self.places.append(Place(self.new_path(), url, self.hosts))
         return self.places[-1]
 
     def new_path(self):
@@ -103,8 +141,9 @@ class Users:
     # Judging ---------------------------------------------------------------------------------------------------------
 
     def step_in(self, part):
-        verified(part)
-        return self.saved[read_options(part)["number"]]
+        with self.hosts.new():
+            verified(part)
+            return self.saved[read_options(part)["number"]]
 
     def indexes(self):
         """Return the step behind each index in the bucket, after verifying all its objects."""
@@ -179,15 +218,11 @@ class Users:
             step = (place.head.step if place.head else 0) + self.dice.randint(1, 2)
             place.head = Saved(step, place.head, str(place.path), len(self.saved), place.lr)
             self.saved.append(place.head)
-            place.save(
-                step,
-                replicas=[0],
-                members=1,
-                state=str(place.head.number),
-                options={"number": place.head.number, "lr": place.lr},
-            )
-            for old in retire(place.run.checkpoints(0), step, KEEP, lambda _: False):
-                shutil.rmtree(old)
+            options = {"number": place.head.number, "lr": place.lr}
+            with self.hosts.named("ranks"):
+                place.save(step, replicas=[0], members=1, state=str(place.head.number), options=options)
+                for old in retire(place.run.checkpoints(0), step, KEEP, lambda _: KEEP):
+                    shutil.rmtree(old)
             if place.url and self.dice.random() < 0.8:
                 self.upload(place)
 
@@ -230,39 +265,44 @@ class Users:
 
     def copy(self, place):
         copy = self.new_place(place.url)
-        shutil.copytree(place.path, copy.path, dirs_exist_ok=True, copy_function=shutil.copyfile)
+        with self.hosts.new():
+            shutil.copytree(place.path, copy.path, dirs_exist_ok=True, copy_function=shutil.copyfile)
         copy.head = place.head
         copy.home = place.home
         copy.lr = place.lr
 
     def move(self, place):
         self.kill(place)
-        Folder.__init__(place, place.path.rename(self.new_path()), place.bucket)
+        with self.hosts.new():
+            place.settle(place.path.rename(self.new_path()), place.bucket)
 
     def edit(self, place):
         """Add a comment to config.toml, and give all files other times, as a restored backup has."""
-        with place.run.config.open("a") as file:
-            file.write("# a note\n")
-        for path in sorted(place.path.rglob("*")):
-            os.utime(path, (0, self.dice.randrange(2**31)))
+        with self.hosts.new():
+            with place.run.config.open("a") as file:
+                file.write("# a note\n")
+            for path in sorted(place.path.rglob("*")):
+                os.utime(path, (0, self.dice.randrange(2**31)))
 
     def lose(self, place):
         self.kill(place)
         self.forget_owner(place)
-        place.lose()
+        with self.hosts.new():
+            place.lose()
         place.head = None
 
     def other_cluster(self, place, lr=None):
         """Run the same command on a second cluster, whose disk keeps its own folder under the same path."""
         self.kill(place)
         self.forget_owner(place)
-        left = place.path.rename(self.new_path()), place.head, place.home, place.lr
-        if place.stash is None:
-            place.path.mkdir()
-            place.head = None
-        else:
-            files, place.head, place.home, place.lr = place.stash
-            files.rename(place.path)
+        with self.hosts.new():
+            left = place.path.rename(self.new_path()), place.head, place.home, place.lr
+            if place.stash is None:
+                place.path.mkdir()
+                place.head = None
+            else:
+                files, place.head, place.home, place.lr = place.stash
+                files.rename(place.path)
         place.stash = left
         place.lr = lr or place.lr
         self.start(place)
@@ -274,7 +314,7 @@ class Users:
         new = self.new_place(self.dice.choice(URLS))
         source = self.dice.choice([place.path, place.url or place.path])
         before = place.contents()
-        with contextlib.suppress(ConfigError):  # it has no step
+        with contextlib.suppress(ConfigError), self.hosts.named("login"):  # it may have no step
             new.head = self.step_in(new.step_dir(branch(source, None, new.path, print)))
         assert new.head == (place.head if source == place.path else self.uploaded.get(source, new.head))
         self.start(new)
@@ -283,14 +323,14 @@ class Users:
     def read(self, place):
         """Use the URL for validate, export, and a start with checkpoint.load_only."""
         self.store.changes.clear()
-        reader = Place(self.new_path(), place.url)
+        reader = Place(self.new_path(), place.url, self.hosts)
         with look(reader.run, place.url or "") as point:
             assert reader.start(saves=False).step == point.step
         reader.stop()
         if point.step:
             part, _ = download_weights(place.url, None, self.new_path(), print)
             assert self.step_in(part) == self.step_in(reader.step_dir(point.step))
-        assert self.store.changes == []
+        assert self.store.lasting_changes() == []
 
 
 def descent(ancestor, step):
@@ -304,4 +344,5 @@ def descent(ancestor, step):
 
 @pytest.mark.parametrize("seed", range(HISTORIES))
 def test_no_run_loses_a_step_or_takes_one_from_another(tmp_path, store, monkeypatch, seed):
-    Users(tmp_path, seed, store, monkeypatch).play()
+    with Imitation(tmp_path) as imitation:
+        Users(tmp_path, seed, store, monkeypatch, Hosts(imitation)).play()

@@ -24,8 +24,8 @@ def test_newest_step_is_uploaded_with_each_content_once_and_its_index_last(here,
     started, uploaded = here.upload()
     name = name_of(bucket, 10)
     contents = {*here.files(10, 0).values(), *here.files(10, 1).values()}
-    assert sorted(store.changes[:-1]) == sorted(f"{name}/{hashlib.sha256(each).hexdigest()}" for each in contents)
-    assert store.changes[-1] == f"{name}.json"
+    assert sorted(store.changes[:-2]) == sorted(f"{name}/{hashlib.sha256(each).hexdigest()}" for each in contents)
+    assert store.changes[-2:] == [f"{name}.json", "history.json"], "a rule of expiry takes the history last"
     assert started.bytes == uploaded.bytes == sum(map(len, contents))
     assert (uploaded.step, uploaded.url) == (10, f"s3://runs/a/{name}")
     assert here.upload() == []
@@ -208,7 +208,7 @@ def test_same_folder_on_a_new_cluster_applies_the_limit_to_its_earlier_steps(her
 
 def test_deleted_mark_leaves_the_bucket_too_but_not_one_that_a_user_has_put_there(here, bucket):
     def retired_here():
-        return [path.name for path in retire(here.run.checkpoints(0), 15, 1, lambda step: False)]
+        return [path.name for path in retire(here.run.checkpoints(0), 15, 1, lambda step: 1)]
 
     here.start(keep=1)
     bucket.write(f"{name_of(bucket, 10)}/KEEP", "")

@@ -119,7 +119,7 @@ def test_run_of_0_1_0_keeps_its_tokenization_and_a_new_one_has_that_of_transform
 
 def left(run, saving, keep=2):
     folder = run / "replica_0/checkpoint"
-    for path in retire(folder, saving, keep, lambda _: False):
+    for path in retire(folder, saving, keep, lambda _: keep):
         shutil.rmtree(path)
     return sorted(path.name for path in folder.iterdir())
 

@@ -7,6 +7,7 @@ import errno
 import fcntl
 import json
 import os
+import socket
 import threading
 
 import pytest
@@ -81,8 +82,8 @@ def test_run_that_does_not_answer_is_told_so(tmp_path, capsys, monkeypatch):
     with requests.lock_folder(tmp_path):
         assert main(["scale", str(tmp_path), "3"]) == 2
     assert (
-        f"gave no answer within 0.1 s; to stop the run, send SIGTERM to its controller, process {os.getpid()} "
-        in capsys.readouterr().err
+        f"gave no answer within 0.1 s, and nothing was changed; to stop the run, send SIGTERM to its controller, "
+        f"process {os.getpid()} on {socket.gethostname()}." in capsys.readouterr().err
     )
     assert not list(tmp_path.glob("ask-*")), "the question is withdrawn"
 

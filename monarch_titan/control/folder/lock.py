@@ -1,0 +1,131 @@
+"""The file ``run.lock``: its locks, and its text, which names the controller and says whether that has ended.
+
+A held lock proves that a run is alive. A free one proves nothing, because some file systems keep locks to one host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import re
+import socket
+import struct
+from pathlib import Path
+from typing import BinaryIO
+
+from monarch_titan.control.folder.event_log import EVENTS
+from monarch_titan.runtime import shared_files
+
+LOCK = "run.lock"
+
+ENDED = ", ended"
+
+HOLDER = re.compile(r"(\d+) on (\S*)")
+"""The text while a controller runs. Before 0.5.0, it was only the process id, and stayed after the end."""
+
+F_OFD_GETLK = 36
+F_OFD_SETLK = 37
+"""Linux's record locks that belong to an open file, as ``flock`` does. Not every build of Python names them."""
+
+WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+
+LAST_EVENT_BYTES = 2**16
+
+
+def acquire(lock: int) -> None:
+    """Lock the open file. Raises BlockingIOError if another run has it, and OSError if there are no locks.
+
+    GPFS shares only record locks between hosts, and releases before 0.5.0 know only ``flock``, so a run holds both.
+    """
+    with contextlib.suppress(OSError):
+        fcntl.flock(lock, fcntl.LOCK_UN)
+    if _has_flock(lock):
+        raise BlockingIOError
+    try:
+        fcntl.fcntl(lock, F_OFD_SETLK, WHOLE_FILE)
+    except (BlockingIOError, PermissionError):
+        raise BlockingIOError from None
+    except OSError:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    else:
+        with contextlib.suppress(OSError):  # where both kinds are one, the record lock may stand in its way
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def _has_flock(lock: int) -> bool:
+    try:
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(lock, fcntl.LOCK_UN)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def is_held(folder: Path) -> bool:
+    """Return whether this host sees a lock of a run. Raises Unreadable."""
+
+    def test(path: Path) -> bool:
+        with path.open("rb") as file:  # enough to test locks, and allowed to a colleague
+            return _has_record_lock(file) or _has_flock(file.fileno())
+
+    return bool(shared_files.read(folder / LOCK, test))
+
+
+def _has_record_lock(file: BinaryIO) -> bool:
+    with contextlib.suppress(OSError):
+        return struct.unpack_from("h", fcntl.fcntl(file, F_OFD_GETLK, WHOLE_FILE))[0] != fcntl.F_UNLCK
+    return False
+
+
+def own_text() -> str:
+    """Return the text that names this process."""
+    return f"{os.getpid()} on {socket.gethostname()}"
+
+
+def write_text(lock: int, text: str) -> None:
+    """Replace the text in place, because the locks belong to the file. Raises OSError."""
+    os.pwrite(lock, text.encode(), 0)
+    os.ftruncate(lock, len(text.encode()))
+    with contextlib.suppress(OSError):
+        os.fsync(lock)  # other hosts see only what has reached the server
+
+
+def read_text(folder: Path) -> str:
+    """Return the text; empty if no run has started in the folder. Raises Unreadable."""
+    return (shared_files.read_file(folder / LOCK) or b"").decode(errors="replace").strip()
+
+
+def holder(folder: Path) -> str:
+    """Return the words for the folder's last controller. Raises Unreadable."""
+    text = read_text(folder).removesuffix(ENDED)
+    return f"process {text}" if HOLDER.fullmatch(text) else f"process {text or 'unknown'} on the host that started it"
+
+
+def has_ended(folder: Path) -> bool:
+    """Return whether the last controller has certainly ended, given that its lock is free. Raises Unreadable."""
+    text = read_text(folder)
+    if not text or text.endswith(ENDED):
+        return True
+    if match := HOLDER.fullmatch(text):
+        return match[2] == socket.gethostname() and _is_gone(int(match[1]))
+    return shared_files.read(folder / EVENTS, _ends_with_run_finished) is not False
+
+
+def _is_gone(pid: int) -> bool:
+    """Return whether a process has exited. Its parent may not have waited for it yet."""
+    try:
+        status = Path(f"/proc/{pid}/stat").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    return status.rpartition(b") ")[2].startswith(b"Z")
+
+
+def _ends_with_run_finished(events: Path) -> bool:
+    with events.open("rb") as file:
+        file.seek(max(0, os.fstat(file.fileno()).st_size - LAST_EVENT_BYTES))
+        last_line = file.read().rstrip().rpartition(b"\n")[2]
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        return json.loads(last_line)["event"] == "run_finished"
+    return False

@@ -1,0 +1,141 @@
+"""Reads files that another host may have written. "I cannot see it" must not become "it is not there".
+
+A client of NFS remembers for up to a minute which names a folder has, and which it lacks. Opening the folder makes it
+ask the server again, so these functions do that first. A file is absent only if that fresh lookup says so. Any other
+error is retried, and then raised as ``Unreadable``.
+
+Some file systems keep their caches whatever is opened. If a writer has announced a file, ``wait_for`` outlasts those.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+from monarch_titan.runtime.timeouts import READ_RETRY_SECONDS, VISIBLE_SECONDS
+
+T = TypeVar("T")
+
+ABSENT = (FileNotFoundError, NotADirectoryError)
+
+POLL_SECONDS = 0.25
+
+MOUNTS = Path("/proc/self/mounts")
+
+
+class Unreadable(OSError):
+    """The file system does not tell what a file or a folder holds, or whether it exists."""
+
+    def __str__(self) -> str:
+        return f"{self.filename} cannot be read: {self.strerror}"
+
+
+def refresh(folder: Path) -> None:
+    """Make this host forget what it knows about a folder and its names. The read that follows reports any error."""
+    folder = folder.absolute()
+    if not _open(folder.parent):  # the folder itself may be new, or another one under the same name
+        refresh(folder.parent)
+    _open(folder)
+
+
+def _open(path: Path) -> bool:
+    """Open and close a path. Returns False if this host takes it for absent."""
+    try:
+        os.close(os.open(path, os.O_RDONLY))
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
+    return True
+
+
+def refresh_content(path: Path) -> None:
+    """Make this host see what others have appended to a file that it holds open."""
+    _open(path)
+
+
+def read(path: Path, reader: Callable[[Path], T], *, retry: bool = True) -> T | None:
+    """Return ``reader(path)``, or None if the path is absent. Raises Unreadable.
+
+    Args:
+        retry: false for a caller that polls anyway.
+    """
+    deadline = time.monotonic() + (READ_RETRY_SECONDS if retry else 0)
+    while True:
+        refresh(path.parent)
+        try:
+            return reader(path)
+        except ABSENT:
+            return None
+        except OSError as error:
+            if isinstance(error, PermissionError | IsADirectoryError) or time.monotonic() >= deadline:
+                raise Unreadable(error.errno, error.strerror or str(error), str(path)) from error
+        time.sleep(POLL_SECONDS)
+
+
+def read_file(path: Path, *, retry: bool = True) -> bytes | None:
+    """Return a file's content, or None if it is absent. Raises Unreadable."""
+    return read(path, Path.read_bytes, retry=retry)
+
+
+def names_in(folder: Path, *, retry: bool = True) -> list[str]:
+    """Return the sorted names in a folder; none if it is absent. Raises Unreadable."""
+    return sorted(read(folder, os.listdir, retry=retry) or [])
+
+
+def exists(path: Path, *, retry: bool = True) -> bool:
+    """Return whether a file or a folder exists. Raises Unreadable."""
+    return read(path, os.stat, retry=retry) is not None
+
+
+def has_size(path: Path, size: int) -> bool | None:
+    """Return whether a file has a size, or None if it is absent. Raises Unreadable.
+
+    The right size costs one ``stat``, because a large job has hundreds of thousands of files in a step.
+    """
+    with contextlib.suppress(OSError):
+        if path.stat().st_size == size:
+            return True
+    found = size_of(path)
+    return None if found is None else found == size
+
+
+def size_of(path: Path, *, retry: bool = True) -> int | None:
+    """Return a file's present size, or None if it is absent. Raises Unreadable."""
+    return read(path, _size_when_opened, retry=retry)
+
+
+def _size_when_opened(path: Path) -> int:
+    with path.open("rb") as file:
+        return os.fstat(file.fileno()).st_size
+
+
+def file_system_of(path: Path) -> str:
+    """Return the type of the file system that holds a path, as in ``/proc/mounts``; empty if that is unknown."""
+    kind = ""
+    longest = 0
+    with contextlib.suppress(OSError):
+        resolved = path.resolve()
+        for line in MOUNTS.read_text(encoding="utf-8", errors="replace").splitlines():
+            _, point, each, *_ = line.split(" ")
+            mount = Path(point.replace("\\040", " "))
+            if resolved.is_relative_to(mount) and len(mount.parts) >= longest:  # a later mount hides an earlier one
+                kind = each
+                longest = len(mount.parts)
+    return kind
+
+
+def wait_for(path: Path, since: float | None = None) -> bool:
+    """Wait for a file that its writer has announced, and return whether it has appeared. Raises Unreadable.
+
+    Args:
+        since: the ``time.monotonic`` of the announcement; by default, now.
+    """
+    deadline = (time.monotonic() if since is None else since) + VISIBLE_SECONDS
+    while not exists(path):
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_SECONDS)
+    return True
