@@ -28,6 +28,7 @@ BENCHES = [
     "control_plane",
     "controller_load",
     "growth",
+    "storage",
     "compare",
     "recovery",
     "faults",

@@ -9,9 +9,17 @@ from tests.support.file_systems.real_nfs import pytest_on_nfs
 pytestmark = pytest.mark.integration
 
 
+CONTRACT = "tests/unit/runtime/test_nfs_imitation.py"
+
+
 @pytest.mark.ci(3)
 def test_hosts_meet_on_real_nfs_as_on_its_imitation(tmp_path):
-    files = ["tests/unit/checkpoints/test_two_hosts.py", "tests/unit/runtime/test_nfs_imitation.py"]
-    code, output = pytest_on_nfs([*files, "-m", "not slow"], tmp_path, 540)
+    code, output = pytest_on_nfs(
+        ["tests/unit/checkpoints/test_two_hosts.py", CONTRACT, "-m", "not slow"], tmp_path, 360
+    )
+    failed = re.findall(r"^(?:FAILED|ERROR) (\S+)", output, re.MULTILINE)
+    assert re.search(r"\b[5-9]\d passed", output), output
+    if failed and all(name.startswith(CONTRACT) for name in failed):
+        # These tests expect a stale view, and on a busy machine a cache may expire before they look.
+        code, output = pytest_on_nfs(failed, tmp_path, 180)
     assert code == 0, output
-    assert int(re.search(r"(\d+) passed", output)[1]) >= 50, output

@@ -2,7 +2,7 @@
 
 This code serves both the end of a run and ``monarch-titan export``. It reads checkpoints of any number of ranks, one
 tensor at a time, or one layer at a time if TorchTitan's adapter joins tensors. The weights are written to safetensors
-files of about 2 GB, and only one file is in memory at a time. LoRA adapters are added to their weights.
+files of about 2 GB, as soon as they are converted. LoRA adapters are added to their weights.
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from safetensors import SafetensorError
-from safetensors.torch import save_file
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
@@ -46,6 +44,7 @@ from monarch_titan.titan.hf.backend import REPLACED_EXPERTS, is_backend
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import complete, for_transformers, write_json
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
+from monarch_titan.titan.hf.safetensors_writer import write_safetensors
 from monarch_titan.titan.hf.transformers_config import try_describe
 from monarch_titan.titan.inspection import InspectionFailed, inspecting
 from monarch_titan.titan.local_text import SPECIAL_INPUTS
@@ -229,15 +228,9 @@ class Export:
         files = _divide(stored, convert)
         names = [f"model-{number:05}-of-{len(files):05}.safetensors" for number in range(1, len(files) + 1)]
         for number in progress(list(range(rank, len(files), ranks))):
-            tensors: dict[str, torch.Tensor] = {}
-            for unit in files[number]:
-                tensors |= convert(_read(reader, {name: stored[name] for name in unit.stored}))
-            try:
-                save_file(tensors, self.partial / names[number], {"format": "pt"})
-            except SafetensorError as error:
-                raise OSError(one_line(error)) from error
-            # Flush the file here: rank 0, which finishes the export, cannot flush the writes of another host.
-            sync_paths(self.partial / names[number])
+            planned = {name: tensor for unit in files[number] for name, tensor in unit.converted.items()}
+            units = (convert(_read(reader, {name: stored[name] for name in unit.stored})) for unit in files[number])
+            write_safetensors(self.partial / names[number], planned, (item for unit in units for item in unit.items()))
         if rank == 0:
             write_json(self.partial / INDEX, _index(dict(zip(names, files, strict=True))))
 
@@ -250,8 +243,6 @@ class Export:
         if self.weights_only:
             (self.partial / "config.json").unlink(missing_ok=True)
             record_routing(self.checkpoint, self.partial)
-        for weights in self.partial.glob("*.safetensors"):
-            shutil.copymode(self.partial / INDEX, weights)  # safetensors makes them readable by the owner only
         sync_paths(*self.partial.rglob("*"), self.partial)  # or a power loss could leave the names without contents
         for old_file in self.folder.glob("*.safetensors*"):
             old_file.unlink()
@@ -405,8 +396,8 @@ class _Unit:
     """Weights that are converted together."""
 
     stored: list[str]
-    sizes: dict[str, int]
-    """The size of each weight in bytes, by its name in ``transformers``."""
+    converted: dict[str, torch.Tensor]
+    """The weights without their values, by their names in ``transformers``."""
 
 
 def _divide(stored: Mapping[str, TensorStorageMetadata], convert: Convert) -> list[list[_Unit]]:
@@ -414,10 +405,10 @@ def _divide(stored: Mapping[str, TensorStorageMetadata], convert: Convert) -> li
     files: list[list[_Unit]] = [[]]
     free_bytes = FILE_BYTES
     for tensors in _units(_empty(stored, "meta"), convert):
-        unit = _Unit(stored=list(tensors), sizes={name: tensor.nbytes for name, tensor in convert(tensors).items()})
-        if not unit.sizes:
+        unit = _Unit(stored=list(tensors), converted=convert(tensors))
+        if not unit.converted:
             continue  # transformers does not use these weights
-        free_bytes -= (size := sum(unit.sizes.values()))
+        free_bytes -= (size := sum(tensor.nbytes for tensor in unit.converted.values()))
         if free_bytes < 0 and files[-1]:
             files.append([])
             free_bytes = FILE_BYTES - size
@@ -427,8 +418,8 @@ def _divide(stored: Mapping[str, TensorStorageMetadata], convert: Convert) -> li
 
 def _index(files: Mapping[str, list[_Unit]]) -> dict[str, Any]:
     """Return the safetensors index, which maps each weight to its file."""
-    sizes = {name: size for units in files.values() for unit in units for name, size in unit.sizes.items()}
-    weight_map = {name: file for file, units in files.items() for unit in units for name in unit.sizes}
+    sizes = {name: each.nbytes for units in files.values() for unit in units for name, each in unit.converted.items()}
+    weight_map = {name: file for file, units in files.items() for unit in units for name in unit.converted}
     return {"metadata": {"total_size": sum(sizes.values())}, "weight_map": weight_map}
 
 

@@ -4,6 +4,7 @@ import hashlib
 import os
 import threading
 
+import fsspec
 import pytest
 
 from monarch_titan.checkpoints.bucket import objects
@@ -48,3 +49,26 @@ def test_failed_transfer_stops_the_others(bucket, tmp_path):
         with pytest.raises(BucketError, match="another transfer has failed"):
             move(tmp_path / "a", "step", file)
     assert bucket.sizes() == {}
+
+
+def test_client_is_built_anew_after_an_error_and_so_reads_renewed_credentials(monkeypatch):
+    keys = {"valid": "monday"}
+
+    class Client(fsspec.AbstractFileSystem):
+        def __init__(self, **options):
+            super().__init__(**options)
+            self.key = keys["valid"]
+
+        def cat_file(self, path):
+            if self.key != keys["valid"]:
+                raise OSError("The token has expired.")
+            return self.key.encode()
+
+    monkeypatch.setitem(objects.PACKAGES, "s3", "fsspec")
+    monkeypatch.setattr(fsspec, "filesystem", lambda scheme, **options: Client(**options))
+    bucket = objects.Bucket("s3://runs/a")
+    assert bucket.read("a") == b"monday"
+    keys["valid"] = "tuesday"
+    with pytest.raises(OSError, match="expired"):
+        bucket.read("a")
+    assert bucket.read("a") == b"tuesday"

@@ -32,11 +32,8 @@ def test_empty_folder_gets_the_newest_step_with_its_hard_links(here, elsewhere, 
     assert not list(elsewhere.path.rglob("*.distcp")), "the hosts download them"
     elsewhere.start()  # which continues an interrupted download
     assert elsewhere.events[0].url.startswith("s3://runs/a/step-10.")
-    assert (
-        elsewhere.events[0].bytes
-        == elsewhere.hosts[0].bytes
-        == 200 + (here.step_dir(10, 1) / "data-0.pickle").stat().st_size
-    )
+    positions = (here.step_dir(10, 1) / "data-0.pickle").stat().st_size  # the controller gets those of replica 0
+    assert elsewhere.events[0].bytes == elsewhere.hosts[0].bytes == 200 + positions
     assert [elsewhere.files(10, replica) for replica in (0, 1)] == [here.files(10, replica) for replica in (0, 1)]
     assert [path.name for path in elsewhere.step_dir(10).iterdir() if path.stat().st_nlink > 1] == ["__0_0.distcp"]
     assert not elsewhere.step_dir(5).exists()

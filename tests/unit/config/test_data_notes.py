@@ -9,6 +9,8 @@ import pytest
 
 from monarch_titan.config.data import list_data
 from monarch_titan.config.loader import load
+from monarch_titan.config.notes import notes
+from monarch_titan.runtime import shared_files
 from tests.support.chats import PLAIN, listed, write_rows
 from tests.support.published import edit_config, save_model
 
@@ -73,3 +75,11 @@ def test_lora_on_a_model_that_has_never_ended_an_answer_gets_a_warning(tmp_path,
     path = write_rows(tmp_path / "rows.jsonl", [{"prompt": "Where?", "completion": "Here."}])
     warnings = listed(model, path, f"torchtitan.lora.rank={rank}").warnings
     assert ["end its answers with <end>" in each for each in warnings] == ([True] if warns else [])
+
+
+@pytest.mark.parametrize(("kind", "is_noted"), [("fuse.rclone", True), ("nfs4", False)])
+def test_checkpoints_on_a_mounted_bucket_get_a_note(tmp_path, monkeypatch, kind, is_noted):
+    (tmp_path / "mounts").write_text(f"a / ext4 rw 0 0\nb /my\\040runs {kind} rw 0 0\nc /my fuse.gcsfuse rw 0 0\n")
+    monkeypatch.setattr(shared_files, "MOUNTS", tmp_path / "mounts")
+    config = load("llama3_debug", "checkpoint.enable=true", "dump_folder='/my runs/a'")
+    assert any("is on a mounted bucket (fuse.rclone)" in note for note in notes(config)) == is_noted

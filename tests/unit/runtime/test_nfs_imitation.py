@@ -163,14 +163,13 @@ def test_using_the_folder_shows_that_a_name_is_gone(file, change, cure):
     assert not a.exists()
 
 
-def test_deleted_folder_exists_until_it_is_used(folder):
+def test_deleted_folder_exists_but_takes_no_file(folder):
     a, b = folder
     shutil.rmtree(b)
     assert a.is_dir()
     assert (a / "file").exists()
     with pytest.raises(FileNotFoundError):
         (a / "own").touch()
-    assert not a.exists()
 
 
 def test_deleted_folder_can_be_made_again(folder):

@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 import transformers
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save
 from torch.distributed.checkpoint.api import CheckpointException
 from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
 from torchtitan.models.gpt_oss.config_registry import gpt_oss_debugmodel
@@ -19,14 +19,17 @@ from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
 
 from monarch_titan import upstream
+from monarch_titan.checkpoints.folder import files as checkpoint_files
 from monarch_titan.checkpoints.folder.choice import newest_step_dir
 from monarch_titan.checkpoints.folder.files import step_folder
+from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.cli import main
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.hf import export
 from monarch_titan.titan.hf.export import Export, require_exportable
 from monarch_titan.titan.hf.hugging_face import find_experts, for_transformers
+from monarch_titan.titan.hf.safetensors_writer import write_safetensors
 from tests.support import ROOT
 
 RELEASED = ROOT / "tests/integration/released_run.tar.xz"
@@ -196,3 +199,34 @@ def test_damaged_part_is_left_for_another_replicas(run):
     part, ignored = newest_step_dir(folders)
     assert part == step_folder(folders[1], 8)
     assert ignored == ["replica_0/checkpoint/step-8: __0_0.distcp has changed since it was written"]
+
+
+@pytest.fixture
+def shared_run(tmp_path):
+    """Two replicas, whose weights are in common files and whose optimizer states are in their own."""
+    with tarfile.open(RELEASED.with_name("released_float8_jobs.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path / "between_replicas/run"
+
+
+def test_only_files_with_weights_are_verified_and_the_step_stays_meanwhile(shared_run, tmp_path, monkeypatch):
+    def note(path, sha256=checkpoint_files._sha256):
+        if path.suffix == ".distcp":
+            read.add(path.name)
+            assert retire(path.parents[1], 99, 1, lambda _: 1) == []
+        return sha256(path)
+
+    read = set()
+    monkeypatch.setattr(checkpoint_files, "_sha256", note)
+    monkeypatch.chdir(shared_run.parent)
+    assert main(["export", "run", "-o", str(tmp_path / "model")]) == 0
+    assert read == {"__0_share0.distcp", "__0_share1.distcp"}
+    assert (shared_run / "replica_0/checkpoint/step-8/__0_0.distcp").exists() and not any(shared_run.rglob("KEEP*"))
+
+
+def test_file_is_that_of_the_library_for_any_types_and_shapes(tmp_path):
+    tensors = {"a": torch.rand(3).bfloat16(), "b": torch.rand(()), "c": torch.ones(2, 0), "d": torch.arange(5) > 2}
+    write_safetensors(tmp_path / "own", tensors, reversed(tensors.items()))
+    assert (tmp_path / "own").read_bytes() == save(tensors, {"format": "pt"})
+    with pytest.raises(ValueError, match="b is missing"):
+        write_safetensors(tmp_path / "own", tensors, [(name, tensors[name]) for name in "acd"])
