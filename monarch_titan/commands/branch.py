@@ -22,7 +22,7 @@ from monarch_titan.errors import ConfigError
 def branch(options: argparse.Namespace) -> int:
     """Begin a new run at a step of another run.
 
-    That run is only read, and may be training.
+    That run stays as it is, and may be training.
     """
     from monarch_titan.checkpoints.saved import branch as branches
 

@@ -1,4 +1,4 @@
-"""Makes the folder of a new run from one step of another, which is only read."""
+"""Makes the folder of a new run from one step of another, which stays as it is."""
 
 from __future__ import annotations
 
