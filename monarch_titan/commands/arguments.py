@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import codecs
 import contextlib
+import errno
 import itertools
 import locale
 import os
@@ -51,8 +52,11 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
         return fail(error, 2)
     except RunFailed as failure:
         return fail(failure, 1)
-    except Unreadable as error:
-        return fail(f"{error}. Repeat the command once the file system has recovered.", 1)
+    except OSError as error:
+        if not isinstance(error, Unreadable) and error.errno not in (errno.EIO, errno.ESTALE):
+            raise
+        advice = " Repeat the command once the file system has recovered." if error.errno != errno.EACCES else ""
+        return fail(f"{error}.{advice}", 1)
     except (ImportError, AttributeError) as error:  # importing an incompatible version raises either
         if (message := versions.explain(error)) is None:
             raise

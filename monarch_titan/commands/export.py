@@ -77,7 +77,7 @@ def _export_run(run: Path, options: argparse.Namespace, holds: contextlib.ExitSt
     point = own_step(found, options.step)
     if (file := point.config_file or _first_config(run)) is None:
         raise ConfigError(f"{run} must be the dump_folder of a run, or the folder of one of its steps.")
-    config = _exportable(file, point.step_dir) if point.step else None  # refuse before the large files are read
+    config = _exportable_of_run(file, found, point.step_dir) if point.step else None  # refuse before the long reads
     with _console().status(COMPARING):
         checkpoint, ignored = newest_step_dir(found.all_checkpoints(), options.step, hold_and_verify)
     for line in ignored:
@@ -92,9 +92,22 @@ def _export_run(run: Path, options: argparse.Namespace, holds: contextlib.ExitSt
     if any(folder.glob("*.safetensors")):
         raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
     if checkpoint != point.step_dir:
-        config = _exportable(own_step(found, step_of(checkpoint)).config_file or file, checkpoint)
+        config = _exportable_of_run(own_step(found, step_of(checkpoint)).config_file or file, found, checkpoint)
     name = str(checkpoint.relative_to(run))
     _carry_out(_planned(config, checkpoint, name, folder, options), name)
+
+
+def _exportable_of_run(file: Path, run: RunFolder, checkpoint: Path | None) -> Any:
+    """Load a step's configuration or, if that no longer loads, the run's, in which a user can name a renamed module.
+
+    The step's record of its model still refuses another one.
+    """
+    try:
+        return _exportable(file, checkpoint)
+    except ConfigError:
+        if file == run.config or not shared_files.exists(run.config):
+            raise
+    return _exportable(run.config, checkpoint)
 
 
 def _export_url(url: str, options: argparse.Namespace) -> None:
@@ -159,6 +172,7 @@ def _exportable(file: Path, checkpoint: Path | None) -> Any:
     """Load a run's configuration with a step's files. Raises ConfigError if its model cannot be exported."""
     from monarch_titan.config.writer import load_for_export
 
+    shared_files.read_file(file)  # outlasts a short error
     with upstream.quiet_libraries():
         config = load_for_export(file, checkpoint)
     from monarch_titan.titan.hf.export import require_exportable

@@ -133,7 +133,7 @@ def logs(options: argparse.Namespace) -> int:
     folder = _run_folder(options)
     replica, rank = ("*" if number is None else number for number in (options.replica, options.rank))
     chosen = f"replica_{replica}/rank_{rank}.log"
-    if not options.follow and not any(folder.glob(chosen)):
+    if not options.follow and not shared_files.require(folder, lambda run: any(run.glob(chosen))):
         raise ConfigError(f"{folder} has no log {chosen}.")
     try:
         for line in lines(folder, chosen, lambda: options.follow and requests.is_running(folder)):

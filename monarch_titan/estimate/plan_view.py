@@ -134,7 +134,7 @@ def _storage_lines(job: Plan) -> Iterator[str]:
     if job.loading:
         yield (
             f"all hosts then read {_size(job.loading_bytes)}, at {job.loading_bytes / job.loading / 1e9:,.0f} GB/s "
-            f"together; a host reads its {_size(job.loading_bytes / job.hosts)} twice if its page cache is smaller"
+            f"together; twice that if a host's page cache cannot hold its {_size(job.loading_bytes / job.hosts)}"
         )
     hosts = job.hosts
     rate = job.checkpoint_bytes / hosts / job.transfer

@@ -110,7 +110,9 @@ async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> in
 async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] | None:
     """Connect to the controller; return None if there is none at the moment."""
     try:
-        if (endpoint := ControllerEndpoint.read(folder, retry=False)) is None:
+        with shared_files.without_retries():
+            endpoint = ControllerEndpoint.read(folder)
+        if endpoint is None:
             return None
         return await endpoint.connect(), endpoint
     except NotOurController as error:

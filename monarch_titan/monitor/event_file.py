@@ -35,9 +35,8 @@ class EventFile:
     """
 
     def __init__(self, path: Path, *, merge_steps: bool = True) -> None:
-        shared_files.refresh(path.parent)
         self._path = path
-        self._file = path.open("rb")
+        self._file = shared_files.require(path, lambda path: path.open("rb"))
         self._merge_steps = merge_steps
         self._partial_line = b""
         self._seen_batches = SeenBatches()

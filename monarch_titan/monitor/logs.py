@@ -79,7 +79,7 @@ def lines(run_dir: Path, pattern: str, keep_following: Callable[[], bool]) -> It
     with contextlib.closing(EventFile(RunFolder(run_dir).events, merge_steps=False)) as file:
         while True:
             more = keep_following()  # checked before reading, so that the last lines are not missed
-            for path in run_dir.glob(pattern):
+            for path in shared_files.require(run_dir, lambda folder: list(folder.glob(pattern))):
                 if path not in logs:
                     logs[path] = _Log(path)
             for event in file.new():
@@ -96,7 +96,9 @@ class _Log:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._file = _rotated_files(path)[0].open(encoding="utf-8", errors="replace")
+        self._file = shared_files.require(
+            path, lambda log: _rotated_files(log)[0].open(encoding="utf-8", errors="replace")
+        )
         self._replica, self._rank = (int(name.rpartition("_")[2]) for name in (path.parent.name, path.stem))
         self._time = 0.0
         self._partial_line = ""

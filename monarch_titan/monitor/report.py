@@ -22,6 +22,7 @@ from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, paragraph, skip_op
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
+from monarch_titan.runtime.shared_files import Unreadable
 from monarch_titan.titan.changed_defaults import without_version
 from monarch_titan.titan.stored_options import overrides_to_resume
 
@@ -52,6 +53,8 @@ def report(run_dir: Path, console: Console) -> int:
     path = RunFolder(run_dir).events
     try:
         summary = RunSummary.read(path)
+    except Unreadable:
+        raise
     except OSError as error:
         return _usage_error(f"RUN_DIR must be the dump folder of a run: {path}: {error.strerror}.")
     if summary.started is None:

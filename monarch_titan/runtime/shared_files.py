@@ -10,9 +10,10 @@ Some file systems keep their caches whatever is opened. If a writer has announce
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import TypeVar
 
@@ -26,12 +27,14 @@ POLL_SECONDS = 0.25
 
 MOUNTS = Path("/proc/self/mounts")
 
+_retries = contextvars.ContextVar("retries", default=True)
+
 
 class Unreadable(OSError):
     """The file system does not tell what a file or a folder holds, or whether it exists."""
 
     def __str__(self) -> str:
-        return f"{self.filename} cannot be read: {self.strerror}"
+        return f"{self.filename} cannot be accessed: {self.strerror}"
 
 
 def refresh(folder: Path) -> None:
@@ -56,38 +59,52 @@ def refresh_content(path: Path) -> None:
     _open(path)
 
 
-def read(path: Path, reader: Callable[[Path], T], *, retry: bool = True) -> T | None:
-    """Return ``reader(path)``, or None if the path is absent. Raises Unreadable.
+@contextlib.contextmanager
+def without_retries() -> Generator[None]:
+    """Let this thread's reads fail at once, because it polls anyway, or because training may be waiting."""
+    token = _retries.set(False)
+    try:
+        yield
+    finally:
+        _retries.reset(token)
 
-    Args:
-        retry: false for a caller that polls anyway.
-    """
-    deadline = time.monotonic() + (READ_RETRY_SECONDS if retry else 0)
+
+def read(path: Path, reader: Callable[[Path], T]) -> T | None:
+    """Return ``reader(path)``, or None if the path is absent. Raises Unreadable."""
+    try:
+        return require(path, reader)
+    except ABSENT:
+        return None
+
+
+def require(path: Path, reader: Callable[[Path], T]) -> T:
+    """Return ``reader(path)``. Raises Unreadable, or one of ``ABSENT``."""
+    deadline = time.monotonic() + (READ_RETRY_SECONDS if _retries.get() else 0)
     while True:
         refresh(path.parent)
         try:
             return reader(path)
-        except ABSENT:
-            return None
+        except (*ABSENT, Unreadable):
+            raise
         except OSError as error:
             if isinstance(error, PermissionError | IsADirectoryError) or time.monotonic() >= deadline:
                 raise Unreadable(error.errno, error.strerror or str(error), str(path)) from error
         time.sleep(POLL_SECONDS)
 
 
-def read_file(path: Path, *, retry: bool = True) -> bytes | None:
+def read_file(path: Path) -> bytes | None:
     """Return a file's content, or None if it is absent. Raises Unreadable."""
-    return read(path, Path.read_bytes, retry=retry)
+    return read(path, Path.read_bytes)
 
 
-def names_in(folder: Path, *, retry: bool = True) -> list[str]:
+def names_in(folder: Path) -> list[str]:
     """Return the sorted names in a folder; none if it is absent. Raises Unreadable."""
-    return sorted(read(folder, os.listdir, retry=retry) or [])
+    return sorted(read(folder, os.listdir) or [])
 
 
-def exists(path: Path, *, retry: bool = True) -> bool:
+def exists(path: Path) -> bool:
     """Return whether a file or a folder exists. Raises Unreadable."""
-    return read(path, os.stat, retry=retry) is not None
+    return read(path, os.stat) is not None
 
 
 def has_size(path: Path, size: int) -> bool | None:
@@ -102,9 +119,9 @@ def has_size(path: Path, size: int) -> bool | None:
     return None if found is None else found == size
 
 
-def size_of(path: Path, *, retry: bool = True) -> int | None:
+def size_of(path: Path) -> int | None:
     """Return a file's present size, or None if it is absent. Raises Unreadable."""
-    return read(path, _size_when_opened, retry=retry)
+    return read(path, _size_when_opened)
 
 
 def _size_when_opened(path: Path) -> int:

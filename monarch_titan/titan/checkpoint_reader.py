@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import warnings
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -12,6 +14,7 @@ from torch.distributed.checkpoint.metadata import Metadata
 
 from monarch_titan import versions
 from monarch_titan.errors import ConfigError
+from monarch_titan.runtime import shared_files
 
 VERSION = "torchtitan_version"
 """The key, recorded with the options, of TorchTitan's minor version. Checkpoints of 0.3 do not have it."""
@@ -29,7 +32,8 @@ class Reader(FileSystemReader):
         """Return the metadata. Raises ConfigError if this torch is too old for it."""
         if self._cached_metadata is None:
             try:
-                self._cached_metadata = super().read_metadata(*args, **kwargs)
+                read = functools.partial(super().read_metadata, *args, **kwargs)
+                self._cached_metadata = shared_files.require(Path(self.path, ".metadata"), lambda _: read())
             except ValueError as error:
                 # torch 2.15 added a sixth value, the strides, to the pickled properties of a tensor.
                 if "too many values to unpack (expected 5" not in str(error):

@@ -31,7 +31,7 @@ def retire(remote: RunBucket, newest: int) -> str:
     steps = steps_of(history, listing)
     kept = _sync_keep_files(remote, history, steps)
     limits = {step: _limit_of(remote, history, step) for step in steps if step <= newest}
-    names = (step_name(history, step) for step in expired(limits, now.keep))
+    names = (step_name(history, step) for step in expired(history, limits, now.keep))
     old = [name for name in names if not is_held(bucket.sizes(name))]
     unfinished = [
         match[0]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
+import logging
 import re
 import secrets
 import time
@@ -14,7 +16,10 @@ from monarch_titan.checkpoints.folder.files import (
     is_complete,
     is_half_written,
 )
+from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.runtime import shared_files
+
+logger = logging.getLogger(__name__)
 
 KEEP = "KEEP"
 """A file that exempts its step's folder from deletion."""
@@ -35,15 +40,20 @@ HOLD = re.compile(r"KEEP\.until-(\d+)-[0-9a-f]+")
 HOLD_SECONDS = 3 * 24 * 3600
 
 
-def expired(limits: Mapping[int, int], keep: int) -> list[int]:
+def expired(history: History, limits: Mapping[int, int], keep: int) -> list[int]:
     """Return the steps that may be deleted so that ``keep`` remain, the oldest first.
 
-    A lower limit deletes no step that was saved under a higher one.
+    A step stays for good once any start after its own has had a lower limit.
 
     Args:
         limits: each complete step that is not exempt -> the ``keep_latest_k`` of the start that saved it.
     """
-    return sorted(step for step, limit in limits.items() if is_limited(limit, keep))[:-keep]
+
+    def counts(step: int) -> bool:
+        later = itertools.takewhile(lambda start: start.step >= step, reversed(history.starts))
+        return is_limited(limits[step], min([keep, *(start.keep for start in later if start.keep)]))
+
+    return sorted(filter(counts, limits))[:-keep]
 
 
 def is_limited(saved_with: int, keep: int) -> bool:
@@ -101,49 +111,70 @@ def kept_steps(folders: Collection[Path]) -> dict[int, list[Path]]:
     return marked_steps(folders, BEFORE_SPIKE) | marked_steps(folders, KEEP)
 
 
+@shared_files.without_retries()
 def newest_until(folder: Path, last: int) -> int | None:
     """Return the newest complete step up to ``last``; None if there is none, or the folder cannot be read."""
     with contextlib.suppress(OSError):
-        for step, path in reversed(_own_steps(folder).items()):
-            if step <= last and is_complete(path):
-                return step
+        return _newest_until(folder, last)
     return None
 
 
+def _newest_until(folder: Path, last: int) -> int | None:
+    steps = reversed(_own_steps(folder).items())
+    return next((step for step, path in steps if step <= last and is_complete(path)), None)
+
+
 def keep_before_spikes(folder: Path, healthy_steps: Iterable[int]) -> None:
-    """Exempt the newest checkpoint up to each of these steps, and remove ``BEFORE_SPIKE`` from all others."""
-    wanted = {newest_until(folder, step) for step in healthy_steps}
-    marked = marked_steps([folder], BEFORE_SPIKE)
+    """Exempt the newest checkpoint up to each of these steps, and remove ``BEFORE_SPIKE`` from all others.
+
+    Raises OSError if a step may lack its exemption.
+    """
+    wanted = {_newest_until(folder, step) for step in healthy_steps}
     for step, path in _own_steps(folder).items():
+        if step in wanted:
+            (path / BEFORE_SPIKE).touch()
+            continue
         with contextlib.suppress(OSError):  # the next save tries again
-            if step in wanted:
-                (path / BEFORE_SPIKE).touch()
-            elif step in marked:
+            if shared_files.exists(path / BEFORE_SPIKE):
                 (path / BEFORE_SPIKE).unlink()
 
 
-def retire(folder: Path, saved: int, keep: int, limit_of: Callable[[int], int]) -> list[Path]:
+def retire(folder: Path, saved: int, keep: int, limit_of: Callable[[int], int], history: History) -> list[Path]:
     """Rename the checkpoints that the new step ``saved`` replaces, and return all folders that are to be deleted.
 
-    Half-written steps before it go too: their links would keep the files of deleted steps on the disk.
+    Half-written steps before it go too: their links would keep the files of deleted steps on the disk. A step that
+    cannot be read stays, and does not count.
 
     Args:
         limit_of: returns the ``keep_latest_k`` that a step was saved with, or 0 to exempt it.
 
     Raises:
-        OSError: the folder cannot be read, and nothing has changed.
+        OSError: the folder cannot be listed.
     """
-    kept = kept_steps([folder]) | marked_steps([folder], KEPT_IN_BUCKET)
-    steps = {step: path for step, path in _own_steps(folder).items() if step < saved and step not in kept}
-    limits = {step: limit for step in steps if is_limited(limit := limit_of(step), keep)}
-    complete = {step: limit for step, limit in limits.items() if is_complete(steps[step])}
-    old = [steps[step] for step in expired(complete | {saved: keep}, keep)]
-    unfinished = [steps[step] for step in limits if step not in complete and is_half_written(steps[step])]
-    for path in [path for path in (*old, *unfinished) if not is_held(shared_files.names_in(path))]:
+    steps = {step: path for step, path in _own_steps(folder).items() if step < saved}
+    limits = {saved: keep}
+    unfinished = []
+    for step, path in steps.items():
+        try:
+            if not is_limited(limit := limit_of(step), keep) or _is_marked(path):
+                continue
+            if is_complete(path):
+                limits[step] = limit
+            elif is_half_written(path):
+                unfinished.append(path)
+        except OSError as error:
+            logger.warning("step %d is not deleted, because %s", step, error)
+    old = [steps[step] for step in expired(history, limits, keep)]
+    for path in (*old, *unfinished):
         with contextlib.suppress(OSError):  # the next save tries again
-            path.rename(path.with_name(path.name + DELETED))
+            if not is_held(shared_files.names_in(path)):
+                path.rename(path.with_name(path.name + DELETED))
     deleted = (name for name in shared_files.names_in(folder) if name.endswith(DELETED))
     return [folder / name for name in deleted if STEP.fullmatch(name.removesuffix(DELETED))]
+
+
+def _is_marked(step_dir: Path) -> bool:
+    return any(shared_files.exists(step_dir / marker) for marker in (KEEP, BEFORE_SPIKE, KEPT_IN_BUCKET))
 
 
 def complete_steps(folders: Iterable[Path]) -> list[Path]:

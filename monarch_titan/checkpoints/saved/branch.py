@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +23,7 @@ from monarch_titan.checkpoints.folder.retention import holding
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved.look import find_run, own_step
 from monarch_titan.errors import ConfigError
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
 from monarch_titan.titan import stored_options
 
@@ -114,23 +116,30 @@ def _copy_checkpoint(step_dir: Path, target: Path, copied: dict[str, Path]) -> N
     Large files never change, so they are hard-linked: to the source, or to an already copied file with the same hash.
     """
     target.mkdir(parents=True)
-    if (step_dir / OPTIONS).is_file():  # in the oldest checkpoints, it was written after the manifests
-        shutil.copyfile(step_dir / OPTIONS, target / OPTIONS)
+    if shared_files.exists(step_dir / OPTIONS):  # in the oldest checkpoints, it was written after the manifests
+        _copy(step_dir / OPTIONS, target / OPTIONS)
     for manifest in read_manifests(step_dir):
         for name, (_, sha256) in manifest.files.items():
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             if is_large(name):
-                link_or_copy(copied.get(sha256, step_dir / name), target / name)
+                shared_files.require(
+                    copied.get(sha256, step_dir / name), functools.partial(link_or_copy, target=target / name)
+                )
                 copied[sha256] = target / name
             else:
-                sync_paths(Path(shutil.copyfile(step_dir / name, target / name)))
-        sync_paths(Path(shutil.copy(manifest_path(step_dir, manifest.rank), target)))
+                _copy(step_dir / name, target / name)
+        _copy(manifest_path(step_dir, manifest.rank), manifest_path(target, manifest.rank))
+
+
+def _copy(source: Path, target: Path) -> None:
+    target.write_bytes(shared_files.require(source, Path.read_bytes))
+    sync_paths(target)
 
 
 def _copy_run_files(run: RunFolder, new: RunFolder) -> None:
     """Copy the files that a step before format 3 lacks."""
     for path in (run.config, run.first_model, *run.data_manifests.glob("*")):
-        if path.is_file():
+        if shared_files.exists(path) and path.is_file():
             copy = new.path / path.relative_to(run.path)
             copy.parent.mkdir(exist_ok=True)
-            shutil.copyfile(path, copy)
+            _copy(path, copy)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from monarch_titan.control.events import Event, ObserverFailed, OuterStep, Step, WriteFailed, to_json
 from monarch_titan.errors import one_line
+from monarch_titan.runtime import shared_files
 
 EVENTS = "events.jsonl"
 
@@ -78,11 +79,11 @@ class EventLog:
     KEPT = 64 * 2**20
 
     def __init__(self, path: Path) -> None:
-        self._file = path.open("ab", buffering=0)
+        self._file = shared_files.require(path, lambda path: path.open("ab", buffering=0))
         self._reacting: list[Callable[[Event], None]] = []
         self._watching: list[_Watcher] = []
         # A run that ended on a full disk may have left half a line.
-        self._unwritten = bytearray(b"\n" if ends_within_a_line(path) else b"")
+        self._unwritten = bytearray(b"\n" if shared_files.require(path, ends_within_a_line) else b"")
         self._write_failed = False
         self._seen_batches = SeenBatches()
 

@@ -44,7 +44,7 @@ PROBE = "ask-alive-"
 PROBES = {PROBE: "{}", "scale-alive-": '{"replicas": 0}'}
 """Name -> content. The second is for 3c8985f, which takes only requests to scale, and refuses this one."""
 
-NO_ANSWER = "the run has taken the request, but its answer has not arrived: do not repeat it, and see the run's report"
+NO_ANSWER = "the run has probably taken the request, but its answer is lost: see its report before you repeat it"
 
 _served: Counter[Path] = Counter()
 """The folders whose requests ``serve`` answers now."""
@@ -66,9 +66,11 @@ class InUse(Exception):
 
 @contextlib.contextmanager
 def lock_folder(folder: Path, wait: float = 0) -> Generator[None]:
-    """Take the folder for this run. Raises InUse if another run is still alive after ``wait`` seconds."""
-    shared_files.exists(folder / LOCK)  # outlasts a short error
-    file = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
+    """Take the folder for this run. Raises InUse if another run is still alive after ``wait`` seconds.
+
+    Raises Unreadable if the folder does not let it find that out.
+    """
+    file = shared_files.require(folder / LOCK, lambda path: os.open(path, os.O_RDWR | os.O_CREAT, 0o644))
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, file)  # releases the locks, as exiting would
         _wait_until_free(file, folder, wait)
@@ -136,7 +138,8 @@ def _show_life(folder: Path, ended: threading.Event) -> None:
     while not ended.wait(POLL_SECONDS):
         for request in _requests(folder):
             if request.name.startswith(PROBE):
-                _withdraw(request)
+                with contextlib.suppress(OSError):
+                    request.unlink()
             elif not _served[folder.absolute()]:
                 _answer(request, refuse)
 
@@ -148,26 +151,40 @@ def is_running(folder: Path) -> bool:
     if lock.has_ended(folder):
         return False
     state = folder, lock.read_text(folder), shared_files.size_of(folder / EVENTS) or 0
-    if state not in _silent and _takes_probe(folder):
-        return True
+    with contextlib.suppress(shared_files.Unreadable), shared_files.without_retries():  # a colleague may not write
+        if state not in _silent and _takes_probe(folder):
+            return True
     _silent.add(state)
     return False
 
 
 def _takes_probe(folder: Path) -> bool:
-    """Return whether a controller takes a request that changes nothing. False if none can be written."""
+    """Return whether a controller takes a request that changes nothing. Raises Unreadable."""
     probes: list[Path] = []
     try:
-        with contextlib.suppress(OSError):
-            for name, content in PROBES.items():
-                probe = folder / f"{name}{uuid.uuid4().hex}.request"
-                write_atomically(probe, content)
-                probes.append(probe)
-        if names := {probe.name for probe in probes}:
-            _wait_until(lambda: not names <= set(shared_files.names_in(folder)), SIGN_OF_LIFE_SECONDS)
+        for name, content in PROBES.items():
+            probes.append(_send(folder, name, content))
+        names = {probe.name for probe in probes}
+        _wait_until(lambda: not names <= set(shared_files.names_in(folder)), SIGN_OF_LIFE_SECONDS)
     finally:
         withdrawn = [_withdraw(probe) for probe in probes]
     return not all(withdrawn)
+
+
+def _send(folder: Path, prefix: str, content: str) -> Path:
+    """Write a request, and return its path. Raises Unreadable only if the run cannot have got it."""
+
+    def write(request: Path) -> Path:
+        draft = request.with_suffix(".draft")
+        try:
+            write_atomically(draft, content)  # which can fail after the file has got its name
+            return draft.rename(request)
+        except OSError:
+            with contextlib.suppress(OSError):
+                draft.unlink()
+            raise
+
+    return shared_files.require(folder / f"{prefix}{uuid.uuid4().hex}.request", write)
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float) -> None:
@@ -177,12 +194,8 @@ def _wait_until(condition: Callable[[], bool], seconds: float) -> None:
 
 
 def _withdraw(request: Path) -> bool:
-    """Delete a request. Returns False if the other side has done so."""
-    try:
-        request.unlink()
-    except OSError as error:
-        return not isinstance(error, FileNotFoundError)
-    return True
+    """Delete a request. Returns False if the other side has done so. Raises Unreadable."""
+    return shared_files.read(request, lambda path: path.unlink() or True) is not None
 
 
 # Requests ------------------------------------------------------------------------------------------------------------
@@ -198,33 +211,46 @@ def ask(folder: Path, question: dict[str, object]) -> str:
         raise Refused(f"{folder} must be the dump_folder of a run.")
     if is_over():
         raise Refused(f"the run in {folder} is over.")
-    request = folder / f"ask-{uuid.uuid4().hex}.request"
-    answer = request.with_suffix(".answer")
+    way_out = _how_to_stop(folder)
     try:
-        write_atomically(request, json.dumps(question))
+        with shared_files.without_retries():
+            request = _send(folder, "ask-", json.dumps(question))
     except OSError as error:
-        raise Refused(f"a request cannot be written to {folder}: {error.strerror}; {_how_to_stop(folder)}.") from error
-
-    def has_answer() -> bool:
-        return answer.name in shared_files.names_in(folder)
-
+        raise Refused(f"a request cannot be written to {folder}: {error.strerror}; {way_out}.") from error
     try:
-        _wait_until(lambda: has_answer() or is_over(), ANSWER_SECONDS)
-    finally:
-        is_withdrawn = _withdraw(request)
-    if is_withdrawn and is_over():
-        raise Refused(f"the run in {folder} has just ended.")
-    if is_withdrawn:
-        silence = f"the run in {folder} gave no answer within {ANSWER_SECONDS:g} s, and nothing was changed"
-        raise Refused(f"{silence}; {_how_to_stop(folder)}.")
-    _wait_until(lambda: has_answer() or is_over(), ANSWER_SECONDS)
-    if (text := shared_files.read_file(answer)) is None:  # it may not fit on the disk
+        reply = _await_reply(request, is_over)
+    except OSError:  # it may have been carried out
         return NO_ANSWER
-    _withdraw(answer)
-    reply = json.loads(text)
+    if reply is None and is_over():
+        raise Refused(f"the run in {folder} has just ended.")
+    if reply is None and not lock.is_held(folder):
+        raise Refused(f"the run in {folder} seems to be over: its controller holds no lock, and takes no request.")
+    if reply is None:
+        silence = f"the run in {folder} gave no answer within {ANSWER_SECONDS:g} s, and nothing was changed"
+        raise Refused(f"{silence}; {way_out}.")
     if "refused" in reply:
         raise Refused(reply["refused"])
     return reply["answer"]
+
+
+def _await_reply(request: Path, is_over: Callable[[], bool]) -> dict[str, str] | None:
+    """Return the run's reply, or None once the request is withdrawn. Raises OSError if neither is possible."""
+    answer = request.with_suffix(".answer")
+
+    def is_settled() -> bool:
+        return answer.name in shared_files.names_in(request.parent) or is_over()
+
+    try:
+        _wait_until(is_settled, ANSWER_SECONDS)
+    finally:
+        is_withdrawn = _withdraw(request)
+    if is_withdrawn:
+        return None
+    _wait_until(is_settled, ANSWER_SECONDS)
+    reply = json.loads(shared_files.require(answer, Path.read_bytes))  # it may not fit on the disk
+    with contextlib.suppress(OSError):
+        answer.unlink()
+    return reply
 
 
 def _how_to_stop(folder: Path) -> str:
@@ -249,8 +275,8 @@ async def serve(folder: Path, handle: Callable[[dict[str, Any]], str]) -> None:
 
 
 def _requests(folder: Path) -> list[Path]:
-    with contextlib.suppress(OSError):  # the folder may be temporarily unreachable
-        names = shared_files.names_in(folder, retry=False)
+    with contextlib.suppress(OSError), shared_files.without_retries():  # the folder may be temporarily unreachable
+        names = shared_files.names_in(folder)
         return [folder / name for name in names if name.startswith("ask-") and name.endswith(".request")]
     return []
 

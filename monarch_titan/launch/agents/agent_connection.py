@@ -135,15 +135,15 @@ class ControllerEndpoint:
     """Job name -> the scheduler's job id."""
 
     @classmethod
-    def read(cls, folder: Path, *, retry: bool = True) -> ControllerEndpoint | None:
+    def read(cls, folder: Path) -> ControllerEndpoint | None:
         """Read the file in a run's folder. Raises OSError.
 
         Returns None if it is missing, corrupt, another user's, or copied from another run.
         """
-        if is_copy(folder, retry=retry):
+        if is_copy(folder):
             return None
         try:
-            saved = dict(json.loads(shared_files.read_file(folder / HOSTS_FILE, retry=retry) or b""))
+            saved = dict(json.loads(shared_files.read_file(folder / HOSTS_FILE) or b""))
             token = saved.pop("word")
             return cls(token=token, **saved)
         except shared_files.Unreadable as error:
@@ -196,10 +196,11 @@ class ControllerEndpoint:
         write_atomically(folder / HOSTS_FILE, json.dumps(saved), mode=0o600)
 
     @staticmethod
+    @shared_files.without_retries()
     def is_removed(folder: Path) -> bool:
         """Return whether the file is missing, rather than unreachable."""
         try:
-            return folder.is_dir() and not shared_files.exists(folder / HOSTS_FILE, retry=False)
+            return folder.is_dir() and not shared_files.exists(folder / HOSTS_FILE)
         except OSError:
             return False
 

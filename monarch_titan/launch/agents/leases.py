@@ -79,11 +79,12 @@ class Lease:
             return state
         return None if self._created else LeaseState.HELD
 
+    @shared_files.without_retries()
     def read(self) -> bytes | None:
         """Return the content: None if there is no file, and empty if it cannot be read."""
         for path in self._paths.values():
             try:
-                if (content := shared_files.read_file(path, retry=False)) is not None:
+                if (content := shared_files.read_file(path)) is not None:
                     return content
             except OSError:
                 return b""
@@ -158,9 +159,10 @@ def keeping_hosts(folder: Path) -> Generator[None]:
         thread.join()
 
 
+@shared_files.without_retries()
 def starting_stamp(folder: Path) -> bytes:
     """Return a value that keeps changing while a controller is in ``keeping_hosts``."""
     try:
-        return shared_files.read_file(folder / STARTING, retry=False) or b""
+        return shared_files.read_file(folder / STARTING) or b""
     except OSError:
         return b""

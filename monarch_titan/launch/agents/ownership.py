@@ -20,14 +20,14 @@ agents of earlier versions could not read a ``hosts.json`` with more keys."""
 LIVE_RECORDS = ("hosts.json", "hosts/*.lease", "hosts/*.ending", "hosts/*.job", "hosts/*.stage")
 
 
-def is_copy(folder: Path, *, retry: bool = True) -> bool:
+def is_copy(folder: Path) -> bool:
     """Return whether a folder's records were made in another folder. False if an earlier version stored no owner.
 
     Raises OSError.
     """
     try:
-        paths = json.loads(shared_files.read_file(folder / OWNER, retry=retry) or b"")
-        found = (shared_files.read(Path(path), os.stat, retry=retry) for path in paths)
+        paths = json.loads(shared_files.read_file(folder / OWNER) or b"")
+        found = (shared_files.read(Path(path), os.stat) for path in paths)
         original = next(filter(None, found), None)  # a container may have only one of the two paths
     except (ValueError, TypeError):
         return False

@@ -13,7 +13,6 @@ import functools
 import logging
 import re
 import shutil
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -22,7 +21,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
@@ -37,7 +35,7 @@ from monarch_titan.runtime.files import sync_paths
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.changed_defaults import ROUTING
-from monarch_titan.titan.checkpoint_reader import Reader, written_by
+from monarch_titan.titan.checkpoint_reader import Reader, load_alone, written_by
 from monarch_titan.titan.compat import transformers_unpatched
 from monarch_titan.titan.contract import blocks_of
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS, is_backend
@@ -378,9 +376,17 @@ def _empty(stored: Mapping[str, TensorStorageMetadata], device: str) -> dict[str
 
 def _read(reader: Reader, stored: Mapping[str, TensorStorageMetadata]) -> dict[str, torch.Tensor]:
     tensors = _empty(stored, "cpu")
+
+    def load(_: Path) -> None:
+        try:
+            load_alone(tensors, reader)
+        except CheckpointException as failure:
+            if isinstance(cause := upstream.root_cause(failure), OSError):
+                raise cause from None
+            raise
+
     try:
-        with warnings.catch_warnings(action="ignore", category=UserWarning):  # about loading in a single process
-            dcp.load(tensors, storage_reader=reader, no_dist=True)
+        shared_files.require(Path(reader.path), load)
     except CheckpointException as failure:
         raise OSError(one_line(upstream.root_cause(failure))) from failure
     return tensors

@@ -310,10 +310,11 @@ def _staged(snapshot: Snapshot, written: Future[Written], tensor: torch.Tensor) 
     return lambda: written.result().memory.tensor(written.result().blocks[index]).view(dtype).view(shape)
 
 
+@shared_files.without_retries()
 def _has_manifest(step_dir: Path) -> bool | None:
     """Return whether a step's folder has a manifest, or None if the disk does not tell. Training must not wait here."""
     with contextlib.suppress(OSError):
-        return shared_files.exists(manifest_path(step_dir, 0), retry=False)
+        return shared_files.exists(manifest_path(step_dir, 0))
     return None
 
 

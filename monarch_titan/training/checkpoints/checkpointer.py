@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -38,8 +39,10 @@ from monarch_titan.checkpoints.folder.files import (
     read_options,
     step_folder,
 )
+from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable
 from monarch_titan.checkpoints.folder.retention import keep_before_spikes, newest_until, retire
 from monarch_titan.control.events import CodeWarning, ExportRefused, WriteFailed
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.stock import users_methods
@@ -62,6 +65,8 @@ from monarch_titan.training.parts import StateTable, Use
 from monarch_titan.training.progress import Phase, TimeCategory
 from monarch_titan.training.rank_layout import ONE_RANK, RankLayout
 from monarch_titan.training.tensors import on_all_ranks
+
+logger = logging.getLogger(__name__)
 
 SHARDED = ("model", "optimizer", "lr_scheduler")
 """The ``states`` in which a key means the same on all ranks. TorchTitan loads these, and ``RankValues`` the others."""
@@ -332,11 +337,22 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
         TorchTitan's purge would also delete a user's duplicates of checkpoints, and count damaged checkpoints as kept.
         """
-        if self.keep_latest_k > 0:
-            with contextlib.suppress(OSError):  # the next save tries again
+        if self.keep_latest_k <= 0:
+            return
+        try:
+            with shared_files.without_retries():
                 keep_before_spikes(Path(self.folder), self.__sync.steps_before_spikes())
-                for folder in retire(Path(self.folder), saved, self.keep_latest_k, self.__limit_of):
-                    self.purge_queue.put(str(folder))
+                old = retire(Path(self.folder), saved, self.keep_latest_k, self.__limit_of, self.__history())
+        except OSError as error:
+            logger.warning("no checkpoint is deleted until the next save, because %s", error)
+            return
+        for folder in old:
+            self.purge_queue.put(str(folder))
+
+    def __history(self) -> History:
+        with contextlib.suppress(HistoryUnreadable):  # the limits in the steps still hold
+            return self.__context.run_folder.history()
+        return History()
 
     def __limit_of(self, step: int) -> int:
         """Return the ``keep_latest_k`` that a step was saved with, or 0 if it is exempt."""

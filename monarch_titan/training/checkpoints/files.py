@@ -295,11 +295,12 @@ class Shares:
             with contextlib.suppress(OSError):  # the peers do without it
                 write_atomically(self._path(self.own, name + NOTE), json.dumps({"occasion": self.occasion, **values}))
 
+    @shared_files.without_retries()
     def _note(self, saver: int, name: str) -> dict[str, Any] | None:
         """Return a peer's note of this save, or None if this host sees none yet."""
         path = self._path(saver, name + NOTE)
         try:
-            note = json.loads(shared_files.read_file(path, retry=False) or b"")
+            note = json.loads(shared_files.read_file(path) or b"")
         except (OSError, ValueError):
             return None
         return note if note["occasion"] == self.occasion else None
@@ -313,11 +314,12 @@ class Shares:
                 return note
             time.sleep(pause := min(1.2 * pause, LONGEST_POLL_SECONDS))
 
+    @shared_files.without_retries()
     def _wait_while_growing(self, saver: int, name: str, deadline: float) -> dict[str, Any] | None:
         """Return a peer's note about its share, or None once that file stands still or the deadline has passed."""
         last_size = None
         with contextlib.suppress(OSError):
-            while (size := shared_files.size_of(self._path(saver, f"{name}.distcp"), retry=False)) != last_size:
+            while (size := shared_files.size_of(self._path(saver, f"{name}.distcp"))) != last_size:
                 last_size = size
                 if note := self._wait_for_note(saver, name, min(time.monotonic() + SHARE_WAIT_SECONDS, deadline)):
                     return note

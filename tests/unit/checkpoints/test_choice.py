@@ -32,6 +32,7 @@ from monarch_titan.checkpoints.folder.files import (
     positions_path,
     step_folder,
 )
+from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
@@ -228,7 +229,7 @@ def test_retention_deletes_the_remains_of_saves_and_nothing_else_that_lacks_a_ma
             (step_folder(folder, step) / name).touch()
     manifest_path(save(folder, 60), 0).write_text("{")
     assert not is_half_written(save(folder, 70))
-    deleted = sorted(path.name for path in retire(folder, 80, 5, lambda _: 5))
+    deleted = sorted(path.name for path in retire(folder, 80, 5, lambda _: 5, History()))
     assert deleted == ["step-10.deleted", "step-20.deleted", "step-30.deleted"]
 
 

@@ -21,6 +21,7 @@ from monarch_titan.checkpoints.bucket.download import download_weights
 from monarch_titan.checkpoints.bucket.mover import move_share
 from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.folder.files import read_options, verified
+from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.saved.branch import branch
 from monarch_titan.checkpoints.saved.look import look
@@ -221,7 +222,7 @@ class Users:
             options = {"number": place.head.number, "lr": place.lr}
             with self.hosts.named("ranks"):
                 place.save(step, replicas=[0], members=1, state=str(place.head.number), options=options)
-                for old in retire(place.run.checkpoints(0), step, KEEP, lambda _: KEEP):
+                for old in retire(place.run.checkpoints(0), step, KEEP, lambda _: KEEP, History()):
                     shutil.rmtree(old)
             if place.url and self.dice.random() < 0.8:
                 self.upload(place)

@@ -1,12 +1,13 @@
 """An I/O error is neither damage nor absence, and a file that was announced is waited for."""
 
-import os
 import shutil
+import tarfile
 from types import SimpleNamespace
 
 import pytest
 
 from monarch_titan.checkpoints.bucket.layout import Index
+from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved.run import SavedRun
@@ -17,6 +18,7 @@ from monarch_titan.launch.agents.ownership import claim
 from monarch_titan.runtime import shared_files, timeouts
 from monarch_titan.runtime.shared_files import Unreadable
 from monarch_titan.training.checkpoints import background
+from tests.support import ROOT
 from tests.support.buckets import Folder, name_of
 from tests.support.checkpoints import save
 from tests.support.file_systems.imitation import Imitation
@@ -59,7 +61,7 @@ def test_start_outlasts_a_short_error_and_a_lasting_one_changes_nothing(run, mon
     with Imitation(run.folder) as imitation:
         clock = pass_time_in(imitation, monkeypatch)
         repair = imitation.fail(text)
-        with pytest.raises(Unreadable, match="cannot be read: Input/output error"):
+        with pytest.raises(Unreadable, match="cannot be accessed: Input/output error"):
             run.train(*SAVING, "training.steps=12")
         repair()
         assert files_of(run.folder / "replica_0/checkpoint") == before
@@ -78,17 +80,34 @@ def test_branch_takes_no_older_step_after_an_error(tmp_path, capsys, text):
         imitation.fail(text)
         assert main(["branch", str(tmp_path / "run"), str(tmp_path / "new")]) != 0
     (line,) = capsys.readouterr().err.splitlines()
-    assert "cannot be read: Input/output error" in line and not (tmp_path / "new").exists()
+    assert "cannot be accessed: Input/output error" in line and not (tmp_path / "new").exists()
 
 
-@pytest.mark.parametrize("text", ["step-1/KEEP", "step-3/seal-0.json"])
-def test_nothing_is_deleted_while_the_folder_cannot_be_read(tmp_path, text):
+@pytest.mark.parametrize(("text", "old"), [("step-1/KEEP", 2), ("step-3/seal-0.json", 1)])
+def test_step_that_cannot_be_read_is_not_deleted_and_does_not_count(tmp_path, caplog, text, old):
     for step in (1, 2, 3):
         save(tmp_path, step)
-    with Imitation(tmp_path) as imitation, pytest.raises(Unreadable):
+    with Imitation(tmp_path) as imitation:
         imitation.fail(text)
-        retire(tmp_path, 4, 2, lambda _: 2)
-    assert sorted(os.listdir(tmp_path)) == ["step-1", "step-2", "step-3"]
+        assert [path.name for path in retire(tmp_path, 4, 2, lambda _: 2, History())] == [f"step-{old}.deleted"]
+    assert "is not deleted, because" in caplog.text
+
+
+@pytest.mark.parametrize("command", ["report", "logs", "attach"])
+def test_view_outlasts_a_short_error_and_reports_a_lasting_one_in_a_line(tmp_path, monkeypatch, capsys, command):
+    with tarfile.open(ROOT / "tests/integration/released_run.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    (tmp_path / "released/replica_0/rank_0.log").write_text("a line\n")
+    with Imitation(tmp_path) as imitation:
+        clock = pass_time_in(imitation, monkeypatch)
+        clock.at[2] = imitation.fail("rank_0.log" if command == "logs" else "events.jsonl")
+        assert main([command, str(tmp_path / "released")]) == 0
+        assert clock.now == 2
+        capsys.readouterr()
+        imitation.fail("events.jsonl")
+        assert main([command, str(tmp_path / "released")]) == 1
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "events.jsonl cannot be accessed: Input/output error" in line
 
 
 def test_rank_that_cannot_tell_whether_a_step_is_complete_does_not_write_into_it(run):

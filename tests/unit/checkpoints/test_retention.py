@@ -4,6 +4,7 @@ import pytest
 
 from monarch_titan.checkpoints.bucket.download import download_weights
 from monarch_titan.checkpoints.folder import retention
+from monarch_titan.checkpoints.folder.history import History, Start
 from monarch_titan.checkpoints.folder.retention import expired, holding, retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved import branch
@@ -26,7 +27,12 @@ SAVING = (ALONE, CHECKPOINTS, "checkpoint.interval=4")
     ],
 )
 def test_lower_limit_deletes_no_earlier_step(limits, keep, old):
-    assert expired(limits, keep) == old
+    assert expired(History(), limits, keep) == old
+
+
+def test_lower_limit_of_an_abandoned_start_keeps_no_later_step():
+    starts = (Start(id=str(step), step=step, keep=keep, torchtitan=3) for step, keep in ((0, 3), (9, 2), (1, 3)))
+    assert expired(History(tuple(starts)), dict.fromkeys(range(1, 6), 3), 3) == [2]
 
 
 @pytest.mark.parametrize("url", [(), ("checkpoint.folder=s3://runs/a",)], ids=["disk", "bucket"])
@@ -39,6 +45,12 @@ def test_limit_that_is_lowered_in_the_runs_own_file_keeps_the_earlier_steps(run,
         assert any("keep_latest_k = 0 stay" in note for note in run.events(Resumed, "notes")[0]) == (steps == 12)
     assert RunFolder(run.folder).steps() == [4, 8, 16, 20]
     assert steps_in(bucket) == ([20, 16, 8] if url else [])
+
+
+def test_steps_that_a_lower_limit_has_kept_stay_when_it_is_raised_again(run):
+    for keep, steps in ((3, 8), (2, 12), (3, 24)):
+        run.train(*SAVING, f"checkpoint.keep_latest_k={keep}", f"training.steps={steps}")
+    assert RunFolder(run.folder).steps() == [4, 8, 16, 20, 24]
 
 
 def test_file_that_is_edited_during_a_run_does_not_reach_its_steps(run):
@@ -56,7 +68,7 @@ def test_hold_of_a_killed_command_ends_by_itself(tmp_path, monkeypatch):
     first = save(tmp_path, 1)
     monkeypatch.setattr(retention, "HOLD_SECONDS", -1)
     with holding([first]):
-        assert [path.name for path in retire(tmp_path, 2, 1, lambda _: 1)] == ["step-1.deleted"]
+        assert [path.name for path in retire(tmp_path, 2, 1, lambda _: 1, History())] == ["step-1.deleted"]
 
 
 def test_branch_keeps_the_step_that_it_copies(tmp_path, monkeypatch):
@@ -64,13 +76,13 @@ def test_branch_keeps_the_step_that_it_copies(tmp_path, monkeypatch):
     save(folder, 1)
     link = branch.link_or_copy
 
-    def while_the_run_goes_on(*paths):
-        assert retire(folder, 9, 1, lambda _: 1) == []
-        link(*paths)
+    def while_the_run_goes_on(source, target):
+        assert retire(folder, 9, 1, lambda _: 1, History()) == []
+        link(source, target)
 
     monkeypatch.setattr(branch, "link_or_copy", while_the_run_goes_on)
     assert branch.branch(tmp_path / "run", None, tmp_path / "new", print) == 1
-    assert retire(folder, 9, 1, lambda _: 1) != []
+    assert retire(folder, 9, 1, lambda _: 1, History()) != []
 
 
 def test_bucket_keeps_the_step_that_is_being_downloaded_and_only_needed_files_are(here, bucket, tmp_path):

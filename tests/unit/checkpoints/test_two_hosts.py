@@ -18,6 +18,7 @@ from monarch_titan.checkpoints.bucket.transfers import Transfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
 from monarch_titan.checkpoints.folder.choice import set_aside
 from monarch_titan.checkpoints.folder.files import RankManifest, verified
+from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import KEEP, holding, retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved.run import SavedRun
@@ -101,13 +102,13 @@ def test_ranks_delete_no_step_that_another_host_has_marked_or_reads(mounts):
     folder = RunFolder(mounts.b).checkpoints(0)
     for step in (1, 2, 3, 4):
         save(mounts.b, 0, step)
-    assert retire(folder, 4, 9, lambda _: 9) == []
+    assert retire(folder, 4, 9, lambda _: 9, History()) == []
     tick()
     (RunFolder(mounts.a).step_dir(0, 1) / KEEP).touch()
     with holding([RunFolder(mounts.a).step_dir(0, 2)]):
-        assert [path.name for path in retire(folder, 5, 2, lambda _: 2)] == ["step-3.deleted"]
+        assert [path.name for path in retire(folder, 5, 2, lambda _: 2, History())] == ["step-3.deleted"]
         shutil.rmtree(folder / "step-3.deleted")
-    assert [path.name for path in retire(folder, 5, 2, lambda _: 2)] == ["step-2.deleted"]
+    assert [path.name for path in retire(folder, 5, 2, lambda _: 2, History())] == ["step-2.deleted"]
 
 
 def test_host_learns_that_it_is_to_save_and_then_that_its_lease_is_revoked(mounts):

@@ -8,6 +8,7 @@ import pytest
 from monarch_titan import versions
 from monarch_titan.checkpoints.bucket.layout import Index
 from monarch_titan.checkpoints.bucket.objects import BucketError
+from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.control.events import BucketNotFreed
 from tests.support.buckets import name_of, steps_in, unreachable
@@ -208,7 +209,7 @@ def test_same_folder_on_a_new_cluster_applies_the_limit_to_its_earlier_steps(her
 
 def test_deleted_mark_leaves_the_bucket_too_but_not_one_that_a_user_has_put_there(here, bucket):
     def retired_here():
-        return [path.name for path in retire(here.run.checkpoints(0), 15, 1, lambda step: 1)]
+        return [path.name for path in retire(here.run.checkpoints(0), 15, 1, lambda step: 1, History())]
 
     here.start(keep=1)
     bucket.write(f"{name_of(bucket, 10)}/KEEP", "")

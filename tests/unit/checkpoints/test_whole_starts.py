@@ -232,7 +232,9 @@ def test_failing_storage_ends_the_run_and_rules_out_no_step(run, bucket, monkeyp
     run.train(ALONE, *SAVING, URL)
     sha256 = checkpoint_files._sha256
     monkeypatch.setattr(checkpoint_files, "_sha256", misread)
-    kind, words = (OSError, "distcp cannot be read: Input/output") if fault == "error" else (RunFailed, "FileDamaged")
+    kind, words = (
+        (OSError, "distcp cannot be accessed: Input/output") if fault == "error" else (RunFailed, "FileDamaged")
+    )
     with pytest.raises(kind, match=words):  # replicas as threads pass an unexpected error on
         run.train(ALONE, *SAVING, URL, NO_FAILURE)
     assert run.checkpoint(8).exists()

@@ -11,6 +11,7 @@ from safetensors.torch import load_file, save_file
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import RankManifest, write_options
+from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved.earlier_starts import keep_checkpoints, keep_first_model
@@ -119,7 +120,7 @@ def test_run_of_0_1_0_keeps_its_tokenization_and_a_new_one_has_that_of_transform
 
 def left(run, saving, keep=2):
     folder = run / "replica_0/checkpoint"
-    for path in retire(folder, saving, keep, lambda _: keep):
+    for path in retire(folder, saving, keep, lambda _: keep, History()):
         shutil.rmtree(path)
     return sorted(path.name for path in folder.iterdir())
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import fcntl
 import json
 import os
@@ -15,6 +16,7 @@ import pytest
 from monarch_titan.cli import main
 from monarch_titan.control.events import RunFinished, to_json
 from monarch_titan.control.folder import requests
+from monarch_titan.runtime.shared_files import Unreadable
 from tests.support.file_systems.imitation import Imitation
 
 
@@ -139,4 +141,31 @@ def test_stop_that_was_carried_out_is_no_error_even_if_its_answer_is_lost(tmp_pa
 
     with requests.lock_folder(tmp_path):
         assert asyncio.run(stop()) == 0
-    assert "has taken the request, but its answer has not arrived: do not repeat it" in capsys.readouterr().out
+    assert "has probably taken the request, but its answer is lost" in capsys.readouterr().out
+
+
+def test_start_that_cannot_ask_does_not_take_the_run_for_dead(tmp_path):
+    (tmp_path / "run.lock").write_text("12 on node7")
+    with Imitation(tmp_path) as imitation:
+        imitation.fail("ask-")
+        with pytest.raises(Unreadable):
+            is_refused(tmp_path)
+    assert (tmp_path / "run.lock").read_text() == "12 on node7"
+
+
+def test_stop_that_fails_leaves_no_request(tmp_path, monkeypatch, capsys):
+    def fail_for_folders(descriptor):
+        if os.path.isdir(descriptor):
+            raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(os, "fsync", fail_for_folders)
+    (tmp_path / "run.lock").write_text("12 on node7")
+    assert main(["stop", str(tmp_path)]) == 2
+    assert "a request cannot be written" in capsys.readouterr().err and os.listdir(tmp_path) == ["run.lock"]
+
+
+def test_stop_names_no_process_to_kill_if_the_run_seems_over(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(requests, "ANSWER_SECONDS", 0.1)
+    (tmp_path / "run.lock").write_text("12 on node7")
+    assert main(["stop", str(tmp_path)]) == 2
+    assert capsys.readouterr().err.endswith("seems to be over: its controller holds no lock, and takes no request.\n")

@@ -22,8 +22,10 @@ from monarch_titan import upstream
 from monarch_titan.checkpoints.folder import files as checkpoint_files
 from monarch_titan.checkpoints.folder.choice import newest_step_dir
 from monarch_titan.checkpoints.folder.files import step_folder
+from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.cli import main
+from monarch_titan.config import writer
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.hf import export
@@ -213,7 +215,7 @@ def test_only_files_with_weights_are_verified_and_the_step_stays_meanwhile(share
     def note(path, sha256=checkpoint_files._sha256):
         if path.suffix == ".distcp":
             read.add(path.name)
-            assert retire(path.parents[1], 99, 1, lambda _: 1) == []
+            assert retire(path.parents[1], 99, 1, lambda _: 1, History()) == []
         return sha256(path)
 
     read = set()
@@ -230,3 +232,22 @@ def test_file_is_that_of_the_library_for_any_types_and_shapes(tmp_path):
     assert (tmp_path / "own").read_bytes() == save(tensors, {"format": "pt"})
     with pytest.raises(ValueError, match="b is missing"):
         write_safetensors(tmp_path / "own", tensors, [(name, tensors[name]) for name in "acd"])
+
+
+def test_steps_file_comes_first_and_the_runs_file_can_name_a_renamed_module(tmp_path, monkeypatch):
+    with tarfile.open(RELEASED.with_name("released_format_4_jobs.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    monkeypatch.chdir(next(tmp_path.rglob("chats")))
+    loaded = []
+
+    def load(file, checkpoint, load=writer.load_for_export):
+        loaded.append(file.parent.name)
+        if len(loaded) == 2:
+            raise ConfigError("there is no module 'old_name'")
+        return load(file, checkpoint)
+
+    monkeypatch.setattr(writer, "load_for_export", load)
+    for name in ("first", "second"):
+        assert main(["export", "run", "-o", str(tmp_path / name)]) == 0
+    assert loaded == ["step-8", "step-8", "run"]
+    assert contents(tmp_path / "first") == contents(tmp_path / "second")
