@@ -146,7 +146,7 @@ class TrainerActor(Actor):
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(0 if launch is None else launch.attempt)
         installed.compat().start_logging()
         limit_structured_log(self.setup.log_bytes)
-        shared_files.refresh(RunFolder(self.setup.dump_folder).assets)  # the controller has just replaced them
+        shared_files.refresh_from_root(RunFolder(self.setup.dump_folder).assets)
         try:
             config = unpack(self.setup.config, self.setup.dump_folder, self._agree, self._warn)
         except FolderDeleted as error:

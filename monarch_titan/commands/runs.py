@@ -116,7 +116,7 @@ def join(options: argparse.Namespace) -> int:
     from monarch_titan.host.host_agent import serve
     from monarch_titan.runtime.files import lossy
 
-    shared_files.refresh(options.run_dir)
+    shared_files.refresh_from_root(options.run_dir)
     if not options.run_dir.is_dir():
         raise ConfigError(f"{options.run_dir} must be the dump_folder of a run, under the same path on all its hosts.")
     with contextlib.redirect_stdout(lossy(1)):  # the host outlives a closed connection

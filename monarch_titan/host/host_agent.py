@@ -58,6 +58,7 @@ TOO_SMALL = "OOMKilled: the memory limit of its container is too small even to l
 
 async def serve(folder: Path, job: str | None) -> int:
     """Serve the run in ``folder`` and return the exit code. Without ``job``, join until the run ends."""
+    shared_files.refresh_from_root(folder)
     if not shared_files.exists(folder):
         print(f"this host cannot find the run's folder {folder}", flush=True)
         return 1

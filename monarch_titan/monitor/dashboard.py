@@ -82,18 +82,19 @@ class Dashboard(ThreadingHTTPServer):
         self._publish(history, self._lives(), 0.0)
         published_at = time.monotonic()
         while True:
-            lives = self._lives()
-            new = False
-            for event in file.new():
-                history(event)
-                new = True
-                if time.monotonic() > published_at + PUBLISH_SECONDS:
-                    self._publish(history, lives, file.read / max(1, path.stat().st_size))
+            with contextlib.suppress(OSError):  # the page stays as it is until the folder can be read again
+                lives = self._lives()
+                new = False
+                for event in file.new():
+                    history(event)
+                    new = True
+                    if time.monotonic() > published_at + PUBLISH_SECONDS:
+                        self._publish(history, lives, file.read / max(1, path.stat().st_size))
+                        published_at = time.monotonic()
+                if new or lives != was_alive:
+                    self._publish(history, lives)
+                    was_alive = lives
                     published_at = time.monotonic()
-            if new or lives != was_alive:
-                self._publish(history, lives)
-                was_alive = lives
-                published_at = time.monotonic()
             time.sleep(POLL_SECONDS)
 
     def _publish(self, history: History, lives: bool, read: float = 1.0) -> None:

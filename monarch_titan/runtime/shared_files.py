@@ -45,6 +45,12 @@ def refresh(folder: Path) -> None:
     _open(folder)
 
 
+def refresh_from_root(folder: Path) -> None:
+    """Refresh a folder and all above it, as a process does at its start: a user may have replaced any of them."""
+    for each in (*reversed(folder.absolute().parents), folder):
+        _open(each)
+
+
 def _open(path: Path) -> bool:
     """Open and close a path. Returns False if this host takes it for absent."""
     try:

@@ -122,6 +122,7 @@ def move_share(path: Path, on_block: Callable[[], object] = lambda: None) -> Out
         return intact
 
     try:
+        shared_files.refresh_from_root(path.parent)
         shared_files.wait_for(path)
         share = Share.read(path)
         bucket = Bucket(share.url, on_block=on_block)

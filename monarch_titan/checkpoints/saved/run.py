@@ -67,6 +67,7 @@ class SavedRun:
 
     def open(self, say: Callable[[str], None] = lambda line: None) -> None:
         """Compare the folder with the bucket. ``say`` gets a line before a long wait. Raises ConfigError."""
+        shared_files.refresh_from_root(self.folder.path)
         self._new_folder = not self.folder.steps()
         try:
             self.history = History() if self._new_folder else self.folder.history()

@@ -26,6 +26,7 @@ from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.saved.branch import branch
 from monarch_titan.checkpoints.saved.look import look
 from monarch_titan.errors import ConfigError
+from monarch_titan.runtime import shared_files
 from tests.support.buckets import Folder, Host, unreachable
 from tests.support.file_systems.imitation import Imitation
 
@@ -194,6 +195,8 @@ class Users:
                 assert owner is not place, "a run keeps its own URL"
             return
         assert not is_taken, "a live run keeps its URL"
+        with self.hosts.named("ranks"):
+            shared_files.refresh_from_root(place.run.assets)  # as each rank does at its start
         loaded = self.step_in(place.step_dir(point.step)) if point.step else None
         if step is None:
             self.judge_start(place, loaded, compared=compared)
