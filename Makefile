@@ -247,6 +247,7 @@ programs: $(foreach name,actionlint apptainer hip-runtime-amd seaweedfs linux,$(
 
 $(PROGRAMS)/linux/.ready:
 	rm -rf $(@D) && mkdir -p $(@D)
+	[ "$$(id -u)" != 0 ] || apt-get update -qq
 	cd $(@D) && apt-get -qq download $$(apt-cache depends linux-image-amd64 | awk '/Depends: linux-image/ {print $$2}')
 	cd $(@D) && dpkg --extract *.deb . && rm *.deb && { [ -d lib ] || ln -s usr/lib lib; }
 	/sbin/depmod --basedir $(@D) $$(ls $(@D)/lib/modules)
