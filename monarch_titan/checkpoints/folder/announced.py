@@ -41,6 +41,6 @@ def _wait_for_manifests(step_dir: Path, since: float) -> bool:
         return False
     try:
         ranks = read_manifest(step_dir, 0).ranks
-    except CheckpointCorrupt:  # whoever reads the step reports that
+    except CheckpointCorrupt:  # the choice of the step reports that
         return True
     return all(wait_for(manifest_path(step_dir, rank), since) for rank in range(1, ranks))

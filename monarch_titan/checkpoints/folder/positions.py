@@ -36,11 +36,14 @@ Fetch: TypeAlias = Callable[[Path, list[str]], None]
 """Gets those of the named files that a replica's checkpoint still lacks."""
 
 
-def ledger(folders: Sequence[Path], point: ResumePoint, fetch: Fetch = lambda step_dir, names: None) -> DataLedger:
+def ledger(
+    folders: Sequence[Path], point: ResumePoint, fetch: Fetch = lambda step_dir, names: None, *, of_all: bool = False
+) -> DataLedger:
     """Return the position of each shard at a checkpoint, or at its reader's last checkpoint before. Raises OSError.
 
     Args:
         folders: checkpoint folders of all possible replicas, in order; they need not exist.
+        of_all: read every replica's. One may have trained uncommitted batches of another shard than its own.
     """
     by_reader: dict[int, ByRank] = {}
     known: Known = {}
@@ -48,7 +51,8 @@ def ledger(folders: Sequence[Path], point: ResumePoint, fetch: Fetch = lambda st
     for reader in sorted(readers, key=lambda reader: reader not in point.step_dirs):
         for step_dir, first in _usable_steps(folders[reader], point):
             shard = reader if first.replica is None else first.replica
-            if all(max(known.get((rank, shard), [-1])) >= first.batches for rank in range(first.ranks)):
+            is_known = all(max(known.get((rank, shard), [-1])) >= first.batches for rank in range(first.ranks))
+            if is_known and not of_all:
                 break
             with contextlib.suppress(CheckpointCorrupt):
                 by_reader[reader] = _read_unknown(step_dir, known, fetch)

@@ -157,7 +157,15 @@ def _loader_states(saved: SavedRun, point: ResumePoint) -> dict[str, Any]:
     # A sync delay leaves trained batches uncommitted. Within a window, replicas return to the global parameters.
     for checkpoint in (checkpoint for checkpoint in checkpoints if not read_manifest(checkpoint, 0).within_window):
         counts = list(map(max, counts, _values(saved, checkpoint, TRAINED).get(TRAINED, counts)))
-    positions = ledger(saved.folder.all_checkpoints(), point, saved.files.fetch).of(range(len(counts)))
+    try:
+        return _states_at(counts, saved, point, of_all=False)
+    except KeyError:
+        return _states_at(counts, saved, point, of_all=True)
+
+
+def _states_at(counts: list[int], saved: SavedRun, point: ResumePoint, *, of_all: bool) -> dict[str, Any]:
+    """Return the merged states of the dataloaders after each shard's count of batches. Raises KeyError."""
+    positions = ledger(saved.folder.all_checkpoints(), point, saved.files.fetch, of_all=of_all).of(range(len(counts)))
     merged = {}
     for shard, count in enumerate(counts):
         if count:

@@ -35,9 +35,11 @@ def test_positions_that_the_first_replica_lacks_are_read_from_their_reader(tmp_p
     folders = RunFolder(tmp_path).all_checkpoints(3)
     save(folders[0], 20, replicas=3, positions={0: {20: "a"}, 1: {10: "late"}, 2: {20: "c"}})
     save(folders[1], 20, replicas=3, positions={1: {20: "b"}})
-    save(folders[2], 20, replicas=3, positions={2: {20: "never read"}})
+    save(folders[2], 20, replicas=3, positions={2: {20: "known"}, 0: {22: "uncommitted"}})
     found = ledger(folders, newest(folders)).of(range(3))
     assert [found[shard][1][20] for shard in range(3)] == ["a", "b", "c"]
+    assert 22 not in found[0][1]
+    assert ledger(folders, newest(folders), of_all=True).of([0])[0][1][22] == "uncommitted"
 
 
 def test_launch_omits_only_the_positions_that_the_replica_loads():
