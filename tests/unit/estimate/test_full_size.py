@@ -330,6 +330,6 @@ def test_hosts_share_the_transfers_of_a_checkpoint_and_each_replica_reads_it(buc
     told = " ".join(capsys.readouterr().out.split())
     assert f"waits {job.checkpoint_bytes / 128 / 1.3e9:,.0f} s while the ranks verify" in told
     assert job.loading_bytes == pytest.approx(8 * job.checkpoint_bytes), "each of 8 replicas reads all of it"
-    assert "all hosts then read 85.9 TB, at 166 GB/s together" in told
+    assert "all hosts then read 85.9 TB, at 1,331 GB/s together" in told, "1,024 ranks hash 1.3 GB/s each"
     assert f"an upload takes {job.transfer:,.0f} s" in told
     assert f"the controller needs {128 * job.transfer:,.0f} s" in told

@@ -281,7 +281,7 @@ def test_standard_library_works_on_a_mount(folder):
     (a / "link").symlink_to("file")
     copy = shutil.copytree(a, a.with_name("copy"), symlinks=True)
     assert (copy / "link").resolve() == copy / "file"
-    with tempfile.NamedTemporaryFile("w+", dir=copy) as temporary:
+    with tempfile.NamedTemporaryFile("w+", encoding="utf-8", dir=copy) as temporary:
         temporary.write("text")
         temporary.truncate(2)
         temporary.seek(0)
