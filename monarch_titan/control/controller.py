@@ -461,6 +461,7 @@ class Controller:
                 self._records[message.replica].note_save_ended(message.step)
                 if isinstance(message, CheckpointSaved):
                     self._restart.note_saved(message.step)
+                    self._failures.note_saved(message.step)
                     self._saved_batches.note_saved(self._failures.saved)
             case SpareReady():
                 self._spares.note_ready(message.spare)

@@ -88,6 +88,11 @@ class Failures:
             still_open = [each for each in self._open if not (each.step_passed and each.batch_passed)]
             self._open = deque(still_open, maxlen=KEPT_FAILURES)
 
+    def note_saved(self, step: int) -> None:
+        """Note that a replica has saved a step, and so has got past it. No later step shows that for the last one."""
+        for each in self._open:
+            each.step_passed |= each.step is not None and each.step <= step
+
     def settle(self, owner: str) -> None:
         """Note that a replica has made progress, or that a spare is ready."""
         self._of_spares.pop(owner, None)

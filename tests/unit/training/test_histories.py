@@ -388,3 +388,27 @@ def test_planted_outage_finds_a_run_that_ends_needlessly(monkeypatch):
     monkeypatch.setattr("monarch_titan.control.decision._is_excused", lambda *_: False)
     plant = Plant("storage", 15, at=("launched", "forward"), seconds=1800)
     assert "needless end" in play(History(options=PLANTED | PAIR, plant=plant, timing=QUICK_START)).broken
+
+
+def test_failures_at_the_last_step_are_not_blamed_on_the_code_once_it_is_saved():
+    history = History(
+        options={"monarch.num_replicas": 2, "fault_tolerance.semi_sync_method": "none", "training.steps": 18},
+        faults=[
+            Fault("kill", 18, at="quorum", of=0),
+            Fault("kill", 18, at="quorum", of=0),
+            Fault("kill", 18, at="connect", skip=1),
+            Fault("kill", 18, at="connect", of=0),
+            Fault("kill", 18, at="quorum"),
+            Fault("preempt", 17, at="quorum", of=0, skip=1, seconds=5),
+            Fault("kill", 17, at="disk", skip=8),
+            Fault("preempt", 17, at="QuorumFormed", seconds=5),
+            Fault("preempt", 17, at="CheckpointSaved", skip=1, seconds=5),
+            Fault("kill", 16, at="send", of=1),
+            Fault("kill", 16, at="send", of=1),
+            Fault("kill", 16, at="send", of=1),
+            Fault("kill", 18, at="OuterStep", of=0, skip=1),
+        ],
+        timing=Timing(start=0.24, exchange=0.05, disk=0.01, notice=0.05),
+        seed=42,
+    )
+    assert play(history).broken == {}
