@@ -136,7 +136,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             shard_notes = keep_shards(config, checkpoint)
             resume_notes = resolved.kept + shard_notes
             checkpoint, data = _adapt_to_checkpoint(config, saved, checkpoint, data)
-            require_same_code(checkpoint, text, folder.config if saved.describes_checkpoints() else None)
+            require_same_code(checkpoint, text, folder.config if saved.has_matching_config() else None)
             copy_assets_to_run(config, folder)
             # Check the files that were just copied. The user's may have changed during a long download.
             require_same_vocabulary(config, checkpoint)

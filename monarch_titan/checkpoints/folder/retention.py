@@ -177,6 +177,6 @@ def _is_marked(step_dir: Path) -> bool:
     return any(shared_files.exists(step_dir / marker) for marker in (KEEP, BEFORE_SPIKE, KEPT_IN_BUCKET))
 
 
-def complete_steps(folders: Iterable[Path]) -> list[Path]:
+def complete_step_dirs(folders: Iterable[Path]) -> list[Path]:
     """Return the replicas' folders of complete steps. Raises OSError."""
     return [path for folder in folders for path in _own_steps(folder).values() if is_complete(path)]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG, FIRST_MODEL
-from monarch_titan.checkpoints.folder.retention import KEEP, complete_steps, is_limited
+from monarch_titan.checkpoints.folder.retention import KEEP, complete_step_dirs, is_limited
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.released import moved_names
@@ -40,7 +40,7 @@ def keep_checkpoints(config: MonarchTrainer.Config, run: RunFolder, previous: Re
     before = stored_options.keep_latest_k(previous.config(), limit)
     if not limit or is_limited(before, limit):
         return []
-    step_dirs = complete_steps(run.all_checkpoints())
+    step_dirs = complete_step_dirs(run.all_checkpoints())
     try:
         for step_dir in step_dirs:
             if not shared_files.exists(step_dir / CONFIG):

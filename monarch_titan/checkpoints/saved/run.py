@@ -144,12 +144,12 @@ class SavedRun:
             return None
         own = point.step_dirs[point.replicas[0]]
         files = [own / CONFIG]
-        if self.describes_checkpoints():
+        if self.has_matching_config():
             is_first = not point.start and (point.step, own) not in self._fetched
             files.insert(0 if is_first else 1, self.folder.config)
         return next(filter(shared_files.exists, files), None)
 
-    def describes_checkpoints(self) -> bool:
+    def has_matching_config(self) -> bool:
         """Return whether the run's ``config.toml`` is that of a start which has used these checkpoints."""
         stored = read_config(self.folder.config)
         if not (stored and stored_options.saved_checkpoints(stored)):

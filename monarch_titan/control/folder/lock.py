@@ -109,11 +109,11 @@ def has_ended(folder: Path) -> bool:
     if not text or text.endswith(ENDED):
         return True
     if match := HOLDER.fullmatch(text):
-        return match[2] == socket.gethostname() and _is_gone(int(match[1]))
+        return match[2] == socket.gethostname() and _has_exited(int(match[1]))
     return shared_files.read(folder / EVENTS, _ends_with_run_finished) is not False
 
 
-def _is_gone(pid: int) -> bool:
+def _has_exited(pid: int) -> bool:
     """Return whether a process has exited. Its parent may not have waited for it yet."""
     try:
         status = Path(f"/proc/{pid}/stat").read_bytes()
