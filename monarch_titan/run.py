@@ -15,7 +15,7 @@ from monarch_titan import upstream
 from monarch_titan.checkpoints.bucket.last_upload import train_and_upload
 from monarch_titan.checkpoints.bucket.transfers import Transfers
 from monarch_titan.checkpoints.resume.run_checkpoints import RunCheckpoints
-from monarch_titan.control.contracts import Cluster
+from monarch_titan.control.contracts import Cluster, HostShortage
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import Event, RunFinished
 from monarch_titan.control.faults import Injector
@@ -141,7 +141,7 @@ async def _run_controller(
         injector = Injector(monarch.faults, events, hosts.signal, resumed=checkpoint.step)
         events.react(injector)
         checkpoints = RunCheckpoints(config, plan.saved, checkpoint, events, cluster.update_config)
-        controller = build_controller(cluster, config, checkpoints, events)
+        controller = build_controller(cluster, config, checkpoints, events, hosts.until_too_few_hosts)
         hosts.be_patient_if(lambda: controller.patience.has_trained)
         stop_command = asyncio.Event()
         time_limit = asyncio.create_task(_end_before_time_limit(plan, controller))
@@ -196,7 +196,11 @@ def _store_failure(plan: RunPlan, verdict: Verdict, reason: str) -> None:
 
 
 def build_controller(
-    cluster: Cluster, config: MonarchTrainer.Config, checkpoints: RunCheckpoints, log: Callable[[Event], None]
+    cluster: Cluster,
+    config: MonarchTrainer.Config,
+    checkpoints: RunCheckpoints,
+    log: Callable[[Event], None],
+    until_too_few_hosts: HostShortage | None = None,
 ) -> Controller:
     """Return the controller of a run that starts from ``checkpoints.first``."""
     monarch = config.monarch
@@ -225,6 +229,7 @@ def build_controller(
         max_replicas=monarch.data_shards,
         ledger=checkpoints.ledger(first),
         skip_data=monarch.skip_data,
+        until_too_few_hosts=until_too_few_hosts,
     )
 
 

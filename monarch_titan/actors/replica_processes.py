@@ -140,7 +140,7 @@ class ReplicaProcesses:
         """Return when a spare loses a host. The controller itself watches the hosts of a replica."""
         cause = await self._hosts.lost()
         if self._is_spare:
-            return Failure(cause=cause)
+            return await Failure.of_lost(self._hosts, cause)
         return await asyncio.Future()  # waits forever
 
     async def _never_started(self) -> Failure:

@@ -24,6 +24,7 @@ from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.local import local_devices
 from monarch_titan.launch.network.interfaces import is_network
+from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import pod_template
 from monarch_titan.launch.schedulers.skypilot import check_task
 from monarch_titan.options.given import at_least, positive, require
@@ -87,6 +88,8 @@ def check_here(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *
             "small model here: monarch-titan train llama3_debug",
             option="monarch.scheduler",
         )
+    if scheduler == "allocation":
+        _check_allocation(config.monarch, is_start=create)
     if scheduler == "kubernetes":
         check_kubernetes(config.monarch.kubernetes)
     if scheduler == "skypilot":
@@ -109,6 +112,25 @@ def check_here(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *
         titan.check_test_data(config)
     if create:
         check_dump_folder(config.dump_folder)
+
+
+def _check_allocation(monarch: Monarch, *, is_start: bool) -> None:
+    """Check that the job around this process has the nodes and GPUs for a first outer step."""
+    if (job := own_job.slurm_job()) is None:
+        rule = 'be "slurm" outside a SLURM job (for "allocation", use sbatch or salloc)'
+        require(not is_start, "monarch.scheduler", rule, monarch.scheduler)
+        return
+    nodes = len(job.resources)
+    where = f"the {nodes} node{'s' * (nodes > 1)} of job {job.number}"
+    hosts = monarch.hosts_per_replica
+    require(hosts <= nodes, "monarch.hosts_per_replica", f"fit {where}", hosts)
+    name = "num_replicas" if monarch.min_replicas is None else "min_replicas"
+    quorum = monarch.live_replicas_needed
+    rule = f"fit {where} (the first outer step needs {quorum * hosts})"
+    require(quorum * hosts <= nodes, f"monarch.{name}", rule, getattr(monarch, name))
+    if job.gpus_per_node and monarch.require_gpus is not False:
+        rule = f"be at most {job.gpus_per_node}, the GPUs per node of job {job.number}"
+        require(monarch.procs_per_host <= job.gpus_per_node, "monarch.procs_per_host", rule, monarch.procs_per_host)
 
 
 def _check_skip_data(config: MonarchTrainer.Config) -> None:
@@ -204,7 +226,7 @@ def _check_monarch(config: MonarchTrainer.Config) -> None:
     local = monarch.scheduler == "local"
     require(not local or monarch.hosts_per_replica == 1, "monarch.hosts_per_replica", rule, monarch.hosts_per_replica)
     if names := monarch.ssh.names:
-        needed = (monarch.num_replicas + monarch.spares) * monarch.hosts_per_replica + monarch.extra_hosts
+        needed = monarch.hosts_in_use + monarch.extra_hosts
         rule = f"name at least {needed} hosts, for all replicas, spares and extra hosts, or none"
         require(len(names) >= needed, "monarch.ssh.names", rule, names)
     rule = "be an interface, such as ib0, or a subnet, such as 10.1.0.0/16"

@@ -17,6 +17,7 @@ from monarch_titan.config.origins import (
     SYNC_STEPS,
     VALIDATION,
 )
+from monarch_titan.config.paid_gpus import requested_gpus
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import DAY, SECTIONS, FaultTolerance, Monarch
@@ -27,10 +28,13 @@ from monarch_titan.titan.changed_defaults import MOMENTUM
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
+HOST_WAIT = "monarch.recovery.max_host_wait_seconds"
+
 FOLLOWS = {
     "monarch.recovery.respawns": ("monarch.recovery.max_failures",),
     "monarch.recovery.max_backoff_seconds": ("monarch.recovery.backoff_seconds",),
     "monarch.recovery.stall_timeout_seconds": ("monarch.recovery.hang_timeout_seconds",),
+    HOST_WAIT: ("monarch.scheduler",),
     NESTEROV: (MOMENTUM,),
     SYNC_STEPS: ("fault_tolerance.num_fragments", "fault_tolerance.fragment_sync_delay"),
 }
@@ -44,8 +48,26 @@ def derive_defaults(config: MonarchTrainer.Config, sources: Mapping[str, str]) -
     """
     _adjust_sections(config, sources)
     extend_collective_timeouts(config, lambda option: option in sources)
-    if sources.get(RANKS) in (None, REPEATED) and config.monarch.ranks_per_replica == 1:
-        config.monarch.procs_per_host = needed_ranks(config)
+    if sources.get(RANKS) in (None, REPEATED) and config.monarch.procs_per_host == 1:
+        _derive_ranks(config, is_repeated=RANKS in sources)
+
+
+def _derive_ranks(config: MonarchTrainer.Config, *, is_repeated: bool) -> None:
+    """Choose ``procs_per_host``. ``is_repeated``: a program has asked for 1, which stays unless it is impossible."""
+    monarch = config.monarch
+    if monarch.scheduler == "allocation":
+        monarch.procs_per_host = 1 if is_repeated else requested_gpus(monarch) or 1
+        if not ranks_fit(config):
+            monarch.procs_per_host = max(1, needed_ranks(config) // max(1, monarch.hosts_per_replica))
+    elif monarch.hosts_per_replica == 1:
+        monarch.procs_per_host = needed_ranks(config)
+
+
+def ranks_fit(config: MonarchTrainer.Config) -> bool:
+    """Return whether the degrees of parallelism can divide the ranks of a replica."""
+    ranks = config.monarch.ranks_per_replica
+    needed = needed_ranks(config)
+    return ranks % needed == 0 if installed.titan_options(config).dp_shard == -1 else ranks == needed
 
 
 def has_replica_options(config: MonarchTrainer.Config) -> bool:
@@ -91,6 +113,8 @@ def _adjust_sections(config: MonarchTrainer.Config, sources: Mapping[str, str]) 
         recovery.max_backoff_seconds = max(recovery.max_backoff_seconds, recovery.backoff_seconds)
     if adjustable("monarch.recovery.stall_timeout_seconds"):
         recovery.stall_timeout_seconds = max(recovery.stall_timeout_seconds, recovery.hang_timeout_seconds)
+    if adjustable(HOST_WAIT) and config.monarch.scheduler == "allocation":
+        recovery.max_host_wait_seconds = timeouts.ALLOCATION_WAIT_SECONDS
     if adjustable(NESTEROV) and fault_tolerance.outer_optimizer.momentum == 0:
         fault_tolerance.outer_optimizer.nesterov = False
     fragments = fault_tolerance.num_fragments

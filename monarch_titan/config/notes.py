@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import itertools
 import os
 from collections import Counter
@@ -10,10 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan, upstream
+from monarch_titan.config.paid_gpus import idle_gpu_notes
 from monarch_titan.config.timeouts import contradictions
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.schedulers import kubernetes, skypilot
 from monarch_titan.options.given import lookup
+from monarch_titan.options.schedulers import Slurm
 from monarch_titan.runtime import shared_files
 from monarch_titan.titan import installed, torchft_trainer
 
@@ -55,6 +58,8 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *oversubscription_notes(config),
         *gloo_notes(config),
         *scheduler_notes(config),
+        *allocation_notes(config),
+        *idle_gpu_notes(config.monarch),
         *trace_protocol_notes(config),
         *contradictions(config),
     ]
@@ -118,6 +123,18 @@ def scheduler_notes(config: MonarchTrainer.Config) -> list[str]:
         if monarch.scheduler == "skypilot" and not skypilot.specifies(monarch.skypilot, "infra", "cloud", "region"):
             return ["monarch.skypilot.infra is not set: replicas in different regions cannot reach each other"]
     return []
+
+
+def allocation_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note for options of ``sbatch`` in one allocation, or for hosts that join from the controller's job."""
+    monarch = config.monarch
+    if monarch.scheduler == "ssh" and not monarch.ssh.names and "SLURM_JOB_ID" in os.environ:
+        return ['for the nodes of this SLURM job, set monarch.scheduler = "allocation": it also outlives their reboots']
+    for_sbatch = dataclasses.replace(monarch.slurm, srun_arguments=[], prefix=[], python="")
+    unused = [name for name, value in dataclasses.asdict(for_sbatch).items() if value != getattr(Slurm(), name)]
+    if monarch.scheduler != "allocation" or not unused:
+        return []
+    return [f'monarch.scheduler "allocation" does not apply monarch.slurm.{", ".join(unused)}: use the batch script']
 
 
 def trace_protocol_notes(config: MonarchTrainer.Config) -> list[str]:

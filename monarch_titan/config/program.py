@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.config.defaults import FOLLOWS, derive_defaults, has_replica_options, needed_ranks
+from monarch_titan.config.defaults import FOLLOWS, derive_defaults, has_replica_options, ranks_fit
 from monarch_titan.config.origins import (
     ASSETS,
     CALLBACKS,
@@ -78,7 +78,8 @@ def _discard_preview(config: MonarchTrainer.Config, by_program: set[str], stored
             options.append(option)
     if installed.titan_options(config).validates:
         options.append(VALIDATION)
-    if not _ranks_fit(config):  # a program that divides the same ranks in another way keeps them
+    # A program that divides the same ranks in another way keeps them.
+    if not ranks_fit(config) or (config.monarch.scheduler == "allocation" and "monarch.scheduler" in by_program):
         options.append(RANKS)
     for option in options:
         if option not in by_program:
@@ -107,12 +108,6 @@ def _choose_fault_tolerance(config: MonarchTrainer.Config, by_program: set[str],
         return [f"{ENABLE} = true, because {min(causes)} is set; to train like plain TorchTitan, set it to false"]
     remedy = "for outer steps with one replica, set monarch.min_replicas = 1"
     return [f"{ENABLE} = false, because no option of replicas is changed; {remedy}"]
-
-
-def _ranks_fit(config: MonarchTrainer.Config) -> bool:
-    ranks = config.monarch.ranks_per_replica
-    needed = needed_ranks(config)
-    return ranks % needed == 0 if installed.titan_options(config).dp_shard == -1 else ranks == needed
 
 
 def _by_value(callback: Any) -> Any:

@@ -6,7 +6,6 @@ The settings are ordinary options below all other sources, under the names that 
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,6 +15,7 @@ import psutil
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.assets import MODEL, saved_assets
 from monarch_titan.checkpoints.saved.previous import given_url, previous_in
+from monarch_titan.config.paid_gpus import requested_gpus
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import (
     OptionStatus,
@@ -221,14 +221,9 @@ def _gpus_per_host(monarch: Monarch) -> tuple[int, str]:
     if monarch.scheduler == "local" and (devices := local_devices()) is not None:
         share = len(devices.names) // max(1, monarch.num_replicas + monarch.spares)
         return max(1, share), f"FSDP over each replica's share of {len(devices.names)} GPUs"
-    requests = {
-        "slurm": [entry for entry in monarch.slurm.gres.split(",") if entry.startswith("gpu")],
-        "kubernetes": [f":{count}" for name, count in monarch.kubernetes.resources.items() if name.endswith("/gpu")],
-        "skypilot": [monarch.skypilot.accelerators],
-    }
-    for request in filter(None, requests.get(monarch.scheduler, ())):
-        count = re.search(r":(\d+)$", request)
-        return int(count[1]) if count else 1, f"FSDP over the GPUs that monarch.{monarch.scheduler} requests"
+    if gpus := requested_gpus(monarch):
+        source = "the job has" if monarch.scheduler == "allocation" else f"monarch.{monarch.scheduler} requests"
+        return gpus, f"FSDP over the GPUs that {source}"
     return GPUS_PER_HOST, f"FSDP over a host, assuming {GPUS_PER_HOST} GPUs"
 
 

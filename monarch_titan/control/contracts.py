@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
@@ -32,6 +32,10 @@ class Allocation(Protocol):
 
     async def lost(self) -> str:
         """Wait until a host is lost, and return its name and the cause. Never returns for the local host."""
+
+    async def memory_kill(self) -> str:
+        """Once a host is lost: return the message if a memory limit has killed it, and else "". May take seconds."""
+        return ""
 
     async def near_time_limit(self) -> float:
         """Wait until new hosts are needed, and return the seconds left. Never returns for the local host."""
@@ -82,6 +86,10 @@ class Launcher(Protocol):
         """
 
 
+HostShortage: TypeAlias = Callable[[Callable[[], int]], Awaitable[str]]
+"""A launcher's ``until_too_few_hosts``."""
+
+
 async def lost_already(hosts: Allocation) -> bool:
     """Whether any of the hosts is already known to be lost."""
     lost = asyncio.create_task(hosts.lost())
@@ -115,6 +123,12 @@ class Failure:
         if isinstance(error, LaunchError | HostsLost):
             return cls(cause=message_of(error), hopeless=isinstance(error, LaunchError))
         return cls(cause=one_line(error), kind=kind_of(error))
+
+    @classmethod
+    async def of_lost(cls, hosts: Allocation, cause: str) -> Failure:
+        """Return the failure for the result of ``hosts.lost()``."""
+        message = await hosts.memory_kill()
+        return cls(cause=message, kind=Kind.NO_MEMORY) if message else cls(cause=cause)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

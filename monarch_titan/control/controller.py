@@ -14,6 +14,7 @@ from monarch_titan.control.contracts import (
     Cluster,
     DataPositions,
     Failure,
+    HostShortage,
     LighthouseRestarts,
     Order,
     PeerGone,
@@ -77,7 +78,7 @@ from monarch_titan.control.suspect_hosts import SuspectHosts
 from monarch_titan.control.time_limit import move_or_save
 from monarch_titan.control.verdict import SavedBatches, Verdict, batches_of
 from monarch_titan.errors import RunFailed, one_line
-from monarch_titan.runtime.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
+from monarch_titan.runtime.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled, first_result
 
 T = TypeVar("T")
 
@@ -104,6 +105,7 @@ class Controller:
             run has a scheduler, which it asks for other hosts if a replica stays slow.
         ledger: data positions of the resumed run.
         skip_data: ``monarch.skip_data``, for the advice after a failure.
+        until_too_few_hosts: returns the reason once it is certain that so many replicas will never have hosts.
     """
 
     def __init__(
@@ -127,7 +129,9 @@ class Controller:
         max_replicas: int | None = None,
         ledger: DataLedger | None = None,
         skip_data: Sequence[int] = (),
+        until_too_few_hosts: HostShortage | None = None,
     ) -> None:
+        self._until_too_few_hosts = until_too_few_hosts
         self._hosted_lighthouse = hosted_lighthouse
         self._replicas_needed = replicas_needed
         self._min_replicas = replicas_needed(1)
@@ -224,7 +228,7 @@ class Controller:
                 self._fail_once_copy_is_saved(),
                 self._keep_state(),
                 self._restart.free_stranded_states(),
-                self.patience.limit_wait_for_hosts(),
+                self._fail_without_hosts(),
                 _or_run_fails(self._lighthouse.keep(server)),
                 self._absent_shards.keep(),
                 self._barrier.announce_early_end(),
@@ -326,8 +330,9 @@ class Controller:
             if training.done():
                 return training.result()
             if lost.done():
+                failure = await Failure.of_lost(hosts, lost.result())
                 await self._launcher.release_hosts(record)
-                return Failure(cause=lost.result())
+                return failure
             return record.attempt.forced_failure
         finally:
             await cancel(training, stopped, lost, moves)
@@ -559,6 +564,24 @@ class Controller:
 
         await self._changes.until(lambda: any(map(is_over, self._records)))
         raise RunFailed(self._describe_verdict())
+
+    async def _fail_without_hosts(self) -> None:
+        """Fail the run once it has waited too long for hosts or can get no more. Replicas that run save first."""
+
+        def replicas_to_train() -> int:
+            return self._min_replicas if self.patience.has_trained else self._quorum_size()
+
+        def can_save() -> bool:
+            return any(record.replica is not None and record.attempt.has_state for record in self._records)
+
+        waits: list[Awaitable[str]] = [self.patience.limit_wait_for_hosts()]
+        if self._until_too_few_hosts is not None:
+            waits.append(self._until_too_few_hosts(replicas_to_train))
+        reason = await first_result(*waits)
+        if can_save():
+            self._save_and_fail(reason)
+            await self._changes.until(lambda: not can_save())
+        self._fail_with(self._failing or reason)
 
     def _describe_verdict(self) -> str:
         """Return the message for a verdict against the code or the data, or "" without one."""

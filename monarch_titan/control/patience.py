@@ -76,14 +76,14 @@ class Patience:
         is_queued = any(record.queued for record in self._records)
         return is_queued and sum(record.present for record in self._records) < self._minimum
 
-    async def limit_wait_for_hosts(self) -> None:
-        """Raise RunFailed once the run has lacked hosts for too long. Never returns."""
+    async def limit_wait_for_hosts(self) -> str:
+        """Wait until the run has lacked hosts for too long, and return the message for that."""
         limit = self._policy.max_host_wait_seconds
         while True:
             await self._changes.until(lambda: self.has_trained and self.lacks_hosts())
             self._log(OutageBegan(reason="too few replicas have hosts", limit_seconds=limit))
             began = asyncio.get_running_loop().time()
             if not await self._changes.until(lambda: not self.lacks_hosts(), within=limit):
-                raise RunFailed(f"no hosts have come within monarch.recovery.max_host_wait_seconds ({limit:g})")
+                return f"no hosts have come within monarch.recovery.max_host_wait_seconds ({limit:g})"
             if self._since is not None:
                 self._since += asyncio.get_running_loop().time() - max(began, self._since)

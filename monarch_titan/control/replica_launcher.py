@@ -98,8 +98,9 @@ class ReplicaLauncher:
         if starting.done():
             return starting.result()
         await _abort_launch(starting)
+        cause = await record.hosts.memory_kill() or lost.result()
         await self.release_hosts(record)
-        raise HostsLost(lost.result())
+        raise HostsLost(cause)
 
     async def _launch_after_download(self, launch: Launch, hosts: Allocation) -> Replica:
         if self._downloaded is not None:

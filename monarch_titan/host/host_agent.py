@@ -20,6 +20,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Coroutine, Generator
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from monarch_titan.float8 import compiled
 from monarch_titan.host.forkserver import PRELOADED, ForkServer
 from monarch_titan.host.forkserver_client import Leftovers
 from monarch_titan.host.host_check import CHECKS_EXPERTS, GpuCheck, identity, unmet_requirement
+from monarch_titan.host.job_end import JobEnd
 from monarch_titan.host.orphans import AGENT_SOCKET, LocalRanks
 from monarch_titan.host.probe_server import ProbeServer
 from monarch_titan.host.processes import container_memory_kills, watched
@@ -51,7 +53,7 @@ from monarch_titan.runtime import shared_files, stop_signals
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.files import lossy, raise_open_file_limit
 from monarch_titan.runtime.tasks import first_result
-from monarch_titan.runtime.timeouts import CONTROLLER_WAIT_SECONDS, RETEST_SECONDS, RUN_OVER_SECONDS
+from monarch_titan.runtime.timeouts import CONTROLLER_WAIT_SECONDS, RETEST_SECONDS, RUN_OVER_SECONDS, SILENCE_SECONDS
 
 TOO_SMALL = "OOMKilled: the memory limit of its container is too small even to load the libraries"
 
@@ -76,36 +78,55 @@ async def serve(folder: Path, job: str | None) -> int:
 
 
 async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> int:
-    """Serve one controller after another, and return the exit code."""
+    """Serve one controller after another, end a job that has lost its use, and return the exit code."""
+    job_end = JobEnd(folder)
     agent = HostAgent(folder, job, stop)
+    watching = asyncio.create_task(job_end.watch(agent.hears_controller, stop))
+    try:
+        end = await _serve_controllers(agent, stop, folder, job)
+    finally:
+        watching.cancel()
+        agent.close()
+    await job_end.carry_out(has_given_up=end in (_End.RUN_OVER, _End.NO_CONTROLLER))
+    return int(end in (_End.REFUSED, _End.NO_CONTROLLER))
+
+
+class _End(Enum):
+    """The reason why an agent exits."""
+
+    RELEASED = auto()
+    STOPPED = auto()
+    REFUSED = auto()
+    RUN_OVER = auto()
+    NO_CONTROLLER = auto()
+
+
+async def _serve_controllers(agent: HostAgent, stop: asyncio.Event, folder: Path, job: str | None) -> _End:
     last_connected = time.monotonic()
     last_reason = ""
     starting = starting_stamp(folder)
-    try:
-        while not stop.is_set():
-            if (connected := await _connect(folder)) is not None:
-                if (reason := await agent.work(*connected)) is None:
-                    return 0
-                if reason != last_reason:
-                    print(time.strftime("%X"), reason, flush=True)
-                if agent.is_refused:
-                    return 1
-                last_reason = reason
-                last_connected = time.monotonic()
-            elif last_reason and ControllerEndpoint.is_removed(folder):
-                return 0  # the run has ended, and this host missed its release
-            elif job and time.monotonic() - last_connected > RUN_OVER_SECONDS and ControllerEndpoint.is_removed(folder):
-                return 0  # the run was stopped while this host started
-            elif (stamp := starting_stamp(folder)) != starting:
-                starting = stamp
-                last_connected = time.monotonic()
-            elif time.monotonic() - last_connected > CONTROLLER_WAIT_SECONDS:
-                print(f"no controller answered for {CONTROLLER_WAIT_SECONDS:g} s, see {folder}/hosts.json", flush=True)
-                return 1
-            await asyncio.sleep(0.5)
-        return 0
-    finally:
-        agent.close()
+    while not stop.is_set():
+        if (connected := await _connect(folder)) is not None:
+            if (reason := await agent.work(*connected)) is None:
+                return _End.RELEASED
+            if reason != last_reason:
+                print(time.strftime("%X"), reason, flush=True)
+            if agent.is_refused:
+                return _End.REFUSED
+            last_reason = reason
+            last_connected = time.monotonic()
+        elif last_reason and ControllerEndpoint.is_removed(folder):
+            return _End.RUN_OVER  # this host has missed its release
+        elif job and time.monotonic() - last_connected > RUN_OVER_SECONDS and ControllerEndpoint.is_removed(folder):
+            return _End.RUN_OVER  # the run was stopped while this host started
+        elif (stamp := starting_stamp(folder)) != starting:
+            starting = stamp
+            last_connected = time.monotonic()
+        elif time.monotonic() - last_connected > CONTROLLER_WAIT_SECONDS:
+            print(f"no controller answered for {CONTROLLER_WAIT_SECONDS:g} s, see {folder}/hosts.json", flush=True)
+            return _End.NO_CONTROLLER
+        await asyncio.sleep(0.5)
+    return _End.STOPPED
 
 
 async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] | None:
@@ -148,8 +169,15 @@ class HostAgent:
         """Whether this host was added with ``monarch-titan join``, but has never met the run's requirements."""
         self._session = ""
         """Name of the latest session with a controller."""
+        self._current: AgentSession | None = None
         self._job_directory = os.getcwd()
         self._job_python_path = os.environ.get("PYTHONPATH")
+
+    def hears_controller(self) -> bool:
+        """Return whether this host has a session, and the controller's heartbeats arrive."""
+        if self._current is None:
+            return False
+        return asyncio.get_running_loop().time() - self._current.connection.last_received < SILENCE_SECONDS
 
     def _note_fallback(self, subject: str, reason: str) -> None:
         print(reason, flush=True)
@@ -260,6 +288,7 @@ class HostAgent:
         with lease.held(), _worker(address, environment | variables) as (port, worker):
             connection.send(address=address, port=port, fallbacks=self._fallbacks, **ready)
             session = AgentSession(connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save)
+            self._current = session
             with contextlib.closing(session):
                 return await self._follow_orders(session, worker, check)
 
@@ -286,10 +315,10 @@ class HostAgent:
                     if receiving not in done:
                         receiving.cancel()
                         reason = next(reason for wait, reason in waits.items() if wait in done)
-                        reason += (
-                            " (OOMKilled: its container's memory is full)" if container_memory_kills() > kills else ""
-                        )
-                        connection.send(leaves=reason)
+                        out_of_memory = container_memory_kills() > kills
+                        if out_of_memory:
+                            reason += " (OOMKilled: its container's memory is full)"
+                        connection.send(leaves=reason, out_of_memory=out_of_memory)
                         return reason
                     order = receiving.result()
                     if "release" in order:

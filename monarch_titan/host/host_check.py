@@ -13,12 +13,12 @@ from typing import Any
 
 from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.host.processes import describe_exit
-from monarch_titan.launch.contracts import host_name
+from monarch_titan.launch.contracts import HOST_INDEX, host_name
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.timeouts import CLUSTER_SUM_SECONDS, GPU_CHECK_SECONDS
 from monarch_titan.versions import running
 
-INDEX_VARIABLES = ("MONARCH_TITAN_HOST", "SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
+INDEX_VARIABLES = (HOST_INDEX, "SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
 """Environment variables in which schedulers give the index of a host within its job."""
 
 

@@ -11,7 +11,7 @@ import os
 import socket
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from monarch_titan.control.contracts import Allocation, HostsLost, Launcher, LaunchError
 from monarch_titan.runtime.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, POLL_SECONDS
@@ -28,6 +28,11 @@ ADDRESS = "MONARCH_TITAN_ADDRESS"
 
 HOST_NAME = "MONARCH_TITAN_HOST_NAME"
 """Environment variable with the scheduler's name for this host, if that differs from the hostname."""
+
+HOST_INDEX = "MONARCH_TITAN_HOST"
+"""Environment variable with this host's index in its job, if the scheduler has no variable for that."""
+
+LEFT_THE_JOB = "the scheduler has taken it out of the job"
 
 
 class CommandFailed(RuntimeError):
@@ -82,6 +87,24 @@ class Scheduler(Protocol):
 
     def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
         """Return the command or manifest that ``submit`` would use."""
+
+
+@runtime_checkable
+class OneAllocation(Protocol):
+    """A scheduler whose ``own_hosts`` are those of the controller's own job. They end with it, and none is added."""
+
+    own_hosts: list[str]
+
+    async def hosts_left(self) -> list[str]:
+        """Remove the hosts that the job has lost from ``own_hosts``, and return the others."""
+
+
+@runtime_checkable
+class LimitsMemory(Protocol):
+    """A scheduler whose memory limit kills the agent together with the ranks, so that only the scheduler can tell."""
+
+    async def memory_kill(self, job: str, index: int) -> str | None:
+        """Return the message if that limit has killed a job's host, "" after any other end, and None while it runs."""
 
 
 def job_owner(name: str) -> str:
@@ -181,6 +204,9 @@ class MeshLauncher(Launcher, Protocol):
 
     def be_patient_if(self, condition: Callable[[], bool]) -> None:
         """While the condition holds, let ``allocate`` wait instead of raising the error of a job."""
+
+    async def until_too_few_hosts(self, replicas: Callable[[], int]) -> str:
+        """Wait until it is certain that so many replicas will never have hosts, and return the reason."""
 
     def keep_jobs(self) -> None:
         """Leave the jobs to the next controller, instead of cancelling them at the end."""

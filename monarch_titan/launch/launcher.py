@@ -18,10 +18,12 @@ from monarch_titan.launch.agents.job_queue import agent_command
 from monarch_titan.launch.agents.lending import EXTRA
 from monarch_titan.launch.contracts import MeshLauncher, Scheduler
 from monarch_titan.launch.local import LocalLauncher, local_devices
+from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import Kubernetes, label
 from monarch_titan.launch.schedulers.monarch_job import MonarchJobs
 from monarch_titan.launch.schedulers.skypilot import SkyPilot
 from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.launch.schedulers.slurm_allocation import SlurmAllocation
 from monarch_titan.launch.schedulers.ssh import Ssh
 from monarch_titan.options.schedulers import BUILT_IN, PLUGINS
 from monarch_titan.options.sections import Monarch
@@ -40,6 +42,8 @@ def scheduler(monarch: Monarch, folder: Path) -> Scheduler:
     """Build the scheduler that ``monarch.scheduler`` names. Its jobs write their logs to the run's folder."""
     if monarch.scheduler == "ssh":
         return Ssh(monarch.ssh, folder)
+    if monarch.scheduler == "allocation":
+        return SlurmAllocation(monarch.slurm, folder, own_job.slurm_job())
     if monarch.scheduler == "kubernetes":
         return Kubernetes(monarch.kubernetes, folder.name)
     if monarch.scheduler == "skypilot":
@@ -59,8 +63,14 @@ def planned(monarch: Monarch, folder: Path) -> list[str]:
     counts = {"replica": monarch.num_replicas, "spare": monarch.spares}
     names = [f"{kind}{number}" for kind, count in counts.items() for number in range(count)]
     backend = scheduler(monarch, folder)
-    jobs = [(name, monarch.hosts_per_replica) for name in names] + [(EXTRA, 1)] * monarch.extra_hosts
+    jobs = [(name, monarch.hosts_per_replica) for name in names] + [(EXTRA, 1)] * _extra_hosts(monarch)
     return [backend.dry_run(name, hosts, agent_command(folder, name)) for name, hosts in jobs]
+
+
+def _extra_hosts(monarch: Monarch) -> int:
+    if monarch.scheduler == "allocation" and (job := own_job.slurm_job()) is not None:
+        return max(0, len(job.resources) - monarch.hosts_in_use)
+    return monarch.extra_hosts
 
 
 @contextlib.asynccontextmanager
@@ -93,9 +103,10 @@ async def launcher(
         needs={"files": [*needs["files"], *tls.values()], "versions": needs["versions"]},
         gpus=0 if monarch.host_check == "none" else monarch.procs_per_host,
         require_gpus=monarch.require_gpus,
+        ranks=monarch.procs_per_host,
         log=log,
         network=monarch.network,
-        extra=monarch.extra_hosts,
+        extra=_extra_hosts(monarch),
     ) as hosts:
         hosts.lending.holds_copies = monarch.recovery.copies > 0
         hosts.lending.min_replicas = monarch.replicas_needed(1)
@@ -113,7 +124,7 @@ async def default_address(backend: Scheduler) -> str:
 
     The default route of a login node leads to the internet, and compute nodes often cannot reach that address.
     """
-    hosts = await backend.host_addresses() if isinstance(backend, Slurm | Ssh) else []
+    hosts = await backend.host_addresses() if isinstance(backend, Slurm | SlurmAllocation | Ssh) else []
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(RESOLVE_SECONDS):
             if address := await run_in_thread(lambda: address_towards(hosts[:RESOLVED_HOSTS])):

@@ -245,6 +245,9 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             yield "info", f"waiting for the scheduler to cancel {plural(len(event.numbers), 'job')}"
         case events.JobNotCancelled():
             yield "warning", event.describe()
+        case events.GpusIdle():
+            idle = f"{event.gpus - event.ranks} of the {event.gpus} GPUs of {event.host}"
+            yield "warning", f"no rank uses {idle}: raise monarch.procs_per_host"
         case events.RdmaUnusable():
             yield "warning", f"{', '.join(event.hosts)}: {event.reason}"
         case events.FallbackUsed() if event.subject not in run.fallbacks:  # most hosts of a cluster are alike

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 from monarch_titan.released import OldNames
 from monarch_titan.runtime.timeouts import SSH_CONNECT_SECONDS, SSH_KEEPALIVE_SECONDS
 
-BUILT_IN = ("local", "slurm", "ssh", "kubernetes", "skypilot", "monarch")
+BUILT_IN = ("local", "slurm", "allocation", "ssh", "kubernetes", "skypilot", "monarch")
 
 PLUGINS = {each.name: each for each in importlib.metadata.entry_points(group="monarch_titan.schedulers")}
 """The schedulers of other packages. A built-in name cannot be replaced."""
@@ -22,7 +22,8 @@ else:
 
 @dataclass(kw_only=True, slots=True)
 class Slurm:
-    """Options of ``sbatch``, which runs once per replica and spare. Empty options use the cluster's defaults."""
+    """Options of ``sbatch``, which runs once per replica and spare. Empty options use the cluster's defaults.
+    With the scheduler ``allocation``, only ``srun_arguments``, ``prefix`` and ``python`` apply."""
 
     partition: str = ""
     """Partition to submit to."""
@@ -54,7 +55,7 @@ class Slurm:
     ``${oc.env:NAME}`` is the controller's variable, whose value is sent to SLURM but not written to ``config.toml``."""
 
     srun_arguments: list[str] = field(default_factory=list)
-    """Extra arguments for the ``srun`` in each job, such as pyxis' ``["--container-image=ours.sqsh"]``."""
+    """Extra arguments for the ``srun`` of each host, such as pyxis' ``["--container-image=ours.sqsh"]``."""
 
     prefix: list[str] = field(default_factory=list)
     """Command that starts Python on each host, such as ``["apptainer", "exec", "--rocm", "ours.sif"]``."""

@@ -333,8 +333,9 @@ class Monarch(Watched, metaclass=OldNames):
     """One-sentence description of the run, stored in ``config.toml``."""
 
     scheduler: SchedulerName = "local"
-    """Source of hosts: ``local`` (this host), ``slurm``, ``kubernetes``, ``skypilot``, ``ssh`` for hosts without a
-    scheduler, ``monarch`` for any job of Monarch, or a scheduler of another package."""
+    """Source of hosts: ``local`` (this host), ``slurm`` for a job per replica, ``allocation`` for the nodes of the
+    controller's own SLURM job, ``kubernetes``, ``skypilot``, ``ssh`` for hosts without a scheduler, ``monarch`` for any
+    job of Monarch, or a scheduler of another package."""
 
     controller_address: str | None = None
     """Address at which the hosts of a cluster reach the controller. Default: its address on the route to the SLURM
@@ -387,7 +388,8 @@ class Monarch(Watched, metaclass=OldNames):
 
     extra_hosts: int = 0
     """Hosts that the run keeps ready beyond those of its replicas. Each can replace a failed host of any replica.
-    ``monarch-titan plan`` recommends a number."""
+    ``monarch-titan plan`` recommends a number. With the scheduler ``allocation``, all other nodes of the job are extra
+    hosts."""
 
     spares: int = 0
     """Number of hot spares. A spare has built the model and takes over from a failed replica, including its data; a new
@@ -401,7 +403,8 @@ class Monarch(Watched, metaclass=OldNames):
     """Number of hosts in each replica."""
 
     procs_per_host: int = 1
-    """Trainer processes per host, one per GPU. If a file omits it, it follows from the degrees of parallelism."""
+    """Trainer processes per host, one per GPU. If a file omits it, it follows from the degrees of parallelism. With the
+    scheduler ``allocation``, it is the job's GPUs per node, unless those degrees allow no such number."""
 
     host_check: Literal["quick", "none"] = "quick"
     """Health check of each cluster host before a replica trains on it, or ``none``. ``quick`` takes a few seconds and
@@ -454,6 +457,11 @@ class Monarch(Watched, metaclass=OldNames):
     @property
     def ranks_per_replica(self) -> int:
         return self.hosts_per_replica * self.procs_per_host
+
+    @property
+    def hosts_in_use(self) -> int:
+        """Hosts of all replicas and spares."""
+        return (self.num_replicas + self.spares) * self.hosts_per_replica
 
     @property
     def live_replicas_needed(self) -> int:

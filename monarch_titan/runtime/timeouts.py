@@ -45,7 +45,7 @@ POD_REPLACEMENT_SECONDS = 660.0
 """Longest time that Kubernetes takes by default to replace a controller: eviction from a dead node, then back-off."""
 
 SSH_RECONNECT_SECONDS = 20.0
-"""Time that ssh hosts get to connect to a restarted controller before they are started again."""
+"""Time that named hosts get to connect to a restarted controller before they are started again."""
 
 RECONNECT_SECONDS = 30.0
 """Time that lost hosts get to reconnect before others are requested. New hosts can take hours."""
@@ -92,6 +92,27 @@ POLL_SECONDS = 2.0
 
 MAX_POLL_SECONDS = 30.0
 """Interval at which the scheduler is asked about a job that has waited for twice this time."""
+
+NODE_POLL_SECONDS = 10.0
+"""Interval at which an allocation that has too few hosts to train asks SLURM which nodes it still has."""
+
+LASTING_FAULT_SECONDS = 60.0
+"""A host of an allocation is given up if it fails its check again after this time, without a pass in between."""
+
+ALLOCATION_WAIT_SECONDS = 600.0
+"""Default of ``monarch.recovery.max_host_wait_seconds`` in one allocation: SLURM waits 300 s for a rebooting node."""
+
+AGENT_EXIT_SECONDS = 3.0
+"""Time for a released agent to exit before its ``srun`` gets SIGTERM."""
+
+SRUN_EXIT_SECONDS = 1.0
+"""Time for that ``srun`` to exit before it is killed."""
+
+MEMORY_KILL_SECONDS = 10.0
+"""Time for Kubernetes to say why a pod's processes have all died."""
+
+NOTE_SECONDS = 5.0
+"""Timeout of a question to the scheduler whose answer is only for a note."""
 
 RETRY_SECONDS = 2.0
 """First wait after a scheduler refused a request temporarily or did not answer. It doubles with each refusal."""
@@ -352,6 +373,7 @@ ORDERS = (
     Order("SILENCE_SECONDS", "RECONNECT_SECONDS", "a job is cancelled before its hosts try to reconnect"),
     Order("CONNECT_SECONDS", "SSH_RECONNECT_SECONDS", "a host is started twice"),
     Order("RECONNECT_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit while the controller waits for them"),
+    Order("LASTING_FAULT_SECONDS", "RETEST_SECONDS", "an allocation waits for a second retest of a faulty host"),
     Order("LINK_SECONDS", "LINK_ANSWER_SECONDS", "a broken link is taken for a silent host"),
     Order("SILENCE_SECONDS", "REJOIN_SECONDS", "hosts are given up after a cut before they try to reconnect"),
     Order("SILENCE_SECONDS", "monarch.controller_timeout_seconds", "hosts cannot reconnect after a cut"),

@@ -8,6 +8,7 @@ from statistics import fmean
 from monarch_titan.control.events import ReplicaLost
 from monarch_titan.estimate.repairs import staffed_share
 from tests.bench.common import Tables
+from tests.simulation.month.allocations import Allocations
 from tests.simulation.month.case import DAY, HOUR, Case
 from tests.simulation.month.faults import generated, traced
 from tests.simulation.month.replay import AVOIDABLE, Replay
@@ -28,6 +29,8 @@ CASES = {
     "1,024 GPUs + 4 hosts, ssh": SSH,
     "1,024 GPUs + 4 hosts, ssh, 90 days": replace(SSH, days=90),
     "1,024 GPUs + 4 hosts, jobs of 24 h": Case(limit=DAY),
+    "1,024 GPUs + 4 hosts, one allocation of 24 h": Case(scheduler="allocation", limit=DAY),
+    "1,024 GPUs + 4 hosts, one allocation of 7 days": Case(scheduler="allocation", limit=7 * DAY),
     "1,024 GPUs + a hot spare": Case(surplus=16, spares=1),
     "256 GPUs + 2 hosts": SMALL,
     "256 GPUs + 2 hosts, 90 days": replace(SMALL, days=90),
@@ -53,7 +56,8 @@ def periods_of(case):
 
 def measure(case, periods):
     """Return the cells of a case's row, given the faults of each period."""
-    runs = [Replay(case, faults, seed) for seed, faults in enumerate(periods)]
+    play = Allocations if case.scheduler == "allocation" else Replay
+    runs = [play(case, faults, seed) for seed, faults in enumerate(periods)]
     rivals = fastest(case), FAST, PLAIN
     others = [fmean(rival.paid_share(case, faults) for faults in periods) for rival in rivals]
     staffed = staffed_share(case.replicas, case.hosts, case.surplus, case.days)

@@ -15,8 +15,10 @@ import pytest
 from monarch_titan.cli import main
 from monarch_titan.control.events import (
     HostsAwaited,
+    HostsChanged,
     HostsLent,
     ReplicaFailed,
+    ReplicaStarted,
     ReplicaState,
     Resumed,
     RunFinished,
@@ -24,13 +26,14 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.launch.schedulers.kubernetes import LABELS
 from tests.support import ROOT
-from tests.support.clusters.contract import VARIABLE, Site, check_contract
-from tests.support.clusters.kubernetes import IMAGE, kubernetes, obstacle
+from tests.support.clusters.contract import VARIABLE, Site, agents_of, check_contract
+from tests.support.clusters.kubernetes import CGROUPS, IMAGE, kubernetes, obstacle
 from tests.support.clusters.lost_host import THREE_HOSTS, check_lost_hosts
 from tests.support.clusters.monarch_operator import operator
 from tests.support.clusters.network import SWITCH, address
 from tests.support.clusters.slurm import wait_until
 from tests.support.runs.harness import SMALL, TrainingRun
+from tests.support.runs.sigterm import ENDLESS
 
 pytestmark = [pytest.mark.integration, pytest.mark.kubernetes, pytest.mark.skipif(bool(obstacle()), reason=obstacle())]
 
@@ -172,6 +175,40 @@ def test_extra_pod_replaces_a_lost_one_and_the_repaired_node_trains_again(cluste
     assert others[0] == others[1]
     assert cluster.items("jobs", "lost") == []
     wait_until(lambda: not cluster.items("pods", "lost"), cluster.folder)
+
+
+def test_pod_that_its_memory_limit_kills_is_no_lost_host(cluster, tmp_path):
+    options = "monarch.scheduler=kubernetes", "monarch.kubernetes={namespace:full,template:pod.yaml}"
+    site = pod_site(cluster, tmp_path, "full", *options, "monarch.kubernetes.resources={cpu:1,memory:3Gi}", *ENDLESS)
+    with TrainingRun(tmp_path, *site.options, warm=False, namespace=SWITCH, environment=cluster.environment) as run:
+        for replica in range(2):
+            run.wait_for_step(replica, 2)
+        # With cgroup v2, the kernel kills all processes of the pod. With v1, it has to choose the agent for that.
+        agent = next(each for each in agents_of(run.folder) if each.cmdline()[-1].startswith("replica1"))
+        Path(f"/proc/{agent.pid}/oom_score_adj").write_text("1000", encoding="ascii")
+        group = re.search(r":memory:(.*)", Path(f"/proc/{agent.pid}/cgroup").read_text(encoding="ascii"))[1]
+        fill = f"echo $$ > {CGROUPS}/memory{group}/tasks; exec {sys.executable} -c 'b\"1\" * 2**32'"
+        subprocess.run(["sh", "-c", fill], check=False, timeout=120)
+        failed = run.wait_for(ReplicaFailed)
+        run.wait_for(ReplicaStarted, lambda event: event.time > failed.time)
+        run.process.terminate()
+        run.finish(180)
+    assert re.fullmatch(r"pod .*replica1.* on node\d has exceeded its memory limit \(OOMKilled\)", failed.cause)
+    assert not [event for event in run.events(HostsChanged) if event.state == "down" or event.failures]
+
+
+def test_job_for_kueue_ends_with_one_of_its_pods(cluster, tmp_path):
+    options = "monarch.scheduler=kubernetes", "monarch.kubernetes={namespace:whole,template:pod.yaml,kueue_queue:q}"
+    site = pod_site(cluster, tmp_path, "whole", *options, *THREE_HOSTS, "monarch.extra_hosts=0")
+    with TrainingRun(tmp_path, *site.options, warm=False, namespace=SWITCH, environment=cluster.environment) as run:
+        run.wait_for_step(0, 3)
+        cluster.kubectl("delete", "pod", "-n", "whole", cluster.items("pods", "whole")[1]["metadata"]["name"])
+        failed = run.wait_for(ReplicaFailed)
+        run.wait_for(Step, lambda event: event.time > failed.time)
+        run.process.terminate()
+        run.finish(180)
+    first, second = (event.number for event in run.events(HostsLent))
+    assert first != second and "," not in second
 
 
 class PodRun(TrainingRun):

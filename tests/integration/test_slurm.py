@@ -250,7 +250,7 @@ def test_scancel_of_the_jobs_saves_while_the_controller_is_suspended(cluster, ru
     with run_on(*ENDLESS) as run:
         for replica in range(2):
             run.wait_for_step(replica, 3)
-        os.kill(int((run.folder / "run.lock").read_text()), signal.SIGSTOP)
+        os.kill(int((run.folder / "run.lock").read_text().split()[0]), signal.SIGSTOP)
         cluster.ask("scancel", *cluster.jobs())
         cluster.wait_until_idle()
         saved = newest_checkpoint(run)

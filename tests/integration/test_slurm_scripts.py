@@ -1,33 +1,28 @@
-"""The batch scripts of the manual on a real SLURM: time limits and failed nodes."""
+"""Batch scripts on a real SLURM, when time limits come and nodes fail: those of the manual, and those of replicas."""
 
 from __future__ import annotations
 
+import asyncio
 import os
-import re
-import shlex
-import sys
+import shutil
+import time
 from collections.abc import Generator
-from pathlib import Path
 
+import psutil
 import pytest
 
 from monarch_titan.control.events import (
     HostsLent,
     JobsKept,
-    ReplicaFailed,
-    Resumed,
-    RunFinished,
-    Step,
 )
-from monarch_titan.control.folder import requests
+from monarch_titan.launch.agents.job_queue import agent_command
+from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.options import schedulers
 from tests.support import ROOT
-from tests.support.clusters.lost_host import THREE_HOSTS, check_lost_hosts
-from tests.support.clusters.network import SWITCH
+from tests.support.clusters.batch_scripts import batch_job, continue_after_time_limit, script_of
 from tests.support.clusters.slurm import MISSING, Cluster, slurm, wait_until
-from tests.support.runs.harness import SMALL, TrainingRun
-from tests.support.runs.sigterm import ENDLESS, assert_read_once, saved_steps
-from tests.support.runs.warm import warmed
-from tests.support.shell_blocks import FIRST_JOB, PAGES, write_program
+from tests.support.runs.sigterm import ENDLESS
+from tests.support.shell_blocks import FIRST_JOB
 
 pytestmark = [
     pytest.mark.integration,
@@ -43,45 +38,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[Cluster]:
         yield started
 
 
-def documented_job(cluster: Cluster, folder: Path, page: str, flags: list[str], *options: str) -> TrainingRun:
-    """Return a run of a page's batch script, with more ``flags`` for sbatch and more ``options`` for training."""
-    (script,) = (block.text for block in PAGES[page] if block.text.startswith("#!"))
-    (folder / "job.sh").write_text(script)
-    (folder / "run.toml").write_text(SMALL.read_text())
-    program = shlex.join(warmed([sys.executable, "-m", "monarch_titan"]))
-    lines = f'test "$1" = train && set -- "$@" {shlex.join(options)}', f'exec {program} "$@"'
-    write_program(folder / "monarch-titan", "\n".join(lines))
-    sbatch = ["sbatch", "--wait", "--partition=debug", "--output=terminal.txt", *flags, "job.sh"]
-    environment = {**cluster.environment, "PATH": f"{folder}:{os.environ['PATH']}"}
-    return TrainingRun(folder, command=sbatch, namespace=SWITCH, environment=environment)
-
-
-def continue_after_time_limit(cluster: Cluster, run: TrainingRun) -> None:
-    """Let a documented job of two replicas reach its limit, submit it again, and stop the run."""
-    for replica in range(2):
-        run.wait_for_step(replica, 2)
-    (job,) = set(cluster.jobs()) - {event.number for event in run.events(HostsLent)}
-    cluster.ask("scontrol", "update", f"JobId={job}", "TimeLimit=30")  # the signal is now due
-    run.finish(180)
-    (finished,) = run.events(RunFinished)
-    assert (finished.status, finished.reason) == ("interrupted", "SIGTERM"), run.terminal()
-    last = max(event.step for event in run.events(Step))
-    assert len(list(run.folder.glob(f"replica_*/checkpoint/step-{last}/.metadata"))) == 2, run.terminal()
-    with run:
-        for replica in range(2):
-            run.wait_for_step(replica, last + 1)
-        requests.ask(run.folder, {"stop": True})
-        assert run.left_over(120) == []
-        cluster.wait_until_idle()
-    assert not (run.folder / "hosts.json").exists()
-    assert [(event.step, event.replicas) for event in run.events(Resumed)] == [(last, [0, 1])]
-    assert not run.events(ReplicaFailed)
-    assert_read_once(run)
-
-
 def test_time_limit_signal_of_the_documented_script_leaves_a_checkpoint_and_the_jobs(cluster, tmp_path):
     options = "dump_folder=run", "monarch.scheduler=slurm", *ENDLESS
-    with documented_job(cluster, tmp_path, FIRST_JOB, ["--cpus-per-task=1", "--mem=0"], *options) as run:
+    with batch_job(cluster, tmp_path, script_of(FIRST_JOB), ["--cpus-per-task=1", "--mem=0"], *options) as run:
         continue_after_time_limit(cluster, run)
     (kept,) = run.events(JobsKept)
     jobs = [(event.job, event.number) for event in run.events(HostsLent)]
@@ -89,34 +48,61 @@ def test_time_limit_signal_of_the_documented_script_leaves_a_checkpoint_and_the_
     assert set(kept.numbers) == {number for _, number in jobs}
 
 
-def one_allocation(cluster: Cluster, folder: Path, *options: str) -> TrainingRun:
-    flags = ["--nodes=3", "--gres=none"]
-    return documented_job(cluster, folder, "docs/guide/slurm.md", flags, "monarch.require_gpus=false", *options)
+RELEASED_SCRIPT = """\
+#!/bin/bash
+#SBATCH --no-kill --nodes=3 --ntasks-per-node=1 --exclusive --mem=0 --time=24:00:00 --signal=B:TERM@1800
+#SBATCH --open-mode=append
+mkdir -p run
+srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpu-bind=none monarch-titan join run &
+unset "${!SQUEUE_@}"
+has_first="squeue --noheader --jobs=$SLURM_JOB_ID --nodelist=$SLURMD_NODENAME 2>&1 | grep -q ."
+srun --overlap --relative=1 --nodes=1 --ntasks=1 sh -c "while $has_first; do sleep 60; done; scancel $SLURM_JOB_ID" &
+exec monarch-titan train run.toml dump_folder=run monarch.scheduler=ssh monarch.extra_hosts=1
+"""
 
 
-def test_one_allocation_saves_at_its_time_limit_and_the_next_continues(cluster, tmp_path):
-    with one_allocation(cluster, tmp_path, *ENDLESS) as run:
+def test_script_of_the_last_release_saves_at_its_time_limit_and_the_next_job_continues(cluster, tmp_path):
+    with batch_job(cluster, tmp_path, RELEASED_SCRIPT, [], *ENDLESS) as run:
         continue_after_time_limit(cluster, run)
+    assert 'set monarch.scheduler = "allocation"' in run.terminal()
 
 
-def test_one_allocation_saves_and_ends_when_its_first_node_fails(cluster, tmp_path):
-    write_program(tmp_path / "sleep", "exec /bin/sleep 1")
-    with one_allocation(cluster, tmp_path, *ENDLESS) as run:
-        for replica in range(2):
-            run.wait_for_step(replica, 3)
-        cluster.crash("node-0")
-        wait_until(lambda: not cluster.ask("squeue", "--noheader", "--states=RUNNING"), cluster.folder)
-        wait_until(lambda: max(saved_steps(run)) >= 3, run.folder)
+@pytest.fixture
+def submit(cluster, tmp_path, monkeypatch):
+    """Submits the job of a replica with three hosts that outlives them, and returns its id."""
+    monkeypatch.setenv("SLURM_CONF", cluster.environment["SLURM_CONF"])
+    monkeypatch.setenv("PATH", f"{cluster.commands()}:{os.environ['PATH']}")
+    (tmp_path / "hosts").mkdir()
+
+    def submit(command, **options):
+        setup = f"set -eu; PATH={os.environ['PATH'].partition(':')[2]}; sleep 600 &"
+        scheduler = Slurm(schedulers.Slurm(setup=setup, **options), tmp_path, outlives_nodes=True)
+        return asyncio.run(scheduler.submit("replica0-abcdef", 3, command))
+
+    return submit
 
 
-def test_one_allocation_outlives_a_node_and_the_repaired_one_trains_again(cluster, tmp_path):
-    command = re.search(r"`(sbatch .*join.*?)`", (ROOT / "docs/clusters.md").read_text())[1]
-    variables = f"PATH={tmp_path}:{os.environ['PATH']}", f"PYTHONPATH={ROOT}", "OMP_NUM_THREADS=1"
+def test_reboot_of_a_node_leaves_the_other_agents_of_a_replicas_job_and_their_exit_ends_it(cluster, submit, tmp_path):
+    submit(["sh", "-c", f"echo $$ > {tmp_path}/$MONARCH_TITAN_HOST-$SLURMD_NODENAME; exec sleep 600"])
+    files = [tmp_path / f"{number}-node-{number}" for number in range(3)]
+    wait_until(lambda: all(file.exists() and file.read_text() for file in files), tmp_path / "hosts")
+    others = [psutil.Process(int(file.read_text())) for file in files[:2]]
+    with cluster.rebooting("node-2"):
+        time.sleep(70)  # SLURM reports a missing step only if that is older than its MessageTimeout
+    log = tmp_path / "hosts/replica0.log"
+    wait_until(lambda: "Job step aborted" in log.read_text(), log.parent)
+    assert psutil.wait_procs(others, timeout=5)[0] == []
+    for process in others:
+        process.terminate()
+    wait_until(lambda: not cluster.running(), tmp_path / "hosts")
 
-    def repair(node):
-        cluster.repair(node)
-        cluster.ask("env", f"--chdir={tmp_path}", *variables, *shlex.split(command), "--partition=debug", "--gres=none")
 
-    with one_allocation(cluster, tmp_path, *THREE_HOSTS) as run:
-        check_lost_hosts(run, cluster.crash, repair, controller="node-0")
-        wait_until(lambda: not cluster.jobs(), cluster.folder)
+def test_replicas_job_without_its_first_node_ends_when_agents_in_containers_give_up(cluster, submit, tmp_path):
+    without_slurm = [str(shutil.which("env")), "PATH=/nowhere", f"PYTHONPATH={ROOT}"]
+    submit(agent_command(tmp_path, "replica0-abcdef"), prefix=without_slurm)
+    log = tmp_path / "hosts/replica0.log"
+    wait_until(lambda: log.exists() and log.read_text().count("has started") == 3, log.parent)
+    cluster.crash("node-0")
+    assert cluster.running()
+    wait_until(lambda: not cluster.running(), log.parent)
+    assert "has no controller, so it is cancelled" in log.read_text()

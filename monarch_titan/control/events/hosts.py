@@ -124,6 +124,16 @@ class HostsLeftOut(Event):
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class GpusIdle(Event):
+    """A host has more GPUs than ranks. Only the first such host is logged."""
+
+    host: str
+    gpus: int
+    ranks: int
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class RdmaUnusable(Event):
     """These hosts have RDMA cards that NCCL or RCCL cannot use. The hosts are still used for training."""
 

@@ -113,7 +113,7 @@ def _is_free(file: int, folder: Path) -> bool:
     if lock.has_ended(folder):
         return True
     print(f"waiting up to {SIGN_OF_LIFE_SECONDS:g} s to see whether {lock.holder(folder)} is alive", file=sys.stderr)
-    return not _takes_probe(folder)
+    return not takes_probe(folder)
 
 
 def _remove_old_requests(folder: Path) -> None:
@@ -152,13 +152,13 @@ def is_running(folder: Path) -> bool:
         return False
     state = folder, lock.read_text(folder), shared_files.size_of(folder / EVENTS) or 0
     with contextlib.suppress(shared_files.Unreadable), shared_files.without_retries():  # a colleague may not write
-        if state not in _silent and _takes_probe(folder):
+        if state not in _silent and takes_probe(folder):
             return True
     _silent.add(state)
     return False
 
 
-def _takes_probe(folder: Path) -> bool:
+def takes_probe(folder: Path) -> bool:
     """Return whether a controller takes a request that changes nothing. Raises Unreadable."""
     probes: list[Path] = []
     try:

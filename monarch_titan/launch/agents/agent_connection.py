@@ -14,7 +14,7 @@ of another version answers ``unfit``.
    connects anew for its next check.
 4. Controller, at any time: ``watch``, ``signal``, ``stay`` (whether to serve on after SIGTERM), ``move`` (a share of an
    upload or a download), ``check`` or ``release``. Agent: ``pid`` with ``code``, ``moved`` with ``outcome``,
-   ``checked``, ``stopping`` (it has had SIGTERM and stays), or ``leaves``.
+   ``checked``, ``stopping`` (it has had SIGTERM and stays), or ``leaves`` with ``out_of_memory``.
 
 Message 2 also has ``session`` and ``timeout``, and message 1 the ``previous`` session, if any. To continue a session,
 the agent opens with ``resume`` and ``received``, and the controller answers ``received``: None if it is over.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import secrets
@@ -11,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.control.events import Event, FallbackUsed, HostsLent, JobsKept, RdmaUnusable
+from monarch_titan.control.contracts import LaunchError
+from monarch_titan.control.events import Event, FallbackUsed, GpusIdle, HostsLent, JobsKept, RdmaUnusable
 from monarch_titan.launch.agents import certificates
 from monarch_titan.launch.agents.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
 from monarch_titan.launch.agents.allocation import LentHosts
@@ -22,12 +24,18 @@ from monarch_titan.launch.agents.leases import Lease
 from monarch_titan.launch.agents.lending import Lending
 from monarch_titan.launch.agents.ownership import claim
 from monarch_titan.launch.agents.ready_host import Host, describe_gpus
-from monarch_titan.launch.contracts import Scheduler, job_owner
+from monarch_titan.launch.agents.shortage import until_too_few
+from monarch_titan.launch.contracts import CommandFailed, JobEnded, LimitsMemory, OneAllocation, Scheduler, job_owner
 from monarch_titan.launch.network.host_network import HostNetwork
 from monarch_titan.launch.network.probe import Probe
 from monarch_titan.released import VERSION
 from monarch_titan.runtime.addresses import host_port
-from monarch_titan.runtime.timeouts import CONTROLLER_WAIT_SECONDS, MAX_POLL_SECONDS
+from monarch_titan.runtime.timeouts import (
+    CONTROLLER_WAIT_SECONDS,
+    HEARTBEAT_SECONDS,
+    MAX_POLL_SECONDS,
+    MEMORY_KILL_SECONDS,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +57,7 @@ class AgentLauncher:
         network: the value of ``monarch.network``.
         require_gpus: the option ``monarch.require_gpus``.
         extra: the option ``monarch.extra_hosts``.
+        ranks: ranks per host, for a warning about idle GPUs; 0 for no warning.
     """
 
     def __init__(
@@ -66,10 +75,13 @@ class AgentLauncher:
         network: str | None = None,
         require_gpus: bool | None = None,
         extra: int = 0,
+        ranks: int = 0,
     ) -> None:
         self.address = address
         self._scheduler = scheduler
         self._folder = folder
+        self._hosts = hosts
+        self._ranks = ranks
         self._start = start
         self._needs = needs
         self._gpus = gpus
@@ -170,12 +182,20 @@ class AgentLauncher:
 
     def _warn_about(self, hosts: list[Host]) -> None:
         """Log each RDMA fault and each fallback with the hosts that have it, and each host only once."""
+        self._warn_about_idle_gpus(hosts[0])
         for reason in dict.fromkeys(host.rdma_fault for host in hosts if host.rdma_fault):
             if names := self._not_warned(reason, [host for host in hosts if host.rdma_fault == reason]):
                 self._log(RdmaUnusable(hosts=names, reason=reason))
         for subject, reason in dict.fromkeys(pair for host in hosts for pair in host.fallbacks.items()):
             if names := self._not_warned(reason, [host for host in hosts if host.fallbacks.get(subject) == reason]):
                 self._log(FallbackUsed(hosts=names, subject=subject, reason=reason))
+
+    def _warn_about_idle_gpus(self, host: Host) -> None:
+        """Log once per run that a host has more GPUs than ranks. A named host may serve several replicas."""
+        ranks = self._ranks * max(1, list(getattr(self._scheduler, "own_hosts", ())).count(host.name))
+        if 0 < ranks < len(host.devices):
+            self._log(GpusIdle(host=host.name, gpus=len(host.devices), ranks=ranks))
+            self._ranks = 0
 
     def _not_warned(self, reason: str, hosts: list[Host]) -> list[str]:
         """Return the names of the hosts for which a warning is new, and remember them."""
@@ -187,8 +207,13 @@ class AgentLauncher:
     def be_patient_if(self, condition: Callable[[], bool]) -> None:
         self.queue.is_patient = condition
 
+    async def until_too_few_hosts(self, replicas: Callable[[], int]) -> str:
+        if not isinstance(self._scheduler, OneAllocation):
+            return await asyncio.Future()  # waits forever
+        return await until_too_few(self._scheduler, self.table, lambda: replicas() * self._hosts)
+
     def keep_jobs(self) -> None:
-        self._keeps_jobs = True
+        self._keeps_jobs = not isinstance(self._scheduler, OneAllocation)
 
     def movers(self) -> list[Host]:
         """Return all hosts that are ready."""
@@ -272,13 +297,26 @@ class AgentLauncher:
                 if "stopping" in message:
                     host.stopping.set()
             cause = message["leaves"]
+            if message.get("out_of_memory"):
+                host.memory_kill = asyncio.get_running_loop().create_future()
+                host.memory_kill.set_result(f"host {host.name}: {cause}")
         except ConnectionLost as error:
             cause = str(error)
         finally:
-            self.table.disconnect(slot, connection, cause)
-            if host is not None:
-                host.connection.close()
-                host.lost.set_result(f"host {host.name}: {cause}")
+            await self._note_end(slot, connection, host, cause)
+
+    async def _note_end(self, slot: Slot, connection: AgentConnection, host: Host | None, cause: str) -> None:
+        """Record the end of an agent's connection. It counts against the machine, unless a memory limit is to blame."""
+        is_current = self.table.disconnect(slot, connection, cause)
+        if host is not None:
+            if host.memory_kill is None and host.connection.was_closed and isinstance(self._scheduler, LimitsMemory):
+                host.memory_kill = asyncio.create_task(_memory_kill(self._scheduler, slot))
+            host.connection.close()
+            host.lost.set_result(f"host {host.name}: {cause}")
+            if host.memory_kill is not None and await asyncio.shield(host.memory_kill):
+                return
+        if is_current and slot.connection is None:
+            self.table.note_lost(slot, cause)
 
     def _note_unfit(self, slot: Slot, reason: str) -> None:
         """Handle a host that lacks a file or a package version.
@@ -291,3 +329,13 @@ class AgentLauncher:
             self.table.dismiss(slot)
         else:
             self.table.note_fault(slot, reason)
+
+
+async def _memory_kill(scheduler: LimitsMemory, slot: Slot) -> str:
+    """Return the scheduler's message if its memory limit has killed a host's agent, and else ""."""
+    with contextlib.suppress(TimeoutError, CommandFailed, LaunchError, JobEnded):
+        async with asyncio.timeout(MEMORY_KILL_SECONDS):
+            while (message := await scheduler.memory_kill(slot.job.number, slot.index)) is None:
+                await asyncio.sleep(HEARTBEAT_SECONDS)
+            return message
+    return ""

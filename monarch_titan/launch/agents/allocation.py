@@ -60,6 +60,10 @@ class LentHosts:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         return next(end for end in ends if end.done()).result()
 
+    async def memory_kill(self) -> str:
+        kills = [asyncio.shield(host.memory_kill) for host in self.members if host.memory_kill is not None]
+        return next(filter(None, await asyncio.gather(*kills)), "")
+
     async def diagnose_links(self, cause: str) -> str:
         cause, excluded = await self._network.diagnose(self.members, cause)
         if excluded:

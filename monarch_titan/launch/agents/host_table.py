@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, field
 
 from monarch_titan.control.events import Event, HostsChanged, HostsLeftOut
@@ -14,7 +14,13 @@ from monarch_titan.launch.agents.agent_connection import AgentConnection
 from monarch_titan.launch.agents.ready_host import Host
 from monarch_titan.launch.contracts import job_owner
 from monarch_titan.runtime.tasks import ConditionSignal
-from monarch_titan.runtime.timeouts import EXCLUSION_SECONDS, MAX_SUSPECT_SECONDS, RECONNECT_SECONDS, SUSPECT_SECONDS
+from monarch_titan.runtime.timeouts import (
+    EXCLUSION_SECONDS,
+    LASTING_FAULT_SECONDS,
+    MAX_SUSPECT_SECONDS,
+    RECONNECT_SECONDS,
+    SUSPECT_SECONDS,
+)
 
 JOINED = "joined"
 """The name of the job that stands for all hosts of ``monarch-titan join``."""
@@ -96,6 +102,15 @@ class Health:
     pause: float = 0.0
     """Seconds for which the machine had to wait for its retest when it was last a suspect."""
     down: str = ""
+    failing_since: float = math.inf
+    """The time of its first failed check or start since it has last passed a check."""
+    lasting_fault: str = ""
+    """The reason of such a failure, if that came ``LASTING_FAULT_SECONDS`` after the first."""
+
+    def note_failed_check(self, reason: str) -> None:
+        self.failing_since = min(self.failing_since, now())
+        if now() >= self.failing_since + LASTING_FAULT_SECONDS:
+            self.lasting_fault = reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,12 +129,12 @@ class HostTable:
 
     Args:
         log: receives every event.
-        own: the machines that are the run's with or without a job: ``monarch.ssh.names``.
+        own: the machines that are the run's with or without a job. The scheduler removes those that it loses.
     """
 
-    def __init__(self, log: Callable[[Event], None], own: Iterable[str] = ()) -> None:
+    def __init__(self, log: Callable[[Event], None], own: Collection[str] = ()) -> None:
         self._log = log
-        self._own = frozenset(own)
+        self._own = own
         self.changes = ConditionSignal()
         self.deadlines = ConditionSignal()
         """Notified when the limit of a job becomes known."""
@@ -163,19 +178,32 @@ class HostTable:
         """Record that a host has passed its check, which ends its exclusion."""
         slot.host = host
         self.has_passed = True
+        self.health[slot.name].failing_since = math.inf
+        self.health[slot.name].lasting_fault = ""
         if now() >= slot.retest_at:
             slot.bad = ""
             self.health[slot.name].reason = ""
         self.changes.notify()
 
-    def disconnect(self, slot: Slot, connection: AgentConnection, cause: str) -> None:
-        """Record the end of a connection, unless the slot has none or a newer one by now."""
-        if slot.connection is connection:
-            self._await_agent(slot)
-            slot.lost = cause
-            if not slot.bad:
-                self.health[slot.name].failures += 1
-                self.note_down(slot.name, cause)
+    def disconnect(self, slot: Slot, connection: AgentConnection, cause: str) -> bool:
+        """Record the end of a connection. Returns False if the slot has none or a newer one by now."""
+        if slot.connection is not connection:
+            return False
+        self._await_agent(slot)
+        slot.lost = cause
+        return True
+
+    def note_lost(self, slot: Slot, cause: str) -> None:
+        """Count a lost connection as a failure of the machine."""
+        if not slot.bad:
+            self.health[slot.name].failures += 1
+            self.note_down(slot.name, cause)
+
+    def note_failed_start(self, name: str, reason: str) -> None:
+        """Record that an agent could not be started. Once any has run, the machine may only be rebooting."""
+        self.note_down(name, reason)
+        if not self.has_passed:
+            self.health[name].note_failed_check(reason)
 
     def note_down(self, name: str, reason: str) -> None:
         if self.health[name].down != reason:
@@ -210,6 +238,7 @@ class HostTable:
     def note_fault(self, slot: Slot, reason: str) -> None:
         """Exclude a host that has failed its check, until it passes one."""
         slot.bad = reason
+        self.health[slot.name].note_failed_check(reason)
         self._exclude([slot.name], reason, is_faulty=True)
 
     def suspect(self, names: list[str], reason: str, *, longer_each_time: bool = True) -> None:

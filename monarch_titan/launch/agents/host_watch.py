@@ -128,7 +128,7 @@ class HostSession(Session):
             if self.connection.last_received != since:
                 break
             refused = isinstance(error, ConnectionRefusedError)
-            if refused and self.reading.done() and self.reading.result():
+            if refused and self.was_closed:
                 return "connection lost"
             unreachable = error is not None and not refused
             witnesses = hosts.witnesses(since)

@@ -353,7 +353,7 @@ class JobQueue:
             return str(failure)
         except JobEnded as ended:
             if isinstance(ended, HostUnreachable):
-                self._table.note_down(ended.host, ended.reason)
+                self._table.note_failed_start(ended.host, ended.reason)
             if isinstance(ended, NoCapacity) or not os.path.exists(self._folder / job_log(job.name)):
                 raise
             raise JobEnded(f"{ended}, log: {job_log(job.name)}") from ended
@@ -401,7 +401,7 @@ class JobQueue:
                 while any(slot.lost for slot in job.slots.values()):
                     await self._pending_reason(job)
                     await asyncio.sleep(POLL_SECONDS)
-            except (LaunchError, JobEnded) as ended:  # only the scheduler knows that a pod ran out of memory
+            except (LaunchError, JobEnded) as ended:
                 for slot in (slot for slot in job.slots.values() if slot.lost):
                     slot.awaited_until = now()
                     self._note_wait(slot.owner, job.number, str(ended))

@@ -39,6 +39,8 @@ class Host:
     fallbacks: dict[str, str] = field(default_factory=dict)
     """Subject -> reason, as in ``FallbackUsed``."""
     lost: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    memory_kill: asyncio.Future[str] | None = None
+    """Once it is lost: the message if a memory limit has killed it, and else ""."""
     rejected: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     """Set when the host has dropped off the data network."""
     stopping: asyncio.Event = field(default_factory=asyncio.Event)

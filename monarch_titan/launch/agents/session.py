@@ -59,6 +59,11 @@ class Session(abc.ABC):
             raise ConnectionLost("connection lost" if self._watching.cancelled() else self._watching.result())
         return message
 
+    @property
+    def was_closed(self) -> bool:
+        """Whether the other end has closed the connection. If its process has died, its machine is alive."""
+        return self.reading.done() and not self.reading.cancelled() and self.reading.result()
+
     def close(self) -> None:
         """End the session."""
         self._watching.cancel()

@@ -32,6 +32,13 @@ DEAD_NODE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreacha
 
 POD_KEYS = ("metadata", "spec")
 
+CONTAINER = "host"
+"""The name of the agent's container."""
+
+POD_INDEX = "batch.kubernetes.io/job-completion-index"
+
+OOM_KILLED = "OOMKilled"
+
 STOPPED = (128 + 9, 128 + 15)
 """Exit codes of a container that was told to end."""
 
@@ -135,7 +142,7 @@ class Kubernetes:
         job = f"{self._run}-{label(name)}"
         template = pod_template(options)
         pod = template["spec"]
-        pod["containers"][0] |= {"name": "host", "command": with_image_python(command)}
+        pod["containers"][0] |= {"name": CONTAINER, "command": with_image_python(command)}
         pod["containers"][0].pop("args", None)
         for container in [*pod["containers"], *pod.get("initContainers", [])]:
             container.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
@@ -159,7 +166,8 @@ class Kubernetes:
                 "completions": hosts,
                 "parallelism": hosts,
                 # The other pods outlive a failed one. Its successor gets a Job of its own, which can avoid the node.
-                "backoffLimitPerIndex": 0,
+                # Kueue keeps the quota of a lost pod, or evicts the Job later, so there the Job ends with it.
+                "backoffLimit" if options.kueue_queue else "backoffLimitPerIndex": 0,
                 "ttlSecondsAfterFinished": 3600,
                 "template": template,
             },
@@ -167,8 +175,7 @@ class Kubernetes:
 
     async def pending_reason(self, job: str) -> str:
         resource = await self._call("read_namespaced_job", job, self._options.namespace)
-        select = {"label_selector": f"app.kubernetes.io/instance={job}"}
-        pods = (await self._call("list_namespaced_pod", self._options.namespace, **select)).items
+        pods = await self._pods_of(job)
         self._nodes[job.rpartition("-")[0]] = [pod.spec.node_name for pod in pods if pod.spec.node_name]
         if not resource.spec.suspend:
             for pod in sorted(pods, key=_may_be_a_consequence):
@@ -177,6 +184,8 @@ class Kubernetes:
             # A Job is Failed only when its pods have ended, which a pod on a dead node never does.
             if condition.type in ("FailureTarget", "Failed", "Complete") and condition.status == "True":
                 raise JobEnded(f"Kubernetes job {job} has ended: {condition.reason or condition.type}")
+        if failed := resource.status and resource.status.failed_indexes:  # such a pod may be gone between two polls
+            raise JobEnded(f"Kubernetes job {job} has lost its pod {failed}")
         if resource.spec.suspend:
             return "it is suspended, for example until Kueue has quota"
         if not pods:
@@ -189,6 +198,21 @@ class Kubernetes:
                 return reason
             if pod.status.phase != "Running":
                 return await self._newest_warning(pod.metadata.name) or "its pods are starting"
+        return ""
+
+    async def _pods_of(self, job: str) -> list[Any]:
+        select = {"label_selector": f"app.kubernetes.io/instance={job}"}
+        return (await self._call("list_namespaced_pod", self._options.namespace, **select)).items
+
+    async def memory_kill(self, job: str, index: int) -> str | None:
+        for pod in await self._pods_of(job):
+            if (pod.metadata.annotations or {}).get(POD_INDEX) != str(index):
+                continue
+            states = (each.state for each in _containers(pod) if each.name == CONTAINER and each.state)
+            end = next((state.terminated for state in states), None)
+            if end and end.reason == OOM_KILLED:
+                return f"pod {pod.metadata.name} on {pod.spec.node_name} has exceeded its memory limit ({OOM_KILLED})"
+            return "" if end or pod.metadata.deletion_timestamp else None
         return ""
 
     def _container_error(self, job: str, pods: Sequence[Any]) -> str:
@@ -332,7 +356,7 @@ def _require_alive(pod: Any) -> None:
         if (end := container.state and container.state.terminated) and end.exit_code:
             said = (end.message or "").strip().rpartition("\n")[2]
             message = f"{where}: {container.name} has ended: {end.reason}, exit code {end.exit_code}"
-            stopped = end.exit_code in STOPPED and end.reason != "OOMKilled"
+            stopped = end.exit_code in STOPPED and end.reason != OOM_KILLED
             raise (JobEnded if stopped else LaunchError)(f"{message}: {said}" if said else message)
 
 

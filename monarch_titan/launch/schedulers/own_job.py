@@ -3,17 +3,40 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
+import re
 import subprocess
 import time
+from dataclasses import dataclass
 from pathlib import Path
 
 from monarch_titan.control.contracts import LaunchError
+from monarch_titan.errors import ConfigError
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
 from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE, RUN_VARIABLE
 from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.launch.schedulers.slurm_commands import NO_ANSWER, device_counts, environment, run
 from monarch_titan.options import schedulers
-from monarch_titan.runtime.timeouts import COMMAND_SECONDS
+from monarch_titan.runtime.tasks import suspend_running_loop
+from monarch_titan.runtime.timeouts import COMMAND_SECONDS, NODE_POLL_SECONDS
+
+READ_ATTEMPTS = 4
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SlurmJob:
+    """The SLURM job around this process, as it was when the process first asked."""
+
+    number: str
+    resources: dict[str, dict[str, int]]
+    """Node -> the number of its devices of each kind that the job has, such as ``{"gpu": 8}``."""
+    controller_node: str = ""
+    """This node, if it runs the job's batch script. Empty in a person's interactive allocation."""
+
+    @property
+    def gpus_per_node(self) -> int:
+        return min(each.get("gpu", 0) for each in self.resources.values())
 
 
 def is_kubernetes_job() -> bool:
@@ -38,10 +61,9 @@ def is_retry(job: str, ended: float) -> bool:
     if own == job:  # a person may repeat a command in one allocation
         return int(os.environ.get("SLURM_RESTART_COUNT") or 0) > 0
     command = ["squeue", "--noheader", f"--jobs={own}", "--Format=BatchFlag,SubmitTime"]
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("SQUEUE_")}
     try:
         answer = subprocess.check_output(
-            command, env=environment | {"SLURM_TIME_FORMAT": "%s"}, stderr=subprocess.DEVNULL, timeout=COMMAND_SECONDS
+            command, env=environment() | {"SLURM_TIME_FORMAT": "%s"}, stderr=subprocess.DEVNULL, timeout=COMMAND_SECONDS
         )
         is_batch, submitted = map(int, answer.split())
     except (OSError, subprocess.SubprocessError, ValueError):
@@ -63,3 +85,56 @@ async def seconds_left() -> float | None:
             end = os.environ.get("SLURM_JOB_END_TIME", "")
             return max(0.0, int(end) - time.time()) if end.isdigit() else None
     return None
+
+
+def slurm_job() -> SlurmJob | None:
+    """Return the SLURM job around this process, if there is one. Raises ConfigError if SLURM cannot describe it."""
+    number = os.environ.get("SLURM_JOB_ID")
+    return _slurm_job(number) if number else None
+
+
+@functools.cache
+def _slurm_job(number: str) -> SlurmJob:
+    attempts = 0
+    while True:
+        attempts += 1
+        try:
+            with suspend_running_loop():
+                return asyncio.run(_read_job(number))
+        except (CommandFailed, LaunchError) as error:
+            if attempts == READ_ATTEMPTS or not NO_ANSWER.search(str(error)):
+                message = f'monarch.scheduler "allocation" cannot read the nodes of SLURM job {number}: {error}.'
+                raise ConfigError(message, option="monarch.scheduler") from error
+        time.sleep(NODE_POLL_SECONDS)
+
+
+async def _read_job(number: str) -> SlurmJob:
+    output = await run("scontrol", "--details", "show", "job", number)
+    # The id of a job array's last task also lists the other tasks.
+    record = next(
+        (each for each in re.split(r"^JobId=", output, flags=re.MULTILINE) if each.startswith(f"{number} ")), ""
+    )
+    resources = {}
+    for nodes, rest in re.findall(r"^ +Nodes=(\S+) CPU_IDs=(.*)", record, re.MULTILINE):
+        devices = device_counts(re.findall(r"([^=,()\s]+:\d+)\(IDX:", rest))
+        resources |= dict.fromkeys(await _node_names(nodes), devices)
+    if not resources or "JobState=RUNNING" not in record:
+        raise LaunchError("it is not running")
+    node = os.environ.get("SLURMD_NODENAME", "")
+    runs_script = {"BatchFlag=1", f"BatchHost={node}"} <= set(record.split())
+    has_terminal = "SLURM_PTY_PORT" in os.environ  # srun --pty into a job whose script only sleeps
+    return SlurmJob(
+        number=number, resources=resources, controller_node=node if runs_script and not has_terminal else ""
+    )
+
+
+async def nodes_left(job: str) -> list[str]:
+    """Return the nodes that a running SLURM job still has. Raises CommandFailed, or LaunchError without ``squeue``."""
+    rows = await run("squeue", "--all", "--noheader", f"--jobs={job}", "--states=R,S", "--format=%A %N")
+    nodes = re.search(rf"^{job} (\S+)$", rows, re.MULTILINE)
+    return await _node_names(nodes[1]) if nodes else []
+
+
+async def _node_names(nodes: str) -> list[str]:
+    """Expand a list such as ``node-[0-2]``."""
+    return (await run("scontrol", "show", "hostnames", nodes)).split()

@@ -13,9 +13,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.launch.contracts import CommandFailed, JobEnded, job_log, output_of, poll_interval
+from monarch_titan.launch.contracts import HOST_INDEX, CommandFailed, JobEnded, job_log, poll_interval
+from monarch_titan.launch.schedulers.slurm_commands import (
+    GPU_ARGUMENT,
+    NO_ANSWER,
+    OWNS_JOB,
+    agent_step,
+    device_counts,
+    on_one_node,
+    run,
+    write_epilog,
+)
 from monarch_titan.options.schedulers import Slurm as Options
 from monarch_titan.options.variables import as_shell_variables, expand_variables
+from monarch_titan.runtime.tasks import suspend_running_loop
+from monarch_titan.runtime.timeouts import NOTE_SECONDS
 
 PERMANENT_REASONS = re.compile(
     r"BadConstraints|Invalid(Account|QOS)|Partition(Config|NodeLimit|TimeLimit)|(Assoc|QOS)Max\w+PerJob(Limit)?"
@@ -32,22 +44,26 @@ PERMANENT_ERRORS = re.compile(
 )
 """Errors of sbatch that mean a wrong request; the last one is a site's submit filter. All others are retried."""
 
-NO_ANSWER = re.compile("timed out|Unable to contact|Zero Bytes|standby")
-"""Errors that are temporary whatever warnings precede them."""
-
-GPU_ARGUMENT = re.compile(r"(^|\s)(-G|--gpus|--(gres|tres-per-task)[= ]\S*(gpu|shard|mps))")
-"""An argument of sbatch that requests GPUs."""
-
 QUEUED = ("PENDING", "CONFIGURING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "RESV_DEL_HOLD")
 RUNNING = ("RUNNING", "COMPLETING", "SUSPENDED", "STOPPED", "SIGNALING", "RESIZING")
-
-CONNECTION_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT")
 
 USER_DEFAULTS = (
     *("SBATCH_ACCOUNT", "SBATCH_PARTITION", "SBATCH_QOS", "SBATCH_RESERVATION", "SBATCH_CONSTRAINT"),
     *("SBATCH_TIMELIMIT", "SBATCH_WCKEY", "SBATCH_CLUSTERS", "SLURM_CLUSTERS"),
 )
 """Input variables of sbatch that say where a job runs and who pays. The others could change its layout."""
+
+# The script does not wait for what the setup has left in the background. On SIGTERM it waits on, because its exit would
+# kill the agents while they save. A step of one node cannot have a total of --gpus that is meant for all nodes.
+EACH_NODE = """\
+disown -a
+trap : TERM
+index=0
+for node in $(scontrol show hostnames "$SLURM_JOB_NODELIST"); do
+    {variables} srun --nodelist="$node" ${{SLURM_GPUS:+--gpus=$SLURM_GPUS_ON_NODE}} {arguments} &
+    index=$((index + 1))
+done
+until wait; do :; done"""
 
 
 @dataclass(slots=True)
@@ -90,8 +106,10 @@ class Slurm:
         gpus = self._gpus
         sbatch = self._sbatch(name, hosts, exclude)
         setup = expand_variables(self._options.setup, "monarch.slurm.setup")
+        if hosts > 1:
+            write_epilog(self._folder)
         try:
-            output = await _run(*sbatch, text=self._script(command, setup), keep=USER_DEFAULTS)
+            output = await run(*sbatch, text=self._script(hosts, command, setup), keep=USER_DEFAULTS)
         except CommandFailed as failure:
             message = str(failure)
             if gpus and not self.requests_gpus and await self._has_no_gpus(message):
@@ -111,10 +129,15 @@ class Slurm:
         """Return whether SLURM does not manage GPUs, or the job's partition has none."""
         if NO_SUCH_NODES not in refusal:
             return UNKNOWN_RESOURCE in refusal
-        lines = [line.split() for line in (await _run("sinfo", "--noheader", "--format=%P %G")).splitlines()]
+        return await self.gpus_per_node() == 0
+
+    async def gpus_per_node(self) -> int | None:
+        """Return the fewest GPUs of a GPU node in the job's partition: 0 if it has none, and None if it is unknown."""
+        lines = [line.split() for line in (await run("sinfo", "--noheader", "--format=%P %G")).splitlines()]
         named = self._partitions()
         chosen = [line for line in lines if line and (line[0].rstrip("*") in named if named else "*" in line[0])]
-        return bool(chosen) and not any("gpu" in " ".join(resources) for _, *resources in chosen)
+        counts = [device_counts(re.findall(r"\bgpu:(?:[^:,(]+:)*\d+", line[-1])).get("gpu") for line in chosen]
+        return min(filter(None, counts), default=0) if chosen else None
 
     def _partitions(self) -> list[str]:
         """Return the partitions that the user has named, with sbatch's precedence; none for the default one."""
@@ -139,14 +162,14 @@ class Slurm:
             *([f"--exclude={','.join([*own, *exclude])}"] if exclude else []),
         ]
 
-    def _script(self, command: Sequence[str], setup: str) -> str:
-        # A host that exits must not end the others. All ranks of a host are one SLURM task, so it is not pinned.
-        # After sbatch --export=NONE, srun would not pass on what the setup has exported.
-        options = self._options
-        srun = ["srun", "--kill-on-bad-exit=0", "--wait=0", "--cpu-bind=none", "--export=ALL"]
-        srun += [*self._no_kill, *options.srun_arguments]
-        run = shlex.join(["exec", *srun, *options.prefix, options.python or command[0], *command[1:]])
-        return "".join(f"{line}\n" for line in ("#!/bin/bash", setup, run) if line)
+    def _script(self, hosts: int, command: Sequence[str], setup: str) -> str:
+        step = agent_step(self._options, command)
+        if hosts == 1:
+            agents = shlex.join(["exec", "srun", *step])
+        else:
+            variables = f"{HOST_INDEX}=$index {OWNS_JOB}=1"
+            agents = EACH_NODE.format(variables=variables, arguments=shlex.join([*on_one_node(self._folder), *step]))
+        return "".join(f"{line}\n" for line in ("#!/bin/bash", setup, agents) if line)
 
     async def pending_reason(self, job: str) -> str:
         listing = await self._listing(job)
@@ -183,7 +206,7 @@ class Slurm:
     async def _list_jobs(self, cluster: str) -> dict[str, tuple[str, str]]:
         """List the user's jobs, and cancel those that were created although their submission failed."""
         squeue = ("squeue", "--me", "--all", "--noheader", "--states=all", "--format=%i|%T|%r|%j")
-        rows = re.findall(r"^(\d+)\|(\w+)\|(.*)\|(.*)$", await _run(*squeue, cluster=cluster), re.MULTILINE)
+        rows = re.findall(r"^(\d+)\|(\w+)\|(.*)\|(.*)$", await run(*squeue, cluster=cluster), re.MULTILINE)
         for number, _, _, name in rows:
             if name in self._unconfirmed:
                 with contextlib.suppress(CommandFailed):
@@ -193,7 +216,7 @@ class Slurm:
 
     async def seconds_left(self, job: str) -> float | None:
         number, _, cluster = job.partition(";")
-        output = await _run(
+        output = await run(
             "squeue", "--noheader", f"--jobs={number}", "--states=R,S,CF", "--format=%L", cluster=cluster
         )
         left = output.rpartition("\n")[2]  # the cluster's name may come first
@@ -205,32 +228,25 @@ class Slurm:
 
     async def cancel(self, job: str) -> None:
         number, _, cluster = job.partition(";")
-        await _run("scancel", number, cluster=cluster)
+        await run("scancel", number, cluster=cluster)
 
     async def host_addresses(self) -> list[str]:
         """Return the addresses or names of the partition's nodes; none if SLURM does not answer."""
         partition = self._options.partition or os.environ.get("SBATCH_PARTITION")
         selection = [f"--partition={partition}"] if partition else []
         try:
-            return (await _run("sinfo", "--noheader", "--Node", "--format=%o", *selection)).split()
+            return (await run("sinfo", "--noheader", "--Node", "--format=%o", *selection)).split()
         except (CommandFailed, LaunchError):
             return []
 
     def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
-        script = self._script(command, as_shell_variables(self._options.setup))
+        script = self._script(hosts, command, as_shell_variables(self._options.setup))
         end = next(word for count in itertools.count() if (word := "EOF" + "_" * count) not in script.splitlines())
         return f"{shlex.join(self._sbatch(name, hosts))} <<'{end}'\n{script}{end}"
 
 
-async def _run(program: str, *arguments: str, cluster: str = "", text: str = "", keep: Sequence[str] = ()) -> str:
-    """Run a command of SLURM without SLURM's variables, except those in ``keep``.
-
-    They describe the controller's own job, or are filters such as ``SQUEUE_PARTITION`` that would hide our jobs.
-    """
-    prefixes = ("SLURM_", "SBATCH_", "SRUN_", "SQUEUE_", "SCANCEL_", "SINFO_")
-    if "SLURM_JOB_ID" in os.environ:
-        prefixes += ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL")
-    kept = {*CONNECTION_VARIABLES, *keep}
-    environment = {key: value for key, value in os.environ.items() if key in kept or not key.startswith(prefixes)}
-    clusters = [f"--clusters={cluster}"] if cluster else []
-    return await output_of(program, *clusters, *arguments, text=text, environment=environment)
+def whole_node_gpus(options: Options) -> int | None:
+    """Return ``Slurm.gpus_per_node`` for a note, or None if SLURM does not answer soon."""
+    with contextlib.suppress(CommandFailed, LaunchError, TimeoutError), suspend_running_loop():
+        return asyncio.run(asyncio.wait_for(Slurm(options, Path(os.devnull)).gpus_per_node(), NOTE_SECONDS))
+    return None

@@ -12,6 +12,8 @@ class Case:
 
     replicas: int = 8
     hosts: int = 16
+    ranks: int = 8
+    """Of each host, which has 8 GPUs."""
     surplus: int = 4
     """The machines beyond those of the replicas."""
     extra_hosts: int = 0
@@ -21,7 +23,9 @@ class Case:
     load_step: int = 0
 
     scheduler: str = "batch"
-    """``batch`` as SLURM, ``pods`` as Kubernetes, or ``ssh``."""
+    """``batch`` as SLURM, ``pods`` as Kubernetes, ``ssh``, or ``allocation``."""
+    absent: frozenset = frozenset()
+    """The numbers of the machines that an allocation has not got."""
     drains: bool = True
     """Whether the site stops scheduling on a machine 5 minutes after its GPU has failed."""
     limit: float | None = None
@@ -35,6 +39,7 @@ class Case:
     build: float = 120
     heal: float = 54.6
     load: float = 84
+    save: float = 60
 
     @property
     def needed(self):
@@ -66,4 +71,5 @@ class Case:
             build=job.assumed.recovery,
             heal=job.copying,
             load=job.loading,
+            save=job.writing,
         )

@@ -11,7 +11,9 @@ from unittest import mock
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
 from monarch_titan.launch.agents.ready_host import Host
-from monarch_titan.launch.contracts import JobEnded
+from monarch_titan.launch.contracts import HOST_NAME, JobEnded
+from monarch_titan.launch.schedulers.own_job import SlurmJob
+from monarch_titan.launch.schedulers.slurm_allocation import SlurmAllocation
 from monarch_titan.launch.schedulers.ssh import SSH_ERROR, Ssh
 from monarch_titan.options import schedulers
 from monarch_titan.runtime.timeouts import RETEST_SECONDS, SILENCE_SECONDS, SSH_CONNECT_SECONDS
@@ -21,6 +23,7 @@ SCHEDULING_SECONDS = 5
 AGENT_SECONDS = 50
 CHECK_SECONDS = 10
 NODE_TIMEOUT_SECONDS = 300
+GPUS = ["GPU"] * 8
 GPU_FAULT = "GPU 3 computes wrong results"
 
 
@@ -29,7 +32,7 @@ def later(seconds, call, *arguments):
 
 
 class Agent:
-    """The agent of one machine. It is also its own connection and, over ssh, its own process."""
+    """The agent of one machine. It is also its own connection and, with ssh or srun, its own process."""
 
     def __init__(self, site, machine, job, index):
         self.site = site
@@ -40,7 +43,8 @@ class Agent:
         self._slot = None
         self._host = None
         site.agents[machine] = self
-        if site.broken.get(machine) == "dead":
+        is_out_of_job = site.case.scheduler == "allocation" and machine not in site.in_job
+        if site.broken.get(machine) == "dead" or is_out_of_job:
             self._next = later(SSH_CONNECT_SECONDS, self.terminate)
         else:
             self._next = later(AGENT_SECONDS, self._connect)
@@ -58,14 +62,17 @@ class Agent:
 
     def _report(self):
         if self._fault():
-            self.site.launcher.table.note_fault(self._slot, self._fault())
+            table = self.site.launcher.table
+            table.note_fault(self._slot, self._fault())
+            if self.site.case.scheduler == "allocation" and not table.health[self.machine].lasting_fault:
+                self._next = later(RETEST_SECONDS, self.close)
             return
         unused = {"hostname": "", "address": "", "port": 0, "start": [], "probe": None}
-        self._host = Host(name=self.machine, connection=self, devices=["GPU"], fallbacks=self.site.fallbacks, **unused)
+        self._host = Host(name=self.machine, connection=self, devices=GPUS, fallbacks=self.site.fallbacks, **unused)
         self.site.launcher.table.note_ready(self._slot, self._host)
 
     def note_repair(self):
-        """The retests before a repair change nothing, and are not played."""
+        """The retests before a repair are not played, except the first in an allocation. They change nothing."""
         if self._slot is not None and self._slot.bad and self._host is None:
             self._next.cancel()
             self._next = later(RETEST_SECONDS, self.close)
@@ -79,8 +86,9 @@ class Agent:
 
     def close(self):
         self._next.cancel()
-        if self._slot is not None:
-            self.site.launcher.table.disconnect(self._slot, self, "connection lost")
+        table = self.site.launcher.table
+        if self._slot is not None and table.disconnect(self._slot, self, "connection lost"):
+            table.note_lost(self._slot, "connection lost")
         if self._host is not None:
             self._host.lost.set_result(f"host {self.machine}: connection lost")
         self._host = None
@@ -93,8 +101,11 @@ class Agent:
             del self.site.agents[self.machine]
             self.close()
 
+    kill = terminate
+
     async def wait(self):
-        pass
+        while self.returncode is None:
+            await asyncio.sleep(1)
 
 
 @dataclass(eq=False)
@@ -198,6 +209,8 @@ class Site:
         self.broken = {}
         self.agents = {}
         self.fallbacks = {}
+        self.in_job = []
+        """The machines that an allocation still has."""
         self.batch = Batch(self, seed)
         self._log = log
         self._stack = contextlib.ExitStack()
@@ -210,9 +223,17 @@ class Site:
         if case.scheduler == "ssh":
             scheduler = Ssh(schedulers.Ssh(names=self.machines, ssh=[]), folder)
             self._stack.enter_context(mock.patch("asyncio.create_subprocess_exec", self._ssh))
+        extra = case.extra_hosts
+        if case.scheduler == "allocation":
+            self.in_job = [machine for number, machine in enumerate(self.machines) if number not in case.absent]
+            job = SlurmJob(number="1", resources={machine: {"gpu": 8} for machine in self.in_job})
+            scheduler = SlurmAllocation(schedulers.Slurm(), folder, job)
+            extra = max(0, len(self.in_job) - case.needed)
+            self._stack.enter_context(mock.patch("asyncio.create_subprocess_exec", self._srun))
+            self._stack.enter_context(mock.patch("monarch_titan.launch.schedulers.own_job.nodes_left", self._squeue))
         unused = {"timeout": 600, "start": {}, "needs": {}, "gpus": 8, "network": "eth0"}
         self.launcher = AgentLauncher(
-            scheduler, folder, "", hosts=case.hosts, extra=case.extra_hosts, log=self._log, **unused
+            scheduler, folder, "", hosts=case.hosts, ranks=case.ranks, extra=extra, log=self._log, **unused
         )
         self.launcher.lending.min_replicas = case.min_replicas or 1
         return self
@@ -222,6 +243,16 @@ class Site:
 
     async def _ssh(self, machine, command, **_):
         return Agent(self, machine, command.split()[-1], 0)
+
+    async def _srun(self, *command, env, **_):
+        return Agent(self, env[HOST_NAME], command[-1], 0)
+
+    async def _squeue(self, _):
+        return self.in_job
+
+    def _take_out_of_job(self, machine):
+        if machine in self.broken and machine in self.in_job:
+            self.in_job.remove(machine)
 
     async def close(self):
         await self.launcher.lending.stop()
@@ -233,6 +264,7 @@ class Site:
             later(NODE_TIMEOUT_SECONDS, self._drain, machine)
         if kind == "dead":
             self._drain(machine)
+            later(NODE_TIMEOUT_SECONDS, self._take_out_of_job, machine)
             if machine in self.agents:
                 later(SILENCE_SECONDS, self.agents[machine].terminate)
             if machine in self.batch.taken:

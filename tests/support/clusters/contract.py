@@ -56,7 +56,7 @@ def check_contract(folder: Path, site: Site, *prefix: str, **run_options) -> Non
         assert run.left_over(60) == []
 
 
-def _agents(folder: Path) -> list[psutil.Process]:
+def agents_of(folder: Path) -> list[psutil.Process]:
     """Return the agents of a run. Those in pods are processes of this machine too."""
     start = [*job_queue.AGENT[1:], str(folder)]
     return [each for each in psutil.process_iter(["cmdline"]) if (each.info["cmdline"] or [])[1:4] == start]
@@ -96,7 +96,7 @@ async def _check_reason(run, folder: Path) -> None:
 async def _check_nothing_left(site: Site, folder: Path) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(90):
-            while left := await _shell(site.jobs) or _agents(folder):
+            while left := await _shell(site.jobs) or agents_of(folder):
                 await asyncio.sleep(0.5)
     assert not left, left
 
@@ -114,7 +114,7 @@ async def _control(site: Site, folder: Path) -> None:
         run.table.suspect(excluded := list(site.names[: -site.hosts]), "a test")
         hosts = await run.allocate("replica0")
         assert not excluded or set(lent[0].hosts) <= set(site.names[-site.hosts :]), "excluded hosts"
-        agents = _agents(folder)
+        agents = agents_of(folder)
         assert len(agents) == site.hosts
         for agent in agents:
             _check_host(agent, folder / "hosts/replica0.log")

@@ -92,9 +92,21 @@ class Cluster:
             daemon = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self.daemons.callback(_end, daemon)
 
-    def boot(self, node: str) -> None:
+    def boot(self, node: str, *flags: str) -> None:
         number = node.removeprefix("node-")
-        self.start(_inside(f"{PREFIX}{number}", f"n{number}", self.folder / "hosts", ["slurmd", "-D", "-N", node]))
+        slurmd = ["slurmd", "-D", "-N", node, *flags]
+        self.start(_inside(f"{PREFIX}{number}", f"n{number}", self.folder / "hosts", slurmd))
+
+    @contextlib.contextmanager
+    def rebooting(self, node: str) -> Generator[None]:
+        """Keep a node switched off during the block. SLURM does not mark it as down, and so leaves it in its job."""
+        number = int(node.removeprefix("node-"))
+        power_off(number)
+        try:
+            yield
+        finally:
+            power_on(number)
+            self.boot(node, "-b")  # it reports a reboot
 
     def crash(self, node: str) -> None:
         """Switch a node off, and mark it as down, as SLURM does after ``SlurmdTimeout``."""
@@ -122,6 +134,9 @@ class Cluster:
         """Those that are queued or run."""
         return self.ask("squeue", "--noheader", "--format=%i").split()
 
+    def running(self) -> list[str]:
+        return self.ask("squeue", "--noheader", "--states=RUNNING", "--format=%i").split()
+
     def clear(self) -> None:
         """Repair all nodes, cancel all jobs and wait until all nodes are idle."""
         for number in range(self.nodes):
@@ -136,7 +151,7 @@ class Cluster:
     def commands(self) -> Path:
         """Return a folder with SLURM's commands for a process outside the cluster's network."""
         (folder := self.folder / "bin").mkdir(exist_ok=True)
-        for name in ("sbatch", "squeue", "scancel"):
+        for name in ("sbatch", "squeue", "scancel", "sinfo"):
             inside = _inside(SWITCH, CONTROLLER, self.folder / "hosts", [str(shutil.which(name))])
             (folder / name).write_text(f'#!/bin/sh\nexec {shlex.join(inside)} "$@"\n')
             (folder / name).chmod(0o755)
@@ -161,6 +176,8 @@ def slurm(folder: Path, nodes: int, gpus: int = 0, size: str = "CPUs=1 RealMemor
     ]
     values = {"controller": CONTROLLER, "address": address(), "folder": folder, "nodes": "\n".join(described)}
     (folder / "slurm.conf").write_text(CONFIGURATION.format(**values))
+    if _has_optional_cgroups():
+        (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
     for part in ("state", *(f"{kind}/{name}" for kind in ("spool", "locks") for name in names)):
         (folder / part).mkdir(parents=True)
     key = folder / "munge.key"
@@ -181,6 +198,11 @@ def slurm(folder: Path, nodes: int, gpus: int = 0, size: str = "CPUs=1 RealMemor
             yield cluster
         finally:
             cluster.clear()
+
+
+def _has_optional_cgroups() -> bool:
+    """Return whether this SLURM is new enough to run without any cgroups, which it then does."""
+    return int(re.findall(r"\d+", subprocess.check_output(["slurmd", "-V"], text=True, timeout=60))[0]) >= 24
 
 
 def _add_public_network() -> None:
@@ -215,7 +237,7 @@ def _gpus(cluster: Cluster, count: int) -> Generator[None]:
 def _device_cgroup() -> Generator[Path | None]:
     """Yield a new device cgroup below this process's, or None if that is not possible."""
     own = re.search(r":devices:/(.*)", Path("/proc/self/cgroup").read_text(encoding="utf-8"))
-    if own is None or not os.access(DEVICE_CGROUPS / own[1], os.W_OK):
+    if _has_optional_cgroups() or own is None or not os.access(DEVICE_CGROUPS / own[1], os.W_OK):
         yield None
         return
     cgroup = Path(tempfile.mkdtemp(prefix=PREFIX, dir=DEVICE_CGROUPS / own[1]))

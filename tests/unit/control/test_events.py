@@ -72,6 +72,7 @@ NAMES = [
     "hosts_changed",
     "outage_began",
     "jobs_kept",
+    "gpus_idle",
     "rdma_unusable",
     "fallback_used",
     "code_warning",

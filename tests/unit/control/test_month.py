@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from monarch_titan.control import events
+from tests.simulation.month.allocations import Allocations
 from tests.simulation.month.case import DAY, HOUR, Case
 from tests.simulation.month.faults import Fault, generated, traced
 from tests.simulation.month.replay import Replay
@@ -200,3 +201,38 @@ def test_rival_shrinks_for_as_long_as_a_repair_takes():
     assert FAST.paid_share(case, [fault("dead", 0, 10, 10)]) > 0.98
     lost = 180 + case.step + case.hang + 180  # its start, and one hang
     assert fastest(case).paid_share(case, [fault("hang", 0, 10, 10)]) == pytest.approx(0.992 * (1 - lost / (2 * DAY)))
+
+
+ALLOCATION = small(Case(scheduler="allocation"))
+
+
+def test_allocation_trains_on_while_one_replica_has_hosts_and_stops_paying_for_a_dead_node():
+    run = survived(ALLOCATION, fault("dead", 1, 1, 99), fault("dead", 2, 2, 99), fault("dead", 5, 3, 99))
+    assert run.speed > 0.5
+    rows = {host: event for _, event in run.events(events.HostsChanged) for host in event.hosts}
+    assert [host for host, row in sorted(rows.items()) if not row.paid] == ["n0001", "n0002", "n0005"]
+
+
+def test_allocation_waits_for_a_node_that_reboots_within_slurms_timeout():
+    run = survived(replace(ALLOCATION, replicas=1, surplus=0), fault("dead", 2, 1, 1 + 280 / HOUR))
+    assert run.speed > 0.96  # it trains its first hour again
+
+
+@pytest.mark.parametrize(
+    ("kind", "known_after", "reason"), [("dead", 300, "out of the job"), ("gpu", 0, "wrong results")]
+)
+def test_allocation_that_cannot_train_ends_within_3_minutes(kind, known_after, reason):
+    run = Replay(replace(ALLOCATION, replicas=1, surplus=0), [fault(kind, 2, 1, 99)])
+    assert run.failure.startswith("this job has too few usable hosts, 3 of 4 (n0002: ") and reason in run.failure
+    assert known_after < run.seconds - HOUR < known_after + 170
+
+
+def test_allocation_with_fewer_nodes_than_all_replicas_need_trains_without_failures():
+    run = survived(replace(ALLOCATION, replicas=3, surplus=0, absent=frozenset([0])))
+    assert run.speed > 0.65 and not run.events(events.ReplicaFailed)
+
+
+def test_next_allocation_follows_a_dead_first_node_and_gets_the_repaired_one():
+    run = Allocations(replace(ALLOCATION, limit=DAY), [fault("dead", 0, 6, 12)])
+    assert [sorted(job.case.absent) for job in run.jobs] == [[], [0], []]
+    assert run.speed > 0.98 and run.speed + sum(run.shares.values()) == pytest.approx(1)

@@ -9,6 +9,7 @@ import pytest
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import (
     FallbackUsed,
+    GpusIdle,
     HostsAwaited,
     HostsChanged,
     HostsLeftOut,
@@ -109,6 +110,13 @@ def test_fallback_of_a_host_is_logged_once_although_it_is_lent_twice(make):
     assert cluster.allocate() == cluster.replace() == "a"
     (event,) = cluster.events(FallbackUsed)
     assert (event.hosts, event.subject, event.reason) == (["a"], "fork server", "threads")
+
+
+@pytest.mark.parametrize(("ranks", "warnings"), [(1, [("a", 8, 1)]), (8, [])])
+def test_host_with_more_gpus_than_ranks_is_logged_once(make, ranks, warnings):
+    cluster = make("a", ranks=ranks)
+    assert cluster.allocate() == cluster.replace() == "a"
+    assert [(event.host, event.gpus, event.ranks) for event in cluster.events(GpusIdle)] == warnings
 
 
 @pytest.mark.parametrize(("error", "patient"), [(NoCapacity("sold out"), False), (LaunchError("no account"), True)])

@@ -12,6 +12,15 @@ from unittest.mock import Mock
 import kubernetes_validate
 import pytest
 import yaml
+from kubernetes.client import (
+    V1ContainerState,
+    V1ContainerStateTerminated,
+    V1ContainerStatus,
+    V1ObjectMeta,
+    V1Pod,
+    V1PodSpec,
+    V1PodStatus,
+)
 from kubernetes.client.exceptions import ApiException
 
 from monarch_titan.cli import main
@@ -186,6 +195,39 @@ def test_reason_is_that_of_the_pod_that_ended_first(options):
     for cause, error, reason in ((crashed, LaunchError, "No module named a"), (evicted, JobEnded, "preempted")):
         with pytest.raises(error, match=reason):
             asyncio.run(scheduler_with(options, [pod(deleted="now"), cause]).pending_reason("job"))
+
+
+@pytest.mark.parametrize(("queue", "limit"), [("research", "backoffLimit"), ("", "backoffLimitPerIndex")])
+def test_only_with_kueue_a_job_ends_with_any_of_its_pods(options, queue, limit):
+    options.kueue_queue = queue
+    spec = Kubernetes(options, "run").manifest("replica0", 16, ["python"])["spec"]
+    assert {key: value for key, value in spec.items() if key.startswith("backoff")} == {limit: 0}
+
+
+def test_pod_that_has_vanished_between_two_polls_ends_the_wait(options):
+    scheduler = scheduler_with(options)
+    scheduler._api[0].read_namespaced_job.return_value.status = SimpleNamespace(conditions=None, failed_indexes="15")
+    with pytest.raises(JobEnded, match="has lost its pod 15"):
+        asyncio.run(scheduler.pending_reason("job"))
+
+
+@pytest.mark.parametrize(
+    ("reason", "index", "answer"),
+    [
+        ("OOMKilled", 1, "pod p on n has exceeded its memory limit (OOMKilled)"),
+        ("OOMKilled", 0, ""),
+        ("Error", 1, ""),
+        (None, 1, None),
+    ],
+)
+def test_only_the_pod_that_ran_out_of_memory_is_reported_so(options, reason, index, answer):
+    end = reason and V1ContainerStateTerminated(exit_code=137, reason=reason)
+    unused = {"image": "", "image_id": "", "ready": False, "restart_count": 0}
+    container = V1ContainerStatus(name="host", state=V1ContainerState(terminated=end), **unused)
+    metadata = V1ObjectMeta(name="p", annotations={"batch.kubernetes.io/job-completion-index": "1"})
+    spec = V1PodSpec(containers=[], node_name="n")
+    pod = V1Pod(metadata=metadata, spec=spec, status=V1PodStatus(container_statuses=[container]))
+    assert asyncio.run(scheduler_with(options, [pod]).memory_kill("job", index)) == answer
 
 
 def test_pods_without_cpu_and_memory_get_a_note(options):

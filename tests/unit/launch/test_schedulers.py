@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 
 import pytest
@@ -13,25 +12,13 @@ from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch import launcher
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import HOST_NAME, CommandFailed, JobEnded, poll_interval
+from monarch_titan.launch.schedulers import named_hosts, slurm_commands
 from monarch_titan.launch.schedulers import slurm as slurm_module
-from monarch_titan.launch.schedulers import ssh
 from monarch_titan.launch.schedulers.slurm import Slurm
 from monarch_titan.launch.schedulers.ssh import Ssh
 from monarch_titan.options import schedulers
 from monarch_titan.options.sections import Monarch
 from tests.simulation.clock import VirtualTime, now
-
-
-@pytest.fixture
-def commands(tmp_path, monkeypatch):
-    """Puts a shell script in the place of a command."""
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-
-    def commands(name, script):
-        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
-        (tmp_path / name).chmod(0o755)
-
-    return commands
 
 
 @pytest.fixture
@@ -46,6 +33,7 @@ def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, 
     monkeypatch.setenv("SBATCH_ACCOUNT", "ours")
     monkeypatch.setenv("SBATCH_MEM_BIND", "local")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")
+    (tmp_path / "hosts").mkdir()
     commands("sbatch", f'echo "$@" > {tmp_path}/asked; env >> {tmp_path}/asked; cat >> {tmp_path}/asked; echo "42;big"')
     assert asyncio.run(slurm.submit("replica1", 2, ["python", "-m", "x y"], exclude=["n3", "n4"])) == "42;big"
     asked = (tmp_path / "asked").read_text()
@@ -53,10 +41,7 @@ def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, 
     assert f"{options} --nice --exclude=n3,n4\n" in asked
     assert "SLURM_JOB_ID" not in asked and "SLURM_CONF=/etc/here" in asked
     assert "SBATCH_ACCOUNT=ours" in asked and "SBATCH_MEM_BIND" not in asked and "CUDA_VISIBLE" not in asked
-    assert asked.endswith(
-        "#!/bin/bash\nmodule load rocm\n"
-        "exec srun --kill-on-bad-exit=0 --wait=0 --cpu-bind=none --export=ALL python -m 'x y'\n"
-    )
+    assert "#!/bin/bash\nmodule load rocm\n" in asked and " --cpu-bind=none --export=ALL python -m 'x y' &\n" in asked
 
 
 @pytest.mark.parametrize(
@@ -194,7 +179,7 @@ def test_ten_waiting_jobs_share_two_squeue_calls_a_minute(slurm, monkeypatch):
     async def scenario():
         await asyncio.gather(*map(wait, range(10)))
 
-    monkeypatch.setattr(slurm_module, "output_of", output_of)
+    monkeypatch.setattr(slurm_commands, "output_of", output_of)
     with asyncio.Runner(loop_factory=VirtualTime) as runner:
         runner.run(scenario())
     assert 10 <= sum(time > 120 for time in calls) <= 21
@@ -228,7 +213,7 @@ def test_machines_of_an_earlier_controller_are_not_free(tmp_path, monkeypatch):
         assert await lent.submit("replica1", 1, ["x"]) == "n1"
         with pytest.raises(JobEnded, match="1 hosts are needed, and 0 of"):
             await lent.submit("replica2", 1, ["x"])
-        monkeypatch.setattr(ssh, "SSH_RECONNECT_SECONDS", 0.0)
+        monkeypatch.setattr(named_hosts, "SSH_RECONNECT_SECONDS", 0.0)
         with pytest.raises(JobEnded, match="n0 did not reconnect"):
             await lent.pending_reason("n0")
         await lent.cancel("n0")

@@ -46,6 +46,14 @@ def test_whole_files_in_it_save_checkpoints(page):
             assert file.get("checkpoint", {}).get("enable", by_default)
 
 
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+def test_examples_for_clusters_say_how_many_gpus_of_a_host_they_use(page):
+    for text in re.findall(r"```toml\n(.*?)```", page.read_text(), re.DOTALL):
+        monarch = tomllib.loads(text).get("monarch", {})
+        if monarch.get("scheduler") in ("slurm", "ssh", "kubernetes", "skypilot"):
+            assert monarch.get("procs_per_host") == 8, text
+
+
 def test_every_failure_message_has_advice():
     rows = [row for row in PAGES["troubleshooting.md"]().splitlines() if re.search(r"\| *\|$", row)]
     assert rows == [], "run python -m tests.pages, and write the advice in docs/troubleshooting.md"
