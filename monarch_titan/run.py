@@ -141,7 +141,7 @@ async def _run_controller(
         injector = Injector(monarch.faults, events, hosts.signal, resumed=checkpoint.step)
         events.react(injector)
         checkpoints = RunCheckpoints(config, plan.saved, checkpoint, events, cluster.update_config)
-        controller = build_controller(cluster, config, checkpoints, events, hosts.until_too_few_hosts)
+        controller = build_controller(cluster, config, checkpoints, events, hosts.shortage)
         hosts.be_patient_if(lambda: controller.patience.has_trained)
         stop_command = asyncio.Event()
         time_limit = asyncio.create_task(_end_before_time_limit(plan, controller))
@@ -200,7 +200,7 @@ def build_controller(
     config: MonarchTrainer.Config,
     checkpoints: RunCheckpoints,
     log: Callable[[Event], None],
-    until_too_few_hosts: HostShortage | None = None,
+    shortage: HostShortage | None = None,
 ) -> Controller:
     """Return the controller of a run that starts from ``checkpoints.first``."""
     monarch = config.monarch
@@ -229,7 +229,7 @@ def build_controller(
         max_replicas=monarch.data_shards,
         ledger=checkpoints.ledger(first),
         skip_data=monarch.skip_data,
-        until_too_few_hosts=until_too_few_hosts,
+        shortage=shortage,
     )
 
 

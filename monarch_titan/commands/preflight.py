@@ -10,7 +10,7 @@ from monarch_titan.config.data import list_data
 from monarch_titan.config.resolve import resolving
 from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import to_toml
-from monarch_titan.launch.schedulers import manifests
+from monarch_titan.launch.schedulers import manifests, own_job
 from monarch_titan.monitor.prometheus import parse_address
 from monarch_titan.options.given import require
 from monarch_titan.prepare import host_requirements
@@ -47,6 +47,9 @@ def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
         check(config, files=False)
         requirements = host_requirements(config, list_data(config, previous), previous)
         check_here(config, previous)
+    if config.monarch.scheduler == "allocation" and (job := own_job.slurm_job()) is not None:  # test what it has
+        config.monarch.num_replicas = len(job.resources) // config.monarch.hosts_per_replica
+        config.monarch.spares = 0
     backend = backend_of(config.fault_tolerance, on_gpus=not installed.titan_options(config).offloads)
     return check_cluster(config.monarch, Path(config.dump_folder).absolute(), requirements, report, backend)
 

@@ -117,7 +117,7 @@ def check_here(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *
 def _check_allocation(monarch: Monarch, *, is_start: bool) -> None:
     """Check that the job around this process has the nodes and GPUs for a first outer step."""
     if (job := own_job.slurm_job()) is None:
-        rule = 'be "slurm" outside a SLURM job (for "allocation", use sbatch or salloc)'
+        rule = 'be "slurm" outside a running SLURM job (for "allocation", use sbatch or salloc)'
         require(not is_start, "monarch.scheduler", rule, monarch.scheduler)
         return
     nodes = len(job.resources)

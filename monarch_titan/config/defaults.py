@@ -28,13 +28,10 @@ from monarch_titan.titan.changed_defaults import MOMENTUM
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
-HOST_WAIT = "monarch.recovery.max_host_wait_seconds"
-
 FOLLOWS = {
     "monarch.recovery.respawns": ("monarch.recovery.max_failures",),
     "monarch.recovery.max_backoff_seconds": ("monarch.recovery.backoff_seconds",),
     "monarch.recovery.stall_timeout_seconds": ("monarch.recovery.hang_timeout_seconds",),
-    HOST_WAIT: ("monarch.scheduler",),
     NESTEROV: (MOMENTUM,),
     SYNC_STEPS: ("fault_tolerance.num_fragments", "fault_tolerance.fragment_sync_delay"),
 }
@@ -113,8 +110,6 @@ def _adjust_sections(config: MonarchTrainer.Config, sources: Mapping[str, str]) 
         recovery.max_backoff_seconds = max(recovery.max_backoff_seconds, recovery.backoff_seconds)
     if adjustable("monarch.recovery.stall_timeout_seconds"):
         recovery.stall_timeout_seconds = max(recovery.stall_timeout_seconds, recovery.hang_timeout_seconds)
-    if adjustable(HOST_WAIT) and config.monarch.scheduler == "allocation":
-        recovery.max_host_wait_seconds = timeouts.ALLOCATION_WAIT_SECONDS
     if adjustable(NESTEROV) and fault_tolerance.outer_optimizer.momentum == 0:
         fault_tolerance.outer_optimizer.nesterov = False
     fragments = fault_tolerance.num_fragments

@@ -59,8 +59,9 @@ def _node_notes(monarch: Monarch) -> list[str]:
         return [unset] if monarch.procs_per_host == 1 else []
     nodes = len(job.resources)
     extra = nodes - monarch.hosts_in_use
-    if extra < 0:
-        return [f"job {job.number} has {nodes} of the {monarch.hosts_in_use} nodes of all replicas and spares"]
+    if extra < monarch.extra_hosts:
+        wanted = monarch.hosts_in_use + monarch.extra_hosts
+        return [f"job {job.number} has {nodes} of the {wanted} nodes of all replicas, spares and extra hosts"]
     if extra > max(1, monarch.extra_hosts) and extra >= monarch.hosts_per_replica:
         remedy = f"raise monarch.num_replicas, or confirm them with monarch.extra_hosts = {extra}"
         return [f"{extra} of the {nodes} nodes of job {job.number} are idle as extra hosts: {remedy}"]

@@ -87,7 +87,7 @@ class Launcher(Protocol):
 
 
 HostShortage: TypeAlias = Callable[[Callable[[], int]], Awaitable[str]]
-"""A launcher's ``until_too_few_hosts``."""
+"""In one allocation: waits until it is certain that so many replicas will never have hosts, and returns the reason."""
 
 
 async def lost_already(hosts: Allocation) -> bool:

@@ -105,7 +105,7 @@ class Controller:
             run has a scheduler, which it asks for other hosts if a replica stays slow.
         ledger: data positions of the resumed run.
         skip_data: ``monarch.skip_data``, for the advice after a failure.
-        until_too_few_hosts: returns the reason once it is certain that so many replicas will never have hosts.
+        shortage: that of the launcher.
     """
 
     def __init__(
@@ -129,9 +129,9 @@ class Controller:
         max_replicas: int | None = None,
         ledger: DataLedger | None = None,
         skip_data: Sequence[int] = (),
-        until_too_few_hosts: HostShortage | None = None,
+        shortage: HostShortage | None = None,
     ) -> None:
-        self._until_too_few_hosts = until_too_few_hosts
+        self._shortage = shortage
         self._hosted_lighthouse = hosted_lighthouse
         self._replicas_needed = replicas_needed
         self._min_replicas = replicas_needed(1)
@@ -574,10 +574,11 @@ class Controller:
         def can_save() -> bool:
             return any(record.replica is not None and record.attempt.has_state for record in self._records)
 
-        waits: list[Awaitable[str]] = [self.patience.limit_wait_for_hosts()]
-        if self._until_too_few_hosts is not None:
-            waits.append(self._until_too_few_hosts(replicas_to_train))
-        reason = await first_result(*waits)
+        if self._shortage is None:
+            reason = await self.patience.limit_wait_for_hosts()
+        else:
+            limit = self.patience.limit_wait_for_hosts(self._quorum_size)
+            reason = await first_result(self._shortage(replicas_to_train), limit)
         if can_save():
             self._save_and_fail(reason)
             await self._changes.until(lambda: not can_save())

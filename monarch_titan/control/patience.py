@@ -1,4 +1,4 @@
-"""Limits how long a run waits for an outage to end or for hosts to arrive, once it has trained a step."""
+"""Limits how long a run waits for an outage to end or for hosts to arrive."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.errors import RunFailed
 from monarch_titan.runtime.tasks import ConditionSignal
+from monarch_titan.runtime.timeouts import ALLOCATION_WAIT_SECONDS
 
 
 class Patience:
@@ -73,17 +74,34 @@ class Patience:
 
     def lacks_hosts(self) -> bool:
         """Return whether an outer step has to wait for replicas that are queued."""
-        is_queued = any(record.queued for record in self._records)
-        return is_queued and sum(record.present for record in self._records) < self._minimum
+        return self._has_hosts_for_fewer_than(self._minimum)
 
-    async def limit_wait_for_hosts(self) -> str:
-        """Wait until the run has lacked hosts for too long, and return the message for that."""
+    def _has_hosts_for_fewer_than(self, replicas: int) -> bool:
+        is_queued = any(record.queued for record in self._records)
+        return is_queued and sum(record.present for record in self._records) < replicas
+
+    async def limit_wait_for_hosts(self, first_quorum: Callable[[], int] | None = None) -> str:
+        """Wait until the run has lacked hosts for too long, and return the message for that.
+
+        Args:
+            first_quorum: in one allocation, returns the replicas that the first outer step needs. Its hosts wait in
+                no queue and are paid for, so the limit is shorter, and also holds before that step.
+        """
         limit = self._policy.max_host_wait_seconds
+        if first_quorum is not None and limit == RecoveryPolicy().max_host_wait_seconds:
+            limit = ALLOCATION_WAIT_SECONDS
+
+        def is_stalled() -> bool:
+            if self.has_trained:
+                return self.lacks_hosts()
+            return first_quorum is not None and self._has_hosts_for_fewer_than(first_quorum())
+
         while True:
-            await self._changes.until(lambda: self.has_trained and self.lacks_hosts())
-            self._log(OutageBegan(reason="too few replicas have hosts", limit_seconds=limit))
+            await self._changes.until(is_stalled)
+            if self.has_trained:
+                self._log(OutageBegan(reason="too few replicas have hosts", limit_seconds=limit))
             began = asyncio.get_running_loop().time()
-            if not await self._changes.until(lambda: not self.lacks_hosts(), within=limit):
+            if not await self._changes.until(lambda: not is_stalled(), within=limit):
                 return f"no hosts have come within monarch.recovery.max_host_wait_seconds ({limit:g})"
             if self._since is not None:
                 self._since += asyncio.get_running_loop().time() - max(began, self._since)

@@ -44,7 +44,7 @@ class RecoveryPolicy(Watched, metaclass=OldNames):
 
     max_host_wait_seconds: float = 604800.0
     """Time for which a run that has trained waits if it has too few hosts to take an outer step. With the scheduler
-    ``allocation``, the default is 600."""
+    ``allocation``, the limit also holds before that, and the default value stands for 600."""
 
     backoff_seconds: float = 1.0
     """Delay before the second consecutive restart; it doubles with each further one. The first restart is immediate."""

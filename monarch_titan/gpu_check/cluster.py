@@ -8,7 +8,7 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from pathlib import Path
 from typing import Any, TextIO, cast
 
@@ -35,7 +35,7 @@ from monarch_titan.launch.network.probe import gigabits
 from monarch_titan.monitor.terminal import terminal
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.files import output_to, raise_open_file_limit
-from monarch_titan.runtime.tasks import cancel
+from monarch_titan.runtime.tasks import cancel, first_result
 
 SHOWN_LINKS = 10
 """Bad links that get a line each. The report file has all."""
@@ -120,8 +120,13 @@ class _ClusterCheck:
         counts = {"replica": self._monarch.num_replicas, "spare": self._monarch.spares}
         names = [f"{kind}{number}" for kind, count in counts.items() for number in range(count)]
         jobs = [asyncio.create_task(self._allocate(hosts, name)) for name in names]
+        waits: list[Awaitable[Any]] = [asyncio.wait(jobs)]
+        if hosts.shortage is not None:
+            waits.append(hosts.shortage(lambda: len(names)))
         try:
-            losses = [loss for loss in await asyncio.gather(*jobs) if loss is not None]
+            if isinstance(reason := await first_result(*waits), str):
+                self.findings.append(Finding(subject="hosts", wrong=True, message=reason))
+            losses = [loss for job in jobs if job.done() and (loss := job.result()) is not None]
         finally:
             await cancel(*jobs)
         await self._test_links(hosts.network)

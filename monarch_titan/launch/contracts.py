@@ -13,7 +13,7 @@ import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
-from monarch_titan.control.contracts import Allocation, HostsLost, Launcher, LaunchError
+from monarch_titan.control.contracts import Allocation, HostShortage, HostsLost, Launcher, LaunchError
 from monarch_titan.runtime.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, POLL_SECONDS
 
 if TYPE_CHECKING:
@@ -205,8 +205,9 @@ class MeshLauncher(Launcher, Protocol):
     def be_patient_if(self, condition: Callable[[], bool]) -> None:
         """While the condition holds, let ``allocate`` wait instead of raising the error of a job."""
 
-    async def until_too_few_hosts(self, replicas: Callable[[], int]) -> str:
-        """Wait until it is certain that so many replicas will never have hosts, and return the reason."""
+    @property
+    def shortage(self) -> HostShortage | None:
+        """None unless the hosts are those of one allocation."""
 
     def keep_jobs(self) -> None:
         """Leave the jobs to the next controller, instead of cancelling them at the end."""

@@ -96,8 +96,9 @@ class LocalLauncher:
     def be_patient_if(self, condition: Callable[[], bool]) -> None:
         """Do nothing: there are no jobs."""
 
-    async def until_too_few_hosts(self, replicas: Callable[[], int]) -> str:
-        return await asyncio.Future()  # waits forever
+    @property
+    def shortage(self) -> None:
+        return None
 
     def keep_jobs(self) -> None:
         """Do nothing: there are no jobs."""

@@ -100,7 +100,10 @@ LASTING_FAULT_SECONDS = 60.0
 """A host of an allocation is given up if it fails its check again after this time, without a pass in between."""
 
 ALLOCATION_WAIT_SECONDS = 600.0
-"""Default of ``monarch.recovery.max_host_wait_seconds`` in one allocation: SLURM waits 300 s for a rebooting node."""
+"""Replaces the default of ``monarch.recovery.max_host_wait_seconds`` in one allocation, and covers a reboot."""
+
+NODE_RETRY_SECONDS = 60.0
+"""Longest wait before an allocation starts a node's agent again. SLURM allows a job only 40,000 steps by default."""
 
 AGENT_EXIT_SECONDS = 3.0
 """Time for a released agent to exit before its ``srun`` gets SIGTERM."""

@@ -182,6 +182,14 @@ def test_each_gpu_gets_a_rank_however_the_job_has_asked_for_them(start_cluster, 
     assert (run.events(RunStarted)[0].ranks_per_replica, lent.devices) == (2, ["2 x sim"])
 
 
+def test_check_tests_all_nodes_of_a_job_that_has_fewer_than_all_replicas_need(cluster, tmp_path):
+    check = sys.executable, "-m", "monarch_titan", "check", str(SMALL), *ALLOCATION, "monarch.num_replicas=5"
+    command = cluster.on_login_node("salloc", "--nodes=3", *check)
+    with TrainingRun(tmp_path, command=command, warm=False, environment=cluster.environment) as run:
+        run.finish(180)
+    assert "testing the links between 3 hosts" in run.terminal()
+
+
 def test_interactive_allocation_outlives_its_controller_and_the_same_command_continues(cluster, tmp_path):
     train = shlex.join([sys.executable, "-m", "monarch_titan", "train", str(SMALL), *ALLOCATION, *ENDLESS])
     command = cluster.on_login_node("salloc", "--nodes=2", "sh", "-c", f"{train}; {train}; sleep 600")

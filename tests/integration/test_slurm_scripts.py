@@ -75,7 +75,7 @@ def submit(cluster, tmp_path, monkeypatch):
     (tmp_path / "hosts").mkdir()
 
     def submit(command, **options):
-        setup = f"set -eu; PATH={os.environ['PATH'].partition(':')[2]}; sleep 600 &"
+        setup = f"set -eu; PATH={os.environ['PATH'].partition(':')[2]}; exec > >(cat); sleep 600 &"
         scheduler = Slurm(schedulers.Slurm(setup=setup, **options), tmp_path, outlives_nodes=True)
         return asyncio.run(scheduler.submit("replica0-abcdef", 3, command))
 
@@ -95,6 +95,7 @@ def test_reboot_of_a_node_leaves_the_other_agents_of_a_replicas_job_and_their_ex
     for process in others:
         process.terminate()
     wait_until(lambda: not cluster.running(), tmp_path / "hosts")
+    wait_until(lambda: cluster.ask("squeue", "--noheader", "--states=all", "--format=%T") == "FAILED\n", log.parent)
 
 
 def test_replicas_job_without_its_first_node_ends_when_agents_in_containers_give_up(cluster, submit, tmp_path):

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.control.contracts import LaunchError
+from monarch_titan.control.contracts import HostShortage, LaunchError
 from monarch_titan.control.events import Event, FallbackUsed, GpusIdle, HostsLent, JobsKept, RdmaUnusable
 from monarch_titan.launch.agents import certificates
 from monarch_titan.launch.agents.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
@@ -207,10 +207,11 @@ class AgentLauncher:
     def be_patient_if(self, condition: Callable[[], bool]) -> None:
         self.queue.is_patient = condition
 
-    async def until_too_few_hosts(self, replicas: Callable[[], int]) -> str:
-        if not isinstance(self._scheduler, OneAllocation):
-            return await asyncio.Future()  # waits forever
-        return await until_too_few(self._scheduler, self.table, lambda: replicas() * self._hosts)
+    @property
+    def shortage(self) -> HostShortage | None:
+        if not isinstance(allocation := self._scheduler, OneAllocation):
+            return None
+        return lambda replicas: until_too_few(allocation, self.table, lambda: replicas() * self._hosts)
 
     def keep_jobs(self) -> None:
         self._keeps_jobs = not isinstance(self._scheduler, OneAllocation)

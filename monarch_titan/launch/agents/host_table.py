@@ -102,10 +102,16 @@ class Health:
     pause: float = 0.0
     """Seconds for which the machine had to wait for its retest when it was last a suspect."""
     down: str = ""
+    has_passed: bool = False
     failing_since: float = math.inf
     """The time of its first failed check or start since it has last passed a check."""
     lasting_fault: str = ""
     """The reason of such a failure, if that came ``LASTING_FAULT_SECONDS`` after the first."""
+
+    def note_passed_check(self) -> None:
+        self.has_passed = True
+        self.failing_since = math.inf
+        self.lasting_fault = ""
 
     def note_failed_check(self, reason: str) -> None:
         self.failing_since = min(self.failing_since, now())
@@ -178,8 +184,7 @@ class HostTable:
         """Record that a host has passed its check, which ends its exclusion."""
         slot.host = host
         self.has_passed = True
-        self.health[slot.name].failing_since = math.inf
-        self.health[slot.name].lasting_fault = ""
+        self.health[slot.name].note_passed_check()
         if now() >= slot.retest_at:
             slot.bad = ""
             self.health[slot.name].reason = ""
@@ -200,9 +205,9 @@ class HostTable:
             self.note_down(slot.name, cause)
 
     def note_failed_start(self, name: str, reason: str) -> None:
-        """Record that an agent could not be started. Once any has run, the machine may only be rebooting."""
+        """Record that an agent could not be started. A machine that has passed a check may only be rebooting."""
         self.note_down(name, reason)
-        if not self.has_passed:
+        if not self.health[name].has_passed:
             self.health[name].note_failed_check(reason)
 
     def note_down(self, name: str, reason: str) -> None:

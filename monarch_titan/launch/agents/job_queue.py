@@ -28,6 +28,7 @@ from monarch_titan.launch.contracts import (
     HostUnreachable,
     JobEnded,
     NoCapacity,
+    OneAllocation,
     Scheduler,
     job_log,
     job_owner,
@@ -39,6 +40,7 @@ from monarch_titan.runtime.timeouts import (
     COMMAND_SECONDS,
     GPU_CHECK_SECONDS,
     MAX_RETRY_SECONDS,
+    NODE_RETRY_SECONDS,
     POLL_SECONDS,
     RECONNECT_SECONDS,
     REJOIN_SECONDS,
@@ -228,7 +230,8 @@ class JobQueue:
         if not self.has_own_hosts:
             return MAX_RETRY_SECONDS
         out = sum(bool(health.down or health.reason) for health in self._table.health.values())
-        return max(RETRY_SECONDS, MAX_RETRY_SECONDS * len(self._orders) / max(1, out))
+        turn = NODE_RETRY_SECONDS if isinstance(self._scheduler, OneAllocation) else MAX_RETRY_SECONDS
+        return max(RETRY_SECONDS, turn * len(self._orders) / max(1, out))
 
     async def _avoid_bad_hosts(self, order: Order) -> None:
         """Get a job without bad hosts or, if the scheduler has no others, with as few as possible."""

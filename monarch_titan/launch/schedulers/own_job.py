@@ -23,6 +23,8 @@ from monarch_titan.runtime.timeouts import COMMAND_SECONDS, NODE_POLL_SECONDS
 
 READ_ATTEMPTS = 4
 
+UNKNOWN_JOB = "Invalid job id"
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SlurmJob:
@@ -32,7 +34,7 @@ class SlurmJob:
     resources: dict[str, dict[str, int]]
     """Node -> the number of its devices of each kind that the job has, such as ``{"gpu": 8}``."""
     controller_node: str = ""
-    """This node, if it runs the job's batch script. Empty in a person's interactive allocation."""
+    """This node, if the job's batch script has started this process. Empty in a person's interactive allocation."""
 
     @property
     def gpus_per_node(self) -> int:
@@ -88,13 +90,13 @@ async def seconds_left() -> float | None:
 
 
 def slurm_job() -> SlurmJob | None:
-    """Return the SLURM job around this process, if there is one. Raises ConfigError if SLURM cannot describe it."""
+    """Return the running SLURM job around this process, if any. Raises ConfigError if SLURM cannot describe it."""
     number = os.environ.get("SLURM_JOB_ID")
     return _slurm_job(number) if number else None
 
 
 @functools.cache
-def _slurm_job(number: str) -> SlurmJob:
+def _slurm_job(number: str) -> SlurmJob | None:
     attempts = 0
     while True:
         attempts += 1
@@ -102,13 +104,15 @@ def _slurm_job(number: str) -> SlurmJob:
             with suspend_running_loop():
                 return asyncio.run(_read_job(number))
         except (CommandFailed, LaunchError) as error:
+            if UNKNOWN_JOB in str(error):  # a shell may outlive its job
+                return None
             if attempts == READ_ATTEMPTS or not NO_ANSWER.search(str(error)):
                 message = f'monarch.scheduler "allocation" cannot read the nodes of SLURM job {number}: {error}.'
                 raise ConfigError(message, option="monarch.scheduler") from error
         time.sleep(NODE_POLL_SECONDS)
 
 
-async def _read_job(number: str) -> SlurmJob:
+async def _read_job(number: str) -> SlurmJob | None:
     output = await run("scontrol", "--details", "show", "job", number)
     # The id of a job array's last task also lists the other tasks.
     record = next(
@@ -118,14 +122,14 @@ async def _read_job(number: str) -> SlurmJob:
     for nodes, rest in re.findall(r"^ +Nodes=(\S+) CPU_IDs=(.*)", record, re.MULTILINE):
         devices = device_counts(re.findall(r"([^=,()\s]+:\d+)\(IDX:", rest))
         resources |= dict.fromkeys(await _node_names(nodes), devices)
-    if not resources or "JobState=RUNNING" not in record:
-        raise LaunchError("it is not running")
+    if "JobState=RUNNING" not in record:
+        return None
+    if not resources:
+        raise LaunchError("scontrol lists none")
     node = os.environ.get("SLURMD_NODENAME", "")
     runs_script = {"BatchFlag=1", f"BatchHost={node}"} <= set(record.split())
-    has_terminal = "SLURM_PTY_PORT" in os.environ  # srun --pty into a job whose script only sleeps
-    return SlurmJob(
-        number=number, resources=resources, controller_node=node if runs_script and not has_terminal else ""
-    )
+    is_step = os.environ.get("SLURM_STEP_ID", "").isdigit()  # such as a person's, in a job whose script only sleeps
+    return SlurmJob(number=number, resources=resources, controller_node=node if runs_script and not is_step else "")
 
 
 async def nodes_left(job: str) -> list[str]:

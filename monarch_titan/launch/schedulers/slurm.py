@@ -53,17 +53,22 @@ USER_DEFAULTS = (
 )
 """Input variables of sbatch that say where a job runs and who pays. The others could change its layout."""
 
-# The script does not wait for what the setup has left in the background. On SIGTERM it waits on, because its exit would
-# kill the agents while they save. A step of one node cannot have a total of --gpus that is meant for all nodes.
+# The script waits only for the agents, because the setup may have left processes in the background. On SIGTERM it waits
+# on, because its exit would kill the agents while they save. A step of one node cannot have the --gpus of all nodes.
 EACH_NODE = """\
-disown -a
 trap : TERM
-index=0
+steps=()
 for node in $(scontrol show hostnames "$SLURM_JOB_NODELIST"); do
     {variables} srun --nodelist="$node" ${{SLURM_GPUS:+--gpus=$SLURM_GPUS_ON_NODE}} {arguments} &
-    index=$((index + 1))
+    steps+=($!)
 done
-until wait; do :; done"""
+code=0
+for step in "${{steps[@]}}"; do
+    while kill -0 "$step" 2> /dev/null; do wait "$step" || :; done
+    wait "$step" || code=$?
+done
+exit "$code"
+"""
 
 
 @dataclass(slots=True)
@@ -167,9 +172,9 @@ class Slurm:
         if hosts == 1:
             agents = shlex.join(["exec", "srun", *step])
         else:
-            variables = f"{HOST_INDEX}=$index {OWNS_JOB}=1"
+            variables = f"{HOST_INDEX}=${{#steps[@]}} {OWNS_JOB}=1"
             agents = EACH_NODE.format(variables=variables, arguments=shlex.join([*on_one_node(self._folder), *step]))
-        return "".join(f"{line}\n" for line in ("#!/bin/bash", setup, agents) if line)
+        return "".join(f"{line}\n" for line in ("#!/bin/bash", setup, agents.rstrip()) if line)
 
     async def pending_reason(self, job: str) -> str:
         listing = await self._listing(job)

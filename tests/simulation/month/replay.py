@@ -10,7 +10,6 @@ from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.errors import RunFailed
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.tasks import cancel
-from monarch_titan.runtime.timeouts import ALLOCATION_WAIT_SECONDS
 from tests.simulation.clock import VirtualTime, now
 from tests.simulation.month.case import DAY
 from tests.simulation.month.site import Site, later
@@ -18,8 +17,6 @@ from tests.simulation.month.training import Training
 
 AVOIDABLE = ("without hosts", "restarts", "peers wait", "lost work", "run has failed")
 """The hours that are lost although enough healthy machines exist."""
-
-ALLOCATION_DEFAULTS = {"max_host_wait_seconds": ALLOCATION_WAIT_SECONDS}
 
 POLL_SECONDS = 900
 """Replaces the intervals for queued jobs and dead machines, which would take most of the CPU time. That only delays
@@ -67,13 +64,13 @@ class Replay:
             num_replicas=case.replicas,
             replicas_needed=Monarch(min_replicas=case.min_replicas).replicas_needed,
             ranks_per_replica=case.hosts,
-            policy=RecoveryPolicy(**ALLOCATION_DEFAULTS if case.scheduler == "allocation" else {}),
+            policy=RecoveryPolicy(),
             log=self._note,
             load_step=case.load_step or None,
             checkpoints=training,
             spares=case.spares,
             hosted_lighthouse=True,
-            until_too_few_hosts=self.site.launcher.until_too_few_hosts,
+            shortage=self.site.launcher.shortage,
         )
         training.receive = controller.receive
         self.site.launcher.be_patient_if(lambda: controller.patience.has_trained)

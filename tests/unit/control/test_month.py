@@ -227,6 +227,18 @@ def test_allocation_that_cannot_train_ends_within_3_minutes(kind, known_after, r
     assert known_after < run.seconds - HOUR < known_after + 170
 
 
+def test_allocation_whose_agents_never_connect_ends_after_10_minutes(monkeypatch):
+    monkeypatch.setattr("tests.simulation.month.site.AGENT_SECONDS", DAY)
+    run = Replay(ALLOCATION, [])
+    assert "max_host_wait_seconds (600)" in run.failure and run.seconds < 610
+
+
+def test_allocation_uses_a_node_soon_after_a_slow_reboot(monkeypatch):
+    monkeypatch.setattr("tests.simulation.month.site.NODE_TIMEOUT_SECONDS", 600)
+    run = survived(replace(ALLOCATION, replicas=1, surplus=0), fault("dead", 2, 1, 1 + 420 / HOUR))
+    assert run.events(events.HostsLent)[-1][0] < HOUR + 420 + 135
+
+
 def test_allocation_with_fewer_nodes_than_all_replicas_need_trains_without_failures():
     run = survived(replace(ALLOCATION, replicas=3, surplus=0, absent=frozenset([0])))
     assert run.speed > 0.65 and not run.events(events.ReplicaFailed)

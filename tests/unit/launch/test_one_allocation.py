@@ -72,13 +72,13 @@ def test_program_that_chooses_the_scheduler_gets_the_same_defaults(in_job):
     in_job()
     config = load(SMALL, "parallelism.tensor_parallel_degree=2")
     config.monarch.scheduler = "allocation"
-    monarch = resolve(config).config.monarch
-    assert (monarch.procs_per_host, monarch.recovery.max_host_wait_seconds) == (8, 600)
+    assert resolve(config).config.monarch.procs_per_host == 8
 
 
-def test_wait_for_hosts_is_short_unless_it_is_set():
-    waits = (resolved(*options).recovery for options in ((), ["monarch.recovery.max_host_wait_seconds=604800"]))
-    assert [each.max_host_wait_seconds for each in waits] == [600, 604800]
+def test_shell_that_has_outlived_its_job_is_outside_a_job(in_job, commands):
+    in_job()
+    commands("scontrol", "echo 'slurm_load_jobs error: Invalid job id specified' >&2; exit 1")
+    assert resolved().procs_per_host == 1
 
 
 def test_dry_run_has_one_srun_for_each_node_with_its_devices_and_container(in_job, tmp_path, capsys):
@@ -106,7 +106,7 @@ def test_dry_run_has_one_srun_for_each_node_with_its_devices_and_container(in_jo
         ),
         (["monarch.hosts_per_replica=4"], "monarch.hosts_per_replica must fit the 3 nodes of job 7"),
         (["monarch.procs_per_host=16"], "monarch.procs_per_host must be at most 8, the GPUs per node of job 7"),
-        (None, 'monarch.scheduler must be "slurm" outside a SLURM job'),
+        (None, 'monarch.scheduler must be "slurm" outside a running SLURM job'),
     ],
 )
 def test_job_that_cannot_hold_the_run_is_one_line(in_job, tmp_path, capsys, options, line):
@@ -120,12 +120,12 @@ def test_job_that_cannot_hold_the_run_is_one_line(in_job, tmp_path, capsys, opti
     ("batch", "variables", "expected"),
     [
         (1, {"SLURM_TASK_PID": str(os.getpid())}, {OWNS_JOB, CONTROLLER_NODE}),
-        (1, {"SLURM_TASK_PID": "1"}, {CONTROLLER_NODE}),
-        (1, {"SLURM_TASK_PID": str(os.getpid()), "SLURM_PTY_PORT": "1"}, set()),
+        (1, {"SLURM_TASK_PID": "1", "SLURM_STEP_ID": "-5"}, {CONTROLLER_NODE}),
+        (1, {"SLURM_TASK_PID": str(os.getpid()), "SLURM_STEP_ID": "0"}, set()),
         (1, {"SLURM_TASK_PID": str(os.getpid()), "SLURMD_NODENAME": "b"}, set()),
         (0, {"SLURM_TASK_PID": str(os.getpid())}, set()),
     ],
-    ids=["exec", "a longer script", "a terminal in a batch job", "a step on another node", "salloc"],
+    ids=["exec", "a longer script", "a step in a batch job", "a step on another node", "salloc"],
 )
 def test_agents_may_end_only_a_batch_job_of_their_run(in_job, commands, tmp_path, batch, variables, expected):
     in_job(batch, SLURM_NTASKS_PER_GPU="1", **variables)
