@@ -180,7 +180,7 @@ def plan(options: argparse.Namespace) -> int:
     with _loaded_config(options, hardware=f"monarch.target_gpu={options.gpu}" if options.gpu else "") as config:
         # These imports load torch. They come after the configuration, so that a typo in it is reported at once.
         from monarch_titan.config.resolve import resolving
-        from monarch_titan.estimate.plan import Assumptions, alternatives, plan
+        from monarch_titan.estimate.plan import Assumptions, alternatives, other_method, plan
         from monarch_titan.estimate.plan_view import render
 
         assumed = Assumptions(
@@ -195,7 +195,7 @@ def plan(options: argparse.Namespace) -> int:
             estimate = plan(resolved.config, gpu=options.gpu, hosts=options.hosts, assumed=assumed)
     # A measured speed holds for one layout only.
     others = [] if assumed.speed else alternatives(resolved.config, estimate)
-    Console(highlight=False, soft_wrap=True).print(render(estimate, others))
+    Console(highlight=False, soft_wrap=True).print(render(estimate, others, other_method(resolved.config, estimate)))
     return 0
 
 

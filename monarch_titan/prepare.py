@@ -44,6 +44,7 @@ from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
 from monarch_titan.host.forkserver_early import discard_server
+from monarch_titan.host.host_check import FLOAT8_COMM, FLOAT8_EXPERTS
 from monarch_titan.launch.agents.leases import Lease, end_previous_run, keeping_hosts
 from monarch_titan.launch.agents.session import monarch_timeouts
 from monarch_titan.launch.gpu_variables import set_gpu_environment
@@ -317,10 +318,13 @@ def host_requirements(config: MonarchTrainer.Config, data: RunData, previous: Re
         dataset_path = options.data.path  # one of TorchTitan's datasets, read from disk
     tokenizer = None if is_stock(config) else options.tokenizer_folder  # else hosts read the copy in dump_folder
     paths = [*data.first_files, dataset_path, tokenizer, titan.first_weights(config, previous)]
+    float8 = config.float8_comm
+    sends_float8 = float8.all_gather or float8.reduce_scatter or float8.between_replicas or float8.expert_dispatch
+    kernels = {FLOAT8_EXPERTS: options.float8_experts, FLOAT8_COMM: sends_float8}
     return {
         "files": [str(Path(path).absolute()) for path in paths if path],
         "versions": _versions(*(["torchao"] if options.quantized else [])),
-        "float8_experts": options.float8_experts,
+        "kernels": [kind for kind, is_used in kernels.items() if is_used],
     }
 
 

@@ -152,7 +152,7 @@ class Controller:
             )
             for replica_id in range(max_replicas or num_replicas)
         ]
-        self._barrier = EndBarrier(self._records, self._changes)
+        self._barrier = EndBarrier(self._records, self._changes, log)
         self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
         self.patience = Patience(self._records, policy, self._min_replicas, self._changes, log)
         self._num_spares = spares

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Sequence
 
 from monarch_titan.control.contracts import EndEarly, JoinQuorum, Leave
+from monarch_titan.control.events import CodeWarning, Event
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.runtime.tasks import ConditionSignal, broadcast
 from monarch_titan.runtime.timeouts import ALIGN_SECONDS
@@ -17,11 +19,19 @@ ATTEND_AGAIN_SECONDS = 2.0
 
 ANNOUNCE_AGAIN_SECONDS = 1.0
 
+BUFFERS_DIFFER = (
+    "the model's buffers differ between the replicas at the end: your code changes them after the sum of the "
+    "gradients, by values of one replica; each step has kept those of the first replica"
+)
+
 
 class EndBarrier:
     """Holds finished replicas, sends them into quorums to help late ones, and decides when all may exit."""
 
-    def __init__(self, records: Sequence[ReplicaRecord], changes: ConditionSignal) -> None:
+    def __init__(
+        self, records: Sequence[ReplicaRecord], changes: ConditionSignal, log: Callable[[Event], None]
+    ) -> None:
+        self._log = log
         self._records = records
         self._changes = changes
         self._align = False
@@ -67,12 +77,14 @@ class EndBarrier:
     async def reached(self) -> str | None:
         """Wait until all replicas are held or lost, and outside quorums. Returns how they differ, or None."""
         await self._wait_until_aligned()
-        finals: dict[int, set[tuple[int, str]]] = {}
-        for record in self._records:
-            for rank, report in record.attempt.finished.items():
-                finals.setdefault(rank, set()).add((report.outer_step, report.state))
-        different = [rank for rank, states in finals.items() if len(states) > 1]
-        return f"the replicas' global parameters differ at the end, on rank {min(different)}" if different else None
+        reports = [report for record in self._records for report in record.attempt.finished.values()]
+        if ranks := _differing((each.rank, (each.outer_step, each.state)) for each in reports):
+            return f"the replicas' global parameters differ at the end, on rank {min(ranks)}"
+        if ranks := _differing((each.rank, each.biases) for each in reports if each.biases):
+            return f"the replicas' routing biases differ at the end, on rank {min(ranks)}"
+        if _differing((each.rank, each.buffers) for each in reports if each.buffers):
+            self._log(CodeWarning(reason=BUFFERS_DIFFER))
+        return None
 
     async def _wait_until_aligned(self) -> None:
         """Wait until all replicas are at the same outer step and outside quorums, or until aligning them times out."""
@@ -101,3 +113,8 @@ class EndBarrier:
     def _aligned(self) -> bool:
         outer_steps = set().union(*(record.outer_steps for record in self._records))
         return self._all_held() and len(outer_steps) == 1 and not any(each.in_final_quorum for each in self._records)
+
+
+def _differing(states: Iterable[tuple[int, Hashable]]) -> list[int]:
+    """Return the ranks that occur with more than one state."""
+    return [rank for rank, count in Counter(rank for rank, _ in set(states)).items() if count > 1]

@@ -159,5 +159,9 @@ class TrainerFinished(Report):
     outer_step: int
     state: str
     """Hash of the rank's global parameters."""
+    biases: str = ""
+    """Hash of the routing biases of a synchronous replica. Empty if this rank's last passes had no update."""
+    buffers: str = ""
+    """The same for all buffers that such replicas share. A user's code may change these after the sum."""
     interrupted: bool = False
     """Whether an order or a lack of replicas ended it before its last step, rather than user code or the data."""

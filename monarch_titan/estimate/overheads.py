@@ -26,11 +26,26 @@ if TYPE_CHECKING:
 OUTER_STEP_BYTES = 192
 """Bytes per parameter that an outer step and its checks read and write in the GPU's memory."""
 
-GRADIENT_BYTES = 85
-"""The same for a sum of gradients. With FP8, the simpler check nearly makes up for the kernels."""
+GRADIENT_BYTES = 48
+"""The same for a sum of gradients."""
+
+FLOAT8_GRADIENT_BYTES = 15
+"""Bytes that FP8 adds to that."""
 
 FLOAT8_BYTES = 54
 """Bytes that FP8 and its error feedback add to an outer step."""
+
+OUTER_STEP_KERNELS = 17
+"""Launches of an outer step for each parameter tensor."""
+
+SUM_KERNELS = 72
+"""Launches of a sum of gradients after the backward pass, besides those for each bucket."""
+
+BUCKET_KERNELS = 3
+FLOAT8_BUCKET_KERNELS = 10
+
+KERNEL_SECONDS = 25e-6
+"""Assumed time in which Python launches a kernel. After a wait of the host, the GPU idles meanwhile."""
 
 LAUNCH_SECONDS = 250e-6
 """Assumed time in which Python and TorchFT start one collective."""
@@ -56,6 +71,8 @@ class Exchange:
     """Bytes in the inputs of the collectives."""
     traffic: float
     """Bytes read and written in the GPU's memory."""
+    kernels: int = 0
+    """Launches that follow a wait of the host, so that nothing hides them."""
     ahead: float = 0.0
     """The share of the values that can travel during the backward pass."""
 
@@ -65,14 +82,15 @@ class Exchange:
         return max(self.sent / rate, self.collectives * LAUNCH_SECONDS) + staged
 
     def seconds(self, gpu: Gpu, rate: float, rates: Rates, backward: float = 0.0) -> float:
-        """Return the time of the work on the GPU, and of the collectives that ``backward`` seconds cannot hide."""
+        """Return the time of the kernels or their launches, and of the collectives that ``backward`` seconds cannot hide."""
         transfer = self.transfer_seconds(rate, rates)
         hidden = (1 - OVERLAP_SLOWDOWN) * min(self.ahead * transfer, backward)
-        return transfer - hidden + self.traffic / (COPY_EFFICIENCY * gpu.bandwidth)
+        work = max(self.traffic / (COPY_EFFICIENCY * gpu.bandwidth), self.kernels * KERNEL_SECONDS)
+        return transfer - hidden + work
 
 
-def exchange(config: MonarchTrainer.Config, parameters: int, buckets: Sequence[int] = ()) -> Exchange:
-    """Count the exchanges of a job's rank that has this many parameters, and these ``RankGroup.buckets``."""
+def exchange(config: MonarchTrainer.Config, parameters: int, buckets: Sequence[int] = (), tensors: int = 0) -> Exchange:
+    """Count the exchanges of a job's rank that has this many parameters and tensors, and ``RankGroup.buckets``."""
     section = config.fault_tolerance
     return count_exchange(
         backend_of(section, on_gpus=not installed.titan_options(config).offloads),
@@ -81,11 +99,19 @@ def exchange(config: MonarchTrainer.Config, parameters: int, buckets: Sequence[i
         float8=config.float8_comm.between_replicas,
         fragments=section.num_fragments if section.semi_sync_method == "diloco" else 1,
         buckets=buckets,
+        tensors=tensors,
     )
 
 
 def count_exchange(
-    backend: str, parameters: int, *, replicas: int, float8: bool, fragments: int = 1, buckets: Sequence[int] = ()
+    backend: str,
+    parameters: int,
+    *,
+    replicas: int,
+    float8: bool,
+    fragments: int = 1,
+    buckets: Sequence[int] = (),
+    tensors: int = 0,
 ) -> Exchange:
     """Count the outer steps of a rank or, with ``buckets``, its sum of gradients.
 
@@ -101,13 +127,19 @@ def count_exchange(
         payload = FP32 * parameters
     payload += FP32 * sum(map(sum_check.size, sums))
     early = [numel for numel in buckets if numel][:-2]  # the first block and the embedding end with the pass
-    outer_step = OUTER_STEP_BYTES + FLOAT8_BYTES if float8 else OUTER_STEP_BYTES
+    if buckets:
+        traffic = GRADIENT_BYTES + float8 * FLOAT8_GRADIENT_BYTES
+        kernels = SUM_KERNELS + len(buckets) * (FLOAT8_BUCKET_KERNELS if float8 else BUCKET_KERNELS)
+    else:
+        traffic = OUTER_STEP_BYTES + float8 * FLOAT8_BYTES
+        kernels = tensors * OUTER_STEP_KERNELS
     return Exchange(
         backend=backend,
         collectives=collectives + fragments,  # each attempt is confirmed
         sent=2 * (replicas - 1) / replicas * payload,
         payload=payload,
-        traffic=parameters * (GRADIENT_BYTES if buckets else outer_step),
+        traffic=parameters * traffic,
+        kernels=kernels,
         ahead=sum(early) / max(1, parameters),
     )
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from monarch_titan import titan
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate import overheads, repairs
+from monarch_titan.estimate import diloco_cost, overheads, repairs
 from monarch_titan.estimate.job import Estimate, measure
 from monarch_titan.estimate.overheads import Exchange, Pause
 from monarch_titan.estimate.rates import Rates
@@ -142,6 +142,11 @@ class Plan:
         return 1 - self.lost(self.sync_steps)[1]
 
     @property
+    def worth(self) -> float:
+        """The share of its tokens with which synchronous training reaches its loss, in the nearest published run."""
+        return diloco_cost.nearest(self.estimate.active, self.estimate.num_replicas).worth if self.uses_diloco else 1.0
+
+    @property
     def others_wait(self) -> bool:
         """Whether one failure leaves too few replicas to continue."""
         return self.estimate.num_replicas - 1 < self.min_replicas
@@ -244,6 +249,21 @@ def alternatives(config: MonarchTrainer.Config, job: Plan) -> list[Plan]:
     return [each for each in plans if each is job or each.estimate.shortage() is None]
 
 
+def other_method(config: MonarchTrainer.Config, job: Plan) -> Plan | None:
+    """Return the plan of the same job with synchronous replicas in place of DiLoCo, or the reverse, if there is one."""
+    if job.estimate.num_replicas == 1 or config.fault_tolerance.semi_sync_method == "local_sgd":
+        return None
+    other = deep_copy(config)
+    section = other.fault_tolerance
+    section.semi_sync_method = "none" if job.uses_diloco else "diloco"
+    section.num_fragments = 1
+    section.fragment_sync_delay = 0
+    try:
+        return _build_plan(other, job.gpu, job.assumed)
+    except ConfigError:
+        return None
+
+
 def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -> Plan:
     estimate = measure(config)
     monarch = config.monarch
@@ -254,7 +274,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         replica_layout = layout(config, estimate)
     replicas = monarch.num_replicas
     sync_steps = 1 if section.semi_sync_method == "none" else section.sync_steps
-    exchange = overheads.exchange(config, estimate.worst.exchanged, estimate.worst.buckets)
+    exchange = overheads.exchange(config, estimate.worst.exchanged, estimate.worst.buckets, estimate.worst.tensors)
 
     def network(hardware: Gpu) -> float:
         return hardware.network if assumed.network is None else assumed.network * hardware.network / gpu.network

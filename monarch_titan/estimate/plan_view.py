@@ -19,10 +19,7 @@ SYNC_STEPS = (5, 20, 50, 100, 200, 500)
 RUN_DAYS = (30, 90)
 """The lengths of a run to compare with its own."""
 
-MANY_REPLICAS = (
-    f"More than {diloco_cost.CHEAP_REPLICAS} replicas can cost more than all failures. "
-    'Compare with fewer, or with fault_tolerance.semi_sync_method = "none"'
-)
+MANY_REPLICAS = f"More than {diloco_cost.CHEAP_REPLICAS} replicas can cost more than all failures. Compare with fewer"
 
 ONLY_TIME = "This is time alone. Long windows also raise the loss (docs/sync_steps.md)"
 
@@ -32,11 +29,12 @@ BAR_WIDTH = 24
 """Characters of the longest bar."""
 
 
-def render(job: Plan, alternatives: Sequence[Plan] = ()) -> RenderableType:
+def render(job: Plan, alternatives: Sequence[Plan] = (), other_method: Plan | None = None) -> RenderableType:
     """Render the speed, the breakdown of a step, the cost of synchronization and failures, and the sensitivities.
 
     Args:
         alternatives: plans with the same hosts in different numbers of replicas.
+        other_method: the plan with synchronous replicas in place of DiLoCo, or the reverse.
     """
     from rich.console import Group
     from rich.text import Text
@@ -61,10 +59,13 @@ def render(job: Plan, alternatives: Sequence[Plan] = ()) -> RenderableType:
         sections += [Text(), *map(Text, _storage_lines(job))]
     sections += [Text(), *map(Text, _failure_lines(job))]
     sections += [Text(), *map(Text, _repair_lines(job)), Text(), _extra_hosts_table(job)]
-    if job.uses_diloco:
-        sections += [Text(), *map(Text, _diloco_lines(job))]
-        if replicas > diloco_cost.CHEAP_REPLICAS:
-            sections.append(Text(MANY_REPLICAS, style="yellow"))
+    methods = [job] if other_method is None else [job, other_method]
+    if diloco := next((each for each in methods if each.uses_diloco), None):
+        sections += [Text(), *map(Text, _diloco_lines(diloco))]
+    if job.uses_diloco and replicas > diloco_cost.CHEAP_REPLICAS:
+        sections.append(Text(MANY_REPLICAS, style="yellow"))
+    if other_method is not None:
+        sections += [Text(), _methods_table(methods, job), Text(_method_advice(methods), style="bold")]
     if job.waiting and job.sync_steps > 1:
         sections += [Text(), _sync_steps_table(job), Text(ONLY_TIME)]
     if len(alternatives) > 1:
@@ -219,6 +220,25 @@ def _diloco_lines(job: Plan) -> Iterator[str]:
     )
     if fit.extrapolated:
         yield "- this job is outside the published runs, so the fit may be further off (docs/planning.md)"
+
+
+def _methods_table(methods: Sequence[Plan], job: Plan) -> RenderableType:
+    table = _table("method", "tokens/s per GPU", "worth", "after loss and failures", "memory")
+    for each in sorted(methods, key=lambda each: each.sync_steps, reverse=True):
+        name = ("DiLoCo" if each.uses_diloco else "synchronous") + (", current" if each is job else "")
+        memory = "too much" if each.estimate.shortage() else f"{each.estimate.worst.memory.total / 2**30:,.0f} GiB"
+        table.add_row(name, f"{each.speed:,.0f}", f"{each.worth:.0%}", f"{_progress(each):,.0f}", memory)
+    return table
+
+
+def _progress(job: Plan) -> float:
+    """Return the tokens per second and GPU with which synchronous training without failures would be as fast."""
+    return job.speed * job.kept * job.worth
+
+
+def _method_advice(methods: Sequence[Plan]) -> str:
+    best = max(methods, key=lambda each: (each.estimate.shortage() is None, _progress(each)))
+    return f'recommended: fault_tolerance.semi_sync_method = "{"diloco" if best.uses_diloco else "none"}"'
 
 
 def _count(parameters: float) -> str:

@@ -1,27 +1,18 @@
-"""Correctness and speed tests of GPUs. They initialize the GPU, so run them in a separate process.
-
-Run as a module, this checks all GPUs of the host and prints one line of JSON. The host agent does so before it starts
-trainers.
-"""
+"""Correctness and speed tests of GPUs. They initialize the GPU, so run them in a separate process."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import json
-import os
 import statistics
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
 
 import torch
 
 from monarch_titan import upstream
 from monarch_titan.errors import one_line
-from monarch_titan.gpu_check.names import gpu_names
-from monarch_titan.host.host_check import CHECKS_EXPERTS
 
 PRODUCT = 4096
 """Matrix size for the multiplication test; slow devices use ``SMALL_PRODUCT``."""
@@ -202,20 +193,3 @@ def experts_fault(index: int) -> str:
     except RuntimeError as error:
         return one_line(error).partition(". ")[0]
     return "" if bool((product == 128).all()) else "their product is wrong"
-
-
-def check_host() -> dict[str, Any]:
-    """Return the names of this host's GPUs and one message per fault. Takes a few seconds."""
-    names = gpu_names()
-    measurements, errors = measure_all(len(names), measure, UNUSABLE)
-    wrong = [f"GPU {index} cannot be used: {one_line(error)}" for index, error in errors.items()]
-    wrong += [f"GPU {index} computes wrong results" for index, gpu in measurements.items() if gpu.wrong]
-    still_slow = slow(measurements, UNUSABLE).items()
-    wrong += [f"GPU {index} is slow, at {share:.0%} of the others' rate" for index, share in still_slow]
-    if measurements and CHECKS_EXPERTS in os.environ and (fault := experts_fault(min(measurements))):
-        wrong.append(f"its GPUs cannot compute FP8 experts: {fault}")
-    return {"devices": names, "wrong": wrong}
-
-
-if __name__ == "__main__":
-    print(json.dumps(check_host()), flush=True)

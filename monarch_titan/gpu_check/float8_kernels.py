@@ -131,10 +131,10 @@ def sums(x: torch.Tensor, format: Format) -> Iterator[Call]:
     yield Call(operation="reduce_requant", arguments=(wires, format), out=torch.empty_like(wires[0]))
 
 
-def wrong(index: int) -> list[str]:
-    """List the operations whose results on this GPU differ from the reference, each with the first case that does."""
+def wrong(index: int | None) -> list[str]:
+    """List the operations that differ from the reference on this GPU or else the CPU, each with its first such case."""
     mismatches: dict[str, str] = {}
-    for label, call in hard_calls(devices.select(index)):
+    for label, call in hard_calls(torch.device("cpu") if index is None else devices.select(index)):
         if call.operation not in mismatches and not call.matches_reference():
             mismatches[call.operation] = f"{call.name} ({label})"
     return list(mismatches.values())

@@ -1,4 +1,4 @@
-"""The tests of ``check`` that train: compiled gradients, and one short run with a kill or the runs of ``--table``."""
+"""The tests of ``check`` that train: compiled gradients, short runs in both modes, and the runs of ``--table``."""
 
 from __future__ import annotations
 
@@ -129,6 +129,20 @@ class Trainings:
             figures["recovery"] = failure.recovery_seconds or run.of(ReplicaFinished, 1)[-1].time - failure.since
             message += f"; a rank was killed, and its replica was back after {figures['recovery']:.1f} s"
         return Finding(subject="training", message=message, figures=figures)
+
+    def synchronous(self) -> Iterator[Finding]:
+        """With two replicas, yield the finding of the synchronous mode. Its run fails if they differ in any bit."""
+        if self._count > 1:
+            yield guarded("synchronous", self._synchronous)
+
+    def _synchronous(self) -> Finding:
+        options = "training.steps=10", "fault_tolerance.semi_sync_method=none"
+        run = self._runner.run("synchronous", self._job, *options)
+        if failed := [each.error for each in run.of(OuterStep) if not each.committed]:
+            raise ProbeFailed(f"a sum of gradients did not commit: {failed[0]}")
+        figures = {"tokens": _speed(run), "waiting": statistics.median(each.seconds for each in run.of(OuterStep))}
+        message = "2 replicas stayed equal for 10 steps; {tokens:,.0f} tokens/s per replica, {waiting:.2f} s for a sum"
+        return Finding(subject="synchronous", message=message.format(**figures), figures=figures)
 
     def table(self) -> Iterator[Finding]:
         """Yield the findings of ``--table``."""

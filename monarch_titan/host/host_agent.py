@@ -30,7 +30,7 @@ from monarch_titan.errors import one_line
 from monarch_titan.float8 import compiled
 from monarch_titan.host.forkserver import PRELOADED, ForkServer
 from monarch_titan.host.forkserver_client import Leftovers
-from monarch_titan.host.host_check import CHECKS_EXPERTS, GpuCheck, identity, unmet_requirement
+from monarch_titan.host.host_check import KERNELS, GpuCheck, identity, unmet_requirement
 from monarch_titan.host.job_end import JobEnd
 from monarch_titan.host.orphans import AGENT_SOCKET, LocalRanks
 from monarch_titan.host.probe_server import ProbeServer
@@ -245,12 +245,12 @@ class HostAgent:
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [self._job_directory, self._job_python_path]))
 
     async def _prepare(
-        self, address: str, *, preload: bool, single_rank: bool, tls: dict[str, str], float8_experts: bool
+        self, address: str, *, preload: bool, single_rank: bool, tls: dict[str, str], kernels: list[str]
     ) -> tuple[dict[str, str], list[str]]:
         """Start the fork server; return the environment and the command for new processes."""
         set_gpu_environment()
         upstream.set_monarch_environment(forks=True)
-        environment = {**os.environ, ADDRESS: address, **tls} | ({CHECKS_EXPERTS: "1"} if float8_experts else {})
+        environment = {**os.environ, ADDRESS: address, KERNELS: " ".join(kernels), **tls}
         environment.setdefault(compiled.CACHE, str(self._folder))
         upstream.share_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
         if not preload and self._fork_server.modules:

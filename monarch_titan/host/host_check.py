@@ -22,13 +22,15 @@ INDEX_VARIABLES = (HOST_INDEX, "SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT
 """Environment variables in which schedulers give the index of a host within its job."""
 
 
-GPU_CHECK = "monarch_titan.gpu_check.devices"
+GPU_CHECK = "monarch_titan.gpu_check.quick"
 GPU_NAMES = "monarch_titan.gpu_check.names"
 CLUSTER_SUM = "monarch_titan.gpu_check.cluster_sum"
 SUM_REQUEST = "MONARCH_TITAN_SUM"
 """Environment variable with the arguments of one GPU's sum, as JSON."""
-CHECKS_EXPERTS = "MONARCH_TITAN_CHECKS_EXPERTS"
-"""Environment variable that adds the product of FP8 experts to the GPU check."""
+KERNELS = "MONARCH_TITAN_KERNELS"
+"""Environment variable with the kinds of kernels that the job uses. The GPU check also tests those."""
+FLOAT8_EXPERTS = "float8_experts"
+FLOAT8_COMM = "float8_comm"
 
 
 def identity(job: str | None) -> dict[str, Any]:

@@ -90,7 +90,7 @@ async def launcher(
         "preload": monarch.fork_server is not False,
         "single_rank": monarch.procs_per_host == 1,
         "tls": tls,
-        "float8_experts": needs.get("float8_experts", False),
+        "kernels": needs.get("kernels", []),
     }
     backend = scheduler(monarch, folder)
     async with AgentLauncher(

@@ -234,6 +234,14 @@ class BaseAdapter:
         return Export.at_end(self.config, checkpoint, folder, self.tokenizer)
 
 
+def loss_divisor(tokens: Any) -> Any:
+    """Return the count by which a replica divides its loss. A step without labels then has the loss 0, not 0/0.
+
+    Under torchrun, the labels of all replicas' batches would count, so that step would be an ordinary one.
+    """
+    return tokens.where(tokens != 0, 1) if isinstance(tokens, torch.Tensor) else tokens or 1
+
+
 def sharded_loader(loader: Any, shards: int, open_data: Callable[[BuildShard], Any]) -> Any:
     """Return a dataloader's configuration whose ``build`` lets ``open_data`` choose among ``shards`` shards.
 

@@ -137,6 +137,7 @@ class Loop:
         except NoGradients:
             self.clock.pass_step()
         finally:
+            self.sync.end_step()
             self.writer.wait()  # the step may have had no optimizer step
 
     def after_backward(self, tokens: StepTokens, loss: StepLoss, *, state_is_unchanged: bool) -> None:
@@ -284,4 +285,7 @@ class Loop:
             context.report(DataEnded(replica=context.replica, step=clock.step))
         self.data.loaders.report_skipped_rows(at_end=True)
         end = {"step": clock.step, "outer_step": self.sync.outer_step, "interrupted": clock.interrupted}
-        context.report(TrainerFinished(**context.ids(), **end, state=self.sync.digest()))
+        biases, buffers = self.sync.buffer_digests()
+        context.report(
+            TrainerFinished(**context.ids(), **end, state=self.sync.digest(), biases=biases, buffers=buffers)
+        )

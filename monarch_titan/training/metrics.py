@@ -90,7 +90,8 @@ class StepReporter:
             return
         self.has_logged = True
         tokens, seconds = self._window(metrics)
-        if self._context.idle:
+        loss_tokens = self._loss_tokens()
+        if self._context.idle or (loss_tokens is not None and not loss_tokens):  # such a step has no loss
             return
         self._context.report(
             Step(
@@ -101,7 +102,7 @@ class StepReporter:
                 seconds=round(seconds, 4),
                 memory=round(metrics["memory/max_active(GiB)"], 3),
                 float8=self._float8.since(),
-                loss_tokens=int(self._loss_tokens() or 0),
+                loss_tokens=int(loss_tokens or 0),
                 grad_norm=significant(metrics.get("grad_norm")),
                 lr=significant(next((value for name, value in metrics.items() if name.startswith("lr/")), None)),
                 mfu=significant(metrics.get("mfu(%)")) if upstream.accelerator() else None,  # or it assumes an A100

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import pickle
 import random
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Generator, Iterator
 from typing import Any
 
 import numpy
@@ -75,6 +76,18 @@ def _reseed(replica: int, step: int) -> None:
     torch.manual_seed(mixed(torch.initial_seed()))
     random.seed(mixed(random.getrandbits(64)))
     numpy.random.seed(mixed(numpy.random.randint(2**31)) % 2**32)
+
+
+@contextlib.contextmanager
+def seeded(seed: int) -> Generator[None]:
+    """Make torch draw the numbers of a seed, and then go on with those that it would have drawn."""
+    accelerator = upstream.accelerator()
+    devices = [] if accelerator is None else [torch.accelerator.current_device_index()]
+    with torch.random.fork_rng(devices, device_type=accelerator or "cuda"):
+        torch.default_generator.manual_seed(seed)
+        if accelerator is not None:
+            torch.get_device_module(accelerator).manual_seed(seed)
+        yield
 
 
 def random_state() -> bytes:

@@ -39,6 +39,17 @@ def sharded(model: torch.nn.Module) -> torch.nn.Module:
     return model
 
 
+def parameters_of(model_parts: Iterable[torch.nn.Module]) -> list[torch.Tensor]:
+    """Return all parameters of a model, sharded. Do not call it during a pass."""
+    return [parameter for model in model_parts for parameter in sharded(model).parameters()]
+
+
+def persistent_buffers(model: torch.nn.Module) -> list[torch.Tensor]:
+    """Return the buffers that are in a model's checkpoints. The others are computed tables, or counts of one step."""
+    saved = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
+    return [buffer for buffer in model.buffers() if id(buffer) in saved]
+
+
 def shard_like(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
     """Wrap ``shard`` without copying in a DTensor laid out like ``tensor``, so that checkpoints can reshard it.
 
@@ -72,6 +83,21 @@ def host_copy(tensor: torch.Tensor) -> torch.Tensor:
     return local(tensor).to("cpu", copy=True)
 
 
+def fetch(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
+    """Queue a copy to the CPU. The function that returns it waits only if nothing has waited for the stream since."""
+    if tensor.is_cpu:
+        return lambda: tensor
+    on_host = tensor.to("cpu", non_blocking=True)  # into pinned memory
+    copied = torch.accelerator.current_stream().record_event()
+
+    def result() -> torch.Tensor:
+        if not copied.query():
+            copied.synchronize()
+        return on_host
+
+    return result
+
+
 def live(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard for a state dict without copying it. A tensor subclass is pickled, so it is copied."""
     shard = local(tensor)
@@ -80,8 +106,11 @@ def live(tensor: torch.Tensor) -> torch.Tensor:
 
 @functools.cache
 def _side_stream(device: int, purpose: str) -> torch.Stream:
-    """Return a device's stream for background work. It is reused, because freed memory stays cached per stream."""
-    return torch.Stream(device)
+    """Return a device's stream for background work. It is reused, because freed memory stays cached per stream.
+
+    On AMD GPUs, streams of one priority share hardware queues. A sum that waits for peers must not be in training's.
+    """
+    return torch.Stream(device, priority=-1 if purpose == SUMS else 0)
 
 
 def on_this_device(call: Callable[[], T]) -> Callable[[], T]:
@@ -174,16 +203,25 @@ def signature(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     shards = [local(tensor) for tensor in tensors if not tensor.is_meta]
     if not shards:
         return torch.zeros(0, dtype=torch.int32)
-    sums = torch.stack([shard.view(bits := INTEGERS[shard.element_size()]).sum(dtype=bits) for shard in shards])
+    sums = torch.stack([bit_sum(shard) for shard in shards])
     if not (extremes := _extremes(shards)):
         return sums
     without_negative_zero = torch.stack(extremes).float() + 0.0
     return torch.cat([sums, without_negative_zero.view(torch.int32)])
 
 
+def bit_sum(shard: torch.Tensor) -> torch.Tensor:
+    """Return the wrapping sum of a plain tensor's bits, which is the same in any order of addition."""
+    bits = INTEGERS[shard.element_size()]
+    return shard.view(bits).sum(dtype=bits)
+
+
+def _has_magnitude(shard: torch.Tensor) -> bool:
+    return shard.is_floating_point() and shard.element_size() > 1 and shard.numel() > 0
+
+
 def _extremes(shards: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    floats = (each for each in shards if each.is_floating_point() and each.element_size() > 1 and each.numel())
-    return [extreme for shard in floats for extreme in shard.aminmax()]
+    return [extreme for shard in filter(_has_magnitude, shards) for extreme in shard.aminmax()]
 
 
 def checksums(tensor: torch.Tensor) -> torch.Tensor:
@@ -202,21 +240,28 @@ def checksums(tensor: torch.Tensor) -> torch.Tensor:
     return sums
 
 
+def total_norm(tensors: Iterable[torch.Tensor], order: float = 2.0) -> torch.Tensor:
+    """Return the norm of all local shards together, or 0. A GPU takes a few launches, however many they are."""
+    return torch.nn.utils.get_total_norm([shard for shard in map(local, tensors) if shard.numel()], order)
+
+
 def has_finite_norm(tensors: Iterable[torch.Tensor]) -> bool:
     """Return whether the norm of the local shards is finite, which implies that all of their elements are."""
-    shards = [shard for shard in map(local, tensors) if shard.numel()]
-    return not shards or bool(torch.nn.utils.get_total_norm(shards).isfinite())
+    return bool(total_norm(tensors).isfinite())
 
 
 def largest_magnitude(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     """Return the largest absolute value in the local shards, or 0. Integers and FP8 do not count. A NaN propagates."""
-    extremes = _extremes(map(local, tensors))
-    return torch.stack(extremes).abs().max() if extremes else torch.zeros(())
+    shards = list(filter(_has_magnitude, map(local, tensors)))
+    if any(shard.is_cpu for shard in shards):  # where that norm takes 10 times as long as the extremes
+        return torch.stack(_extremes(shards)).abs().max()
+    return total_norm(shards, math.inf)
 
 
 def largest_distance(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> torch.Tensor:
     """Return the largest difference between two elements of a pair of tensors, or 0."""
-    return largest_magnitude(one - other for one, other in pairs)
+    extremes = _extremes(local(one - other) for one, other in pairs)  # one difference exists at a time
+    return torch.stack(extremes).abs().max() if extremes else torch.zeros(())
 
 
 def all_equal(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> bool:

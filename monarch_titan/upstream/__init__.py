@@ -14,17 +14,27 @@ from monarch_titan.upstream.dataloading import (
     dataset_states,
     install_loaded_positions,
 )
-from monarch_titan.upstream.devices import accelerator, hide_accelerators, pin_memory, unpin_memory, use_huge_pages
+from monarch_titan.upstream.devices import (
+    accelerator,
+    copy_all,
+    hide_accelerators,
+    pin_memory,
+    unpin_memory,
+    use_huge_pages,
+    zero_all,
+)
 from monarch_titan.upstream.distributed import (
     CONTEXT_PARALLEL_BLOCK,
     FsdpGroup,
     all_to_all_rows,
+    changes_of,
     draw_whole_tensors,
     flight_record,
     in_backward,
     replica_store,
     root_cause,
     stored_at,
+    sums_in_rank_order,
 )
 from monarch_titan.upstream.forks import can_be_forked, fork_computes_on_gpu, gpu_described_as, gpus_counted_in_a_fork
 from monarch_titan.upstream.interpreter import forget_thread_pools, signal_handlers_skipped, variables_read_through
@@ -94,9 +104,11 @@ __all__ = [
     "as_unfinished",
     "bind_to_loopback",
     "can_be_forked",
+    "changes_of",
     "close_local_monarch",
     "connect_group",
     "connect_nccl",
+    "copy_all",
     "dataset_states",
     "disable_nccl_monitor",
     "draw_whole_tensors",
@@ -139,12 +151,14 @@ __all__ = [
     "signal_handlers_skipped",
     "socket_folder",
     "stored_at",
+    "sums_in_rank_order",
     "traces_are_optional",
     "unpin_memory",
     "use_huge_pages",
     "variables_read_through",
     "wait_on_stream",
     "worker_address",
+    "zero_all",
 ]
 
 ends_with_its_run = False

@@ -52,3 +52,18 @@ def use_huge_pages() -> None:
 
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     torch.empty(1)  # torch 2.13 reads the variable at its first allocation, and a fork gets another environment
+
+
+def copy_all(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
+    """Copy many small tensors with one launch. The operators for lists of tensors have no public names."""
+    import torch
+
+    torch._foreach_copy_(targets, sources)
+
+
+def zero_all(tensors: list[torch.Tensor]) -> None:
+    """Clear any number of small tensors with one launch."""
+    import torch
+
+    if tensors:
+        torch._foreach_zero_(tensors)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan.upstream.devices import accelerator
@@ -13,6 +15,9 @@ if TYPE_CHECKING:
 
 CONTEXT_PARALLEL_BLOCK = 128
 """Block size in tokens. Torch 2.14 builds context-parallel masks only if each rank gets whole blocks of a sequence."""
+
+MOST_GATHERED = 2**24
+"""The elements of all ranks up to which ``sums_in_rank_order`` gathers: 64 MB of float32."""
 
 
 class FsdpGroup:
@@ -85,6 +90,60 @@ def all_to_all_rows(
     from torch.distributed._functional_collectives import all_to_all_single, wait_tensor
 
     return wait_tensor(all_to_all_single(rows, output_sizes, input_sizes, group))
+
+
+@contextlib.contextmanager
+def sums_in_rank_order() -> Generator[None]:
+    """Make this thread's small all-reduces gather their floats, and add them in the order of the ranks.
+
+    NCCL takes its order of additions from the hardware, so two replicas may round the same sum differently. Torch has
+    no option for a fixed order. The functional all-reduce, which DTensor uses, is in a private module.
+    """
+    import torch
+
+    dist: Any = torch.distributed
+    functional: Any = importlib.import_module("torch.distributed._functional_collectives")
+    in_place = dist.all_reduce
+    out_of_place = functional.all_reduce
+    thread = threading.current_thread()
+
+    def ordered(tensor: torch.Tensor, operation: Any, group: Any) -> torch.Tensor | None:
+        is_mean = operation in ("avg", dist.ReduceOp.AVG)
+        is_sum = is_mean or operation in ("sum", dist.ReduceOp.SUM)
+        is_small = 0 < tensor.numel() * dist.get_world_size() <= MOST_GATHERED
+        is_ours = threading.current_thread() is thread and not torch.compiler.is_compiling()
+        if not (is_ours and is_sum and is_small and tensor.is_floating_point()):
+            return None
+        rows = functional.all_gather_single(tensor.detach().reshape(1, -1), 0, group)
+        rows = rows.wait() if isinstance(rows, functional.AsyncCollectiveTensor) else rows
+        return (rows.mean(0) if is_mean else rows.sum(0)).view(tensor.shape)
+
+    def all_reduce(
+        tensor: Any, op: Any = dist.ReduceOp.SUM, group: Any = None, async_op: bool = False, **more: Any
+    ) -> Any:
+        is_member = group != dist.GroupMember.NON_GROUP_MEMBER
+        is_plain = type(tensor) is torch.Tensor
+        total = ordered(tensor, op, group or dist.group.WORLD) if is_member and is_plain and not async_op else None
+        if total is None:
+            return in_place(tensor, op, group, async_op, **more)
+        tensor.detach().copy_(total)
+        return None
+
+    def functional_all_reduce(self: Any, reduceOp: Any, group: Any, *rest: Any, **more: Any) -> Any:  # noqa: N803
+        operation = reduceOp.lower() if isinstance(reduceOp, str) else reduceOp
+        total = None if self.requires_grad else ordered(self, operation, group)
+        return out_of_place(self, reduceOp, group, *rest, **more) if total is None else total
+
+    dist.all_reduce, functional.all_reduce = all_reduce, functional_all_reduce
+    try:
+        yield
+    finally:
+        dist.all_reduce, functional.all_reduce = in_place, out_of_place
+
+
+def changes_of(tensor: torch.Tensor) -> int:
+    """Return how often a tensor or a view of it was changed in place. Autograd's counter has no public name."""
+    return tensor._version
 
 
 def in_backward() -> bool:

@@ -89,6 +89,7 @@ def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: 
     device = torch.device("cuda", torch.cuda.current_device())
     options = dist.ProcessGroupNCCL.Options()
     options.config.blocking = False
+    options.is_high_priority_stream = True  # on AMD GPUs, it then shares no hardware queue with the computation
     options._timeout = timeout
     options.group_name = name
     options.global_ranks_in_group = ranks

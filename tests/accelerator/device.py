@@ -74,6 +74,9 @@ def manual_seed_all(seed: int) -> None:
     torch.ops.sim.set_random_state(seed % 2**63, 0)
 
 
+manual_seed = manual_seed_all
+
+
 def get_rng_state(device: Any = None) -> torch.Tensor:
     """Seed and numbers drawn, 16 bytes."""
     return torch.tensor(torch.ops.sim.random_state()).view(torch.uint8)

@@ -5,7 +5,7 @@ steps, their link is limited so that the sum takes half as long as the backward 
 then take turns. The hidden share is the time that a step saves, divided by the time of the sum without overlap.
 
 Each layer computes little and then sleeps, as a host waits for its GPU. With ``--compute`` the layers only compute,
-which needs an idle machine.
+which needs an idle machine. With ``USER_CODE=1`` in the environment, the gradients get the checksums of a user's code.
 """
 
 from __future__ import annotations

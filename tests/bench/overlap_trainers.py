@@ -103,6 +103,7 @@ class Timing(Callback):
     def on_begin(self) -> None:
         watch = Stopwatch(self.trainer, self.trainer.context.replica)
         sync = adapter_of(self.trainer).loop.sync
+        sync._overlap._has_user_code = "USER_CODE" in os.environ  # the stopwatch is none that a job would have
         begin_passes = sync._overlap.begin_passes
         send = sync._overlap._send
         sum_buffer = sync._exchange.sum

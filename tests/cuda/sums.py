@@ -92,7 +92,7 @@ class Steps:
     def __init__(self) -> None:
         self._model = fully_shard(_Model())
         self._weight = torch.ones((), device="cuda")
-        self._overlap = Overlap([self._model], lambda: self._buffer, self._weight.device)
+        self._overlap = Overlap([self._model], lambda: self._buffer, self._weight.device, has_user_code=False)
         self._manager = None
         self._buffer = None
 
@@ -108,6 +108,7 @@ class Steps:
     def sum(self, manager: Manager, float8, values: torch.Tensor) -> torch.Tensor | None:
         """Return what ``outer_sum`` does, for a step whose gradients are the values."""
         self.backward(manager, float8, values)
+        self._overlap.end_passes()
         buffer = self._overlap.send_rest(self._weight)
         self._buffer = None
         assert not self._overlap.is_outdated(self._weight)
@@ -124,6 +125,6 @@ class Steps:
         return self._take_gradients()
 
     def _take_gradients(self) -> torch.Tensor:
-        gradients = torch.cat([local(each.grad).cpu() for each in self._overlap.parameters()])
+        gradients = torch.cat([local(each.grad).cpu() for each in self._overlap.parameters])
         self._model.zero_grad()
         return gradients

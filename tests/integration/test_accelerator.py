@@ -164,10 +164,11 @@ def test_check_tells_what_is_wrong_with_a_machine(tmp_path: Path, device: dict[s
     assert "WRONG  is slow, at " in lines[2]
     assert lines[3].startswith("GPU 3       ok     sim")
     assert lines[4] == "GPU 4       WRONG  is missing: expected 5 GPUs, torch finds 4"
-    assert [line.split()[:2] for line in lines[5:9]] == [[n, "ok"] for n in ("links", "FP8", "exchange", "training")]
-    assert lines[-1].startswith("3 of 9 checks failed; ")
+    passed = "links", "FP8", "exchange", "training", "synchronous"
+    assert [line.split()[:2] for line in lines[5:10]] == [[name, "ok"] for name in passed]
+    assert lines[-1].startswith("3 of 10 checks failed; ")
     told = json.loads(report.read_text())
-    figures = told["findings"][-1]["figures"]
+    figures = told["findings"][-2]["figures"]
     assert 0.8 < figures["memory"] / figures["expected"] < 1.2, "what validate says"
     assert told["logs"]["run.log"]
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.integration
 
 TESTS = [
     *("GPU 0", "GPU 1", "links", "FP8", "FP8 experts", "rates", "to the host", "gloo", "exchange"),
-    *("one replica", "two replicas", "kill, own copy", "kill, peer", "DeepSeek"),
+    *("one replica", "two replicas", "kill, own copy", "kill, peer", "DeepSeek", "synchronous"),
 ]
 
 

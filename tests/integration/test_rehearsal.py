@@ -14,7 +14,7 @@ def test_llama_8b_on_4_replicas_of_8_gpus():
 
 @pytest.mark.parametrize("float8", [False, True])
 def test_synchronous_llama_8b(float8):
-    expected.synchronous_llama_8b(f"float8_comm.between_replicas={float8}")
+    expected.synchronous_llama_8b(float8=float8)
 
 
 def test_checkpoints_without_copies():

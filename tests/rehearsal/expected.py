@@ -9,8 +9,8 @@ from tests.rehearsal import rehearse
 WAITS = {"outer step": 80, "copy": 7, "checkpoint": 120}
 """The most times that the host may wait for the device. A router's bias or a split attention weight takes one."""
 
-KERNELS = {"outer step": 22, "after the backward pass": 10}
-"""The most launches for each parameter tensor."""
+KERNELS = 22
+"""The most launches of an outer step for each parameter tensor."""
 
 
 def agrees_with_the_estimates(counts):
@@ -20,7 +20,7 @@ def agrees_with_the_estimates(counts):
     assert outer["collectives"] == estimate["collectives"] + 3, "the ranks also merge requests, norms and figures"
     assert outer["sent"] == pytest.approx(estimate["sent"], rel=0.001)
     assert outer["traffic"] == pytest.approx(estimate["traffic"], rel=0.05)
-    assert outer["kernels"] < KERNELS["outer step"] * counts["tensors"]
+    assert outer["kernels"] < KERNELS * counts["tensors"]
     assert parts["copy"]["to_host"] == pytest.approx(estimate["changing"], rel=0.001)
     assert counts["written"] == pytest.approx(estimate["written"], rel=0.05)
     assert counts["slots"] <= 1.15 * estimate["slots"]
@@ -35,6 +35,7 @@ def llama_8b():
     counts, plain = rehearse("llama3_8b_diloco"), rehearse("llama3_8b_diloco", plain=True)
     agrees_with_the_estimates(counts)
     assert counts["parameters"] == pytest.approx(8.03e9 / 8, rel=0.001)
+    assert counts["parts"]["outer step"]["kernels"] == pytest.approx(counts["estimate"]["kernels"], rel=0.1)
     assert counts["parts"]["outer step"]["sent"] == pytest.approx(6.027e9, rel=0.001)
     outer_state = counts["estimate"]["items"]["outer state"]
     assert counts["parts"]["step"]["peak"] - plain["parts"]["step"]["peak"] == pytest.approx(outer_state, rel=0.01)
@@ -42,8 +43,9 @@ def llama_8b():
         assert counts["parts"]["step"][name] == plain["parts"]["step"][name], name
 
 
-def synchronous_llama_8b(*options):
-    counts = rehearse("llama3_8b_diloco", "fault_tolerance.semi_sync_method=none", *options)
+def synchronous_llama_8b(*, float8=False):
+    options = "fault_tolerance.semi_sync_method=none", f"float8_comm.between_replicas={float8}"
+    counts = rehearse("llama3_8b_diloco", *options)
     plain = rehearse("llama3_8b_diloco", plain=True)["parts"]["step"]
     estimate = counts["estimate"]
     step = counts["parts"]["step"]
@@ -54,8 +56,10 @@ def synchronous_llama_8b(*options):
     assert added["traffic"] == pytest.approx(estimate["traffic"], rel=0.05)
     assert rest["sent"] < 0.1 * added["sent"]
     assert step["waits"] == plain["waits"]
-    assert rest["waits"] <= 20
-    assert rest["kernels"] < KERNELS["after the backward pass"] * counts["tensors"]
+    assert rest["waits"] <= 6
+    assert rest["kernels"] == pytest.approx(estimate["kernels"], rel=0.1)
+    assert float8 or rest["kernels"] <= 300
+    assert float8 or added["traffic"] / (4 * counts["parameters"]) < 12.05, "passes over the rank's float32 gradients"
     assert step["peak"] == pytest.approx(plain["peak"], rel=0.01)
     assert step["peak"] == pytest.approx(estimate["peak"], rel=0.05)
 

@@ -138,10 +138,11 @@ def member(config, parts):
 
 def estimated(config):
     estimate = measure(config)
-    exchange = overheads.exchange(config, estimate.worst.exchanged, estimate.worst.buckets)
+    exchange = overheads.exchange(config, estimate.worst.exchanged, estimate.worst.buckets, estimate.worst.tensors)
     memory = estimate.worst.memory
     sizes = {"changing": memory.changing, "snapshot": memory.snapshot, "slots": memory.slots, "items": memory.items}
     sizes |= {"written": overheads.checkpoint_bytes(config, estimate), "peak": memory.total}
+    sizes |= {"kernels": exchange.kernels}
     return sizes | {"collectives": exchange.collectives, "sent": exchange.sent, "traffic": exchange.traffic}
 
 

@@ -13,6 +13,8 @@ from torch.nn.attention.flex_attention import AuxOutput
 
 from monarch_titan import titan, upstream
 from monarch_titan.float8 import kernels, ops
+from monarch_titan.stock import is_stock
+from monarch_titan.training import assembly
 from monarch_titan.training.checkpoints import files, save
 from monarch_titan.training.sync import process_groups
 from monarch_titan.training.sync.buffer import SumBuffer
@@ -103,6 +105,12 @@ def attention():
     return [mock.patch("monarch_titan.titan.v3.cpu.SdpaAttention.forward", forward)]
 
 
+def stock_attention():
+    """The GPU's attention, for which ``attention`` stands, is no code of a user's."""
+    names = "SdpaAttention", "FlexInnerAttention"
+    return [mock.patch.object(assembly, "is_stock", lambda layer: layer.__name__ in names or is_stock(layer))]
+
+
 class _NoKernels(kernels.Kernels):
     def launch(self, kernel, operation):
         """Leave the outputs as they were allocated."""
@@ -145,6 +153,6 @@ def float8_kernels():
 @contextlib.contextmanager
 def all_of(replicas, ranks, written):
     with contextlib.ExitStack() as stack:
-        for patch in (*peers(replicas, ranks), *disk(written), *attention(), *float8_kernels()):
+        for patch in (*peers(replicas, ranks), *disk(written), *attention(), *stock_attention(), *float8_kernels()):
             stack.enter_context(patch)
         yield

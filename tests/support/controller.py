@@ -184,11 +184,13 @@ class FakeReplica:
             )
         )
 
-    def finish(self, outer_step: int = 3, state: str = "same", ranks: tuple[int, ...] | None = None) -> None:
+    def finish(
+        self, outer_step: int = 3, state: str = "same", ranks: tuple[int, ...] | None = None, **digests: str
+    ) -> None:
         """Have trained all steps, on these ranks or on all."""
         for rank in self._run.all_ranks if ranks is None else ranks:
             self.finished_ranks.add(rank)
-            self.report(TrainerFinished, rank, step=60, outer_step=outer_step, state=state)
+            self.report(TrainerFinished, rank, step=60, outer_step=outer_step, state=state, **digests)
 
     def report(self, kind: type[Report], rank: int, **values: Any) -> None:
         ids = {"replica": self.launch.replica, "attempt": self.launch.attempt, "rank": rank}

@@ -72,6 +72,10 @@ class Manager:
     def serve(self, parts):
         self.registered |= {part.name: (part.loader(Use.QUORUM), part.save) for part in parts}
 
+    @property
+    def rank_and_size(self):
+        return self.rank, len(self.peers.managers)
+
     def state_dict(self):
         return {"step": self.step}
 

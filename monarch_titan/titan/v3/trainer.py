@@ -45,6 +45,7 @@ from monarch_titan.titan.trainer import (
     adapter_of,
     forwarded,
     install_collectives,
+    loss_divisor,
     sharded_loader,
 )
 from monarch_titan.titan.v3 import compat, cpu, padding
@@ -82,7 +83,9 @@ class Trainer(torchtitan.trainer.Trainer):
     """Raised by ``train_step`` at the end of the data."""
 
     def forward_backward_step(self, *arguments: Any, **keywords: Any) -> Any:
-        adapter_of(self).loss_tokens = keywords.get("global_valid_tokens")
+        tokens = adapter_of(self).loss_tokens = keywords.get("global_valid_tokens")
+        if tokens is not None:
+            keywords["global_valid_tokens"] = loss_divisor(tokens)
         with replaced(self, **adapter_of(self).padding_methods):
             result = super().forward_backward_step(*arguments, **keywords)
         adapter_of(self).note_pass(result)

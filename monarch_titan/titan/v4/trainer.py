@@ -51,6 +51,7 @@ from monarch_titan.titan.trainer import (
     adapter_of,
     forwarded,
     install_collectives,
+    loss_divisor,
     sharded_loader,
 )
 from monarch_titan.titan.v4 import compat, cpu
@@ -369,6 +370,8 @@ class Adapter(BaseAdapter):
     def _note_loss_tokens(self, forward_backward: Any, *given: Any, **arguments: Any) -> Any:
         counts = arguments.get("global_loss_token_counts")  # one for each objective, the main one first
         self.loss_tokens = None if counts is None else torch.as_tensor(counts).reshape(-1)[0]
+        if counts is not None:
+            arguments["global_loss_token_counts"] = loss_divisor(counts)
         return forward_backward(*given, **arguments)
 
     def _update_parameters(self, optim_step: Any, *arguments: Any, **keywords: Any) -> torch.Tensor:

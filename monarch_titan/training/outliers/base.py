@@ -34,8 +34,8 @@ class Guard:
         """Return its parts of the state."""
         return []
 
-    def note_step(self, loss: StepLoss) -> None:
-        """Note a step whose gradients are complete and not yet clipped."""
+    def note_step(self, loss: StepLoss, norm: torch.Tensor | None = None) -> None:
+        """Note a step whose gradients are complete and not yet clipped. ``norm``: theirs, if it is known."""
 
     # Before a save, where the baseline is the only reference ----------------------------------------------------------
 

@@ -120,8 +120,8 @@ class OutlierGuard(Guard):
             readers = {shard: Suspect(*suspect) for shard, suspect in suspects["readers"].items()}
             self._suspects = Suspects(**suspects | {"readers": readers}) if self._acts else Suspects()
 
-    def note_step(self, loss: StepLoss) -> None:
-        self._meter.note_step(loss)
+    def note_step(self, loss: StepLoss, norm: torch.Tensor | None = None) -> None:
+        self._meter.note_step(loss, norm)
 
     # Before a save ---------------------------------------------------------------------------------------------------
 
@@ -153,7 +153,8 @@ class OutlierGuard(Guard):
         stats = self._meter.stats(drift)
         batches = position.drawn - consumed.counts[position.shard] if consumed.reads(position.shard) else 0
         # The batches of a sync delay are in its weights, although they have no weight in this outer step.
-        role = Role.TRAINED if contributes or (batches and self._meter.steps) else Role.IDLE
+        has_delayed_steps = batches and self._meter.steps and not self._averages_gradients
+        role = Role.TRAINED if contributes or has_delayed_steps else Role.IDLE
         row = Row(role, batches, Window(position.shard, stats), self._clock.at_end)
         if (earlier := self._row_as_outlier) is not None and earlier.batches:
             row = replace(earlier, window=Window(earlier.window.shard, stats))

@@ -10,7 +10,7 @@ import functools
 import math
 import statistics
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -18,7 +18,14 @@ import torch.distributed as dist
 
 from monarch_titan.snapshots.snapshot import is_plain
 from monarch_titan.training.outliers.rule import WindowStats
-from monarch_titan.training.tensors import largest_distance, largest_magnitude, local, rank_count, ranks_per_shard
+from monarch_titan.training.tensors import (
+    largest_distance,
+    largest_magnitude,
+    local,
+    rank_count,
+    ranks_per_shard,
+    total_norm,
+)
 
 MOMENTA = ("exp_avg", "momentum_buffer")
 """Keys of the momentum in the state of Adam, Muon and SGD."""
@@ -72,9 +79,11 @@ class Meter:
         """Number of steps that are noted."""
         return len(self._steps)
 
-    def note_step(self, loss: StepLoss) -> None:
-        """Note a step whose gradients are complete and not yet clipped."""
-        self._steps.append((loss, _norm(each.grad for each in self._parameters() if each.grad is not None)))
+    def note_step(self, loss: StepLoss, norm: torch.Tensor | None = None) -> None:
+        """Note a step whose gradients are complete and not yet clipped. ``norm``: theirs, if it is known."""
+        if norm is None:
+            norm = total_norm(each.grad for each in self._parameters() if each.grad is not None)
+        self._steps.append((loss, norm))
         self._update_bounds.append(self._step_update_bound())
 
     def forget(self, steps: int | None = None) -> None:
@@ -87,8 +96,8 @@ class Meter:
             largest_distance(drift.pairs) if drift else None,
             None if drift else largest_magnitude(self._parameters()),
             torch.stack([*self._update_bounds, self._step_update_bound()]).max() * (drift.steps if drift else 1),
-            _norm(self._state(MOMENTA)),
-            _norm(self._state(SECOND_MOMENTS), 1.0),
+            total_norm(self._state(MOMENTA)),
+            total_norm(self._state(SECOND_MOMENTS), 1.0),
         ]
         table = self._from_all_ranks([*state, *(value for loss, norm in self._steps for value in (*loss, norm))])
         update, weight, update_bound, momentum, second_moments = table[:, : len(state)].unbind(1)
@@ -162,10 +171,6 @@ def _step_factor(group: dict[str, Any]) -> float:
     if first**2 >= second:
         return MAX_STEP_FACTOR if first else 1.0
     return min((1 - first) / math.sqrt((1 - second) * (1 - first**2 / second)), MAX_STEP_FACTOR)
-
-
-def _norm(tensors: Iterable[torch.Tensor], order: float = 2.0) -> torch.Tensor:
-    return torch.nn.utils.get_total_norm([shard for shard in map(local, tensors) if shard.numel()], order)
 
 
 def _highest_quarter(losses: list[float], tokens: list[float]) -> tuple[float, float]:

@@ -15,7 +15,7 @@ from torch.distributed.checkpoint.stateful import Stateful
 from monarch_titan import titan
 from monarch_titan.stock import users_methods
 from monarch_titan.training.parts import Part, Use, pickled
-from monarch_titan.training.tensors import live, local, sharded
+from monarch_titan.training.tensors import live, local, persistent_buffers, sharded
 
 State = dict[str, Any]
 Modules = Sequence[torch.nn.Module]
@@ -108,7 +108,7 @@ def _buffers(model_parts: Modules, wanted: Callable[[str], bool]) -> State:
 def _transient_buffers(model_parts: Modules) -> set[str]:
     names = set()
     for index, model in enumerate(model_parts):
-        persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
+        persistent = set(map(id, persistent_buffers(model)))
         names |= {f"{index}.{name}" for name, buffer in model.named_buffers() if id(buffer) not in persistent}
     return names
 

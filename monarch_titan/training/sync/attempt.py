@@ -76,9 +76,9 @@ class Attempt:
         self._comparison.write(self._rows["fingerprints"], state)
         guard.write(self._rows["stats"], drift, position, contributes=contributes)
 
-    def use(self, buffer: SumBuffer, numel: int, terms: Mapping[str, torch.Tensor]) -> None:
-        """Lay out the buffer for ``numel`` values. The caller fills in these, and sums it."""
-        buffer.lay_out(numel, terms, self._rows)
+    def use(self, buffer: SumBuffer, numel: int, terms: Mapping[str, torch.Tensor], **rows: torch.Tensor) -> None:
+        """Lay out the buffer for ``numel`` values and any further rows. The caller fills in the values, and sums it."""
+        buffer.lay_out(numel, terms, self._rows | rows)
         self.buffer = buffer
 
     def decide(self) -> Outcome:

@@ -39,6 +39,13 @@ class StepTokens(NamedTuple):
 NO_TOKENS = StepTokens(0, 1)
 
 
+class BufferDigests(NamedTuple):
+    """The fields of ``TrainerFinished`` with these names."""
+
+    biases: str = ""
+    buffers: str = ""
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SyncResult:
     """The result of one attempt at an outer step."""
@@ -102,6 +109,9 @@ class Sync:
     def after_backward(self, tokens: StepTokens, request: Request) -> Iterator[SyncResult]:
         """Take a step's complete gradients into account, and yield the attempts to average them that fail."""
         yield from ()
+
+    def end_step(self) -> None:
+        """Note that the trainer's step has returned or raised."""
 
     def count_steps(self, steps: int, *, trained: bool) -> None:
         """Advance in the window. Steps that were not trained lower this replica's weight."""
@@ -228,8 +238,12 @@ class Sync:
         """Return a hash of the state that all replicas share."""
         return ""
 
+    def buffer_digests(self) -> BufferDigests:
+        """Return hashes of the buffers that all members share, if ``digest`` does not cover them."""
+        return BufferDigests()
+
     def checksum(self) -> str:
-        """Return a hash of that state that is quicker and weaker than ``digest``."""
+        """Return a hash of the shared state that is quicker and weaker than ``digest``."""
         return ""
 
     def optimizer_digest(self) -> str:

@@ -28,8 +28,8 @@ class Bucket:
         self.numel = sum(self._sizes)
 
     def gradients(self) -> list[torch.Tensor]:
-        """Return the local shards of the gradients that exist."""
-        return [local(each.grad) for each in self.parameters if each.grad is not None]
+        """Return the local shards of the gradients that exist, joined as far as possible."""
+        return [gradient for _, gradient in self._runs() if gradient is not None]
 
     def write(self, flat: torch.Tensor, weight: torch.Tensor) -> None:
         """Fill ``flat`` with the gradients times a weight. A missing gradient counts as 0."""
@@ -46,8 +46,38 @@ class Bucket:
                 torch.div(view.view(gradient.shape), weight, out=gradient)
 
     def _views(self, flat: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor | None]]:
-        for view, parameter in zip(flat.split(self._sizes), self.parameters, strict=True):
-            yield view, None if parameter.grad is None else local(parameter.grad)
+        runs = self._runs()
+        return zip(flat.split([size for size, _ in runs]), (gradient for _, gradient in runs), strict=True)
+
+    def _runs(self) -> list[tuple[int, torch.Tensor | None]]:
+        """Return the size of each local gradient, and the gradient. Neighbours in memory become one flat tensor.
+
+        FSDP's gradients are views of the result of one reduction. So a layer takes one launch, not one per parameter.
+        """
+        runs: list[tuple[int, torch.Tensor | None]] = []
+        for size, parameter in zip(self._sizes, self.parameters, strict=True):
+            gradient = None if parameter.grad is None else local(parameter.grad)
+            if runs and _follows(gradient, *runs[-1]):
+                runs[-1] = runs[-1][0] + size, runs[-1][1]
+            else:
+                runs.append((size, gradient))
+        return [
+            (size, first if first is None or first.numel() == size else first.as_strided((size,), (1,)))
+            for size, first in runs
+        ]
+
+
+def _follows(gradient: torch.Tensor | None, size: int, first: torch.Tensor | None) -> bool:
+    """Return whether a gradient lies right after the ``size`` elements that begin with ``first``."""
+    if type(gradient) is not torch.Tensor or type(first) is not torch.Tensor:
+        return False
+    return (
+        gradient.untyped_storage() is first.untyped_storage()
+        and gradient.dtype == first.dtype
+        and gradient.storage_offset() == first.storage_offset() + size
+        and gradient.is_contiguous()
+        and first.is_contiguous()
+    )
 
 
 def divide(model_parts: Sequence[torch.nn.Module], parameters: Sequence[torch.Tensor]) -> list[Bucket]:

@@ -11,7 +11,6 @@ Buckets of gradients can be summed ahead of the buffer, while the backward pass 
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Callable, Mapping
 
@@ -21,10 +20,10 @@ from monarch_titan.runtime import tasks
 from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.exchange import Exchange, PendingSum
 from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.tensors import largest_magnitude, on_side_stream, queue_on_side_stream
+from monarch_titan.training.tensors import fetch, largest_magnitude, on_side_stream, queue_on_side_stream
 
 MEMBERS = "members"
-"""A row to which each member adds 1. A buffer that is scaled or cleared as a whole would pass all other checks."""
+"""The last row, to which each member adds 1. A buffer that is scaled or cleared whole would pass all other checks."""
 
 
 class SumBuffer:
@@ -40,25 +39,26 @@ class SumBuffer:
         self._members = manager.num_participants()
         self.buckets: list[torch.Tensor] = []
         """The values that were sent ahead."""
-        self._bucket_descriptions: list[torch.Tensor] = []
-        self._bucket_sums: list[Callable[[], PendingSum]] = []
-        """Each waits for the sum of a bucket."""
+        self._bucket_sums: list[Callable[[], tuple[torch.Tensor, PendingSum]]] = []
+        """Each waits for the sum of a bucket, and returns it after the description of this member's values."""
         self.bytes = 0
         """The total of ``PendingSum.bytes``."""
 
     def send_ahead(self, bucket: torch.Tensor) -> None:
         """Start to sum flat float32 values in place, after the buckets before. This does not wait for the peers."""
-        quantized = self._exchange.quantizes(len(bucket))
+
+        def sum_bucket() -> tuple[torch.Tensor, PendingSum]:
+            description = sum_check.describe(bucket, self._members, quantized=self._exchange.quantizes(len(bucket)))
+            return description, self._exchange.sum(bucket, len(bucket))
+
         self.buckets.append(bucket)
-        self._bucket_descriptions.append(sum_check.describe(bucket, self._members, quantized=quantized))
-        sum_bucket = functools.partial(self._exchange.sum, bucket, len(bucket))
         if self._manager.queues_collectives:  # a thread would launch them in another order with FSDP's on each rank
             self._bucket_sums.append(queue_on_side_stream(sum_bucket))
             return
         earlier = self._bucket_sums[-1:]
         in_background = on_side_stream(sum_bucket)
 
-        def in_turn() -> PendingSum:
+        def in_turn() -> tuple[torch.Tensor, PendingSum]:
             for wait in earlier:
                 wait()
             return in_background()
@@ -77,14 +77,14 @@ class SumBuffer:
         described = [sum_check.size(each) for each in (numel, *term_sizes, *map(len, self.buckets))]
         sizes = [numel, sum(term_sizes), 2 * sum(row_sizes), sum(described)]
         self._flat = torch.empty(sum(sizes), dtype=torch.float32, device=self._device)
-        self.values, all_terms, rows_twice, descriptions = self._flat.split(sizes)
+        self.values, all_terms, rows_twice, self._all_descriptions = self._flat.split(sizes)
         self._terms = dict(zip(terms, all_terms.split(term_sizes), strict=True))
         for name, term in terms.items():
             self._terms[name].copy_(term)
         rows_twice.copy_(torch.cat([*rows.values(), *rows.values()]), non_blocking=True)
         self._rows_twice = rows_twice.view(2, -1)
-        self._rows = dict(zip(rows, self._rows_twice[0].split(row_sizes), strict=True))
-        self._descriptions = descriptions.split(described)
+        self._row_sizes = dict(zip(rows, row_sizes, strict=True))
+        self._descriptions = self._all_descriptions.split(described)
 
     def sum(self, residual: torch.Tensor | None = None, limit: float = math.inf) -> None:
         """Sum the buffer, and agree with the members on whether each has the right sum.
@@ -97,32 +97,40 @@ class SumBuffer:
         own = [
             sum_check.describe(self.values, self._members, quantized=quantized, residual=residual, limit=limit),
             *(sum_check.describe(term, self._members) for term in self._terms.values()),
-            *self._bucket_descriptions,
         ]
-        self.bytes = sum(wait().bytes for wait in self._bucket_sums)
-        for section, description in zip(self._descriptions, own, strict=True):
-            section.copy_(description)
+        self._measured_buckets = []
+        for bucket, wait in zip(self.buckets, self._bucket_sums, strict=True):
+            description, summed = wait()
+            own.append(description)
+            self.bytes += summed.bytes
+            is_float8 = self._exchange.quantizes(len(bucket))
+            self._measured_buckets.append(sum_check.measure([bucket], quantized=is_float8, with_largest=is_float8))
+        torch.cat(own, out=self._all_descriptions)
         self._pending = self._exchange.sum(self._flat, len(self.values), residual)
         self.bytes += self._pending.bytes
+        self._rows_on_host = fetch(self._rows_twice[0])
         self._manager.confirm(self._is_right, self._exchange.wrong_sum)
 
     def _is_right(self) -> torch.Tensor:
-        quantizes = self._exchange.quantizes
-        measured = sum_check.measure(self._pending.pieces(len(self.values)), quantized=quantizes(len(self.values)))
-        for term in self._terms.values():
-            measured += sum_check.measure([term])
-        for bucket in self.buckets:
-            measured += sum_check.measure([bucket], quantized=quantizes(len(bucket)))
+        quantized = self._exchange.quantizes(len(self.values))
+        measured = [
+            sum_check.measure(self._pending.pieces(len(self.values)), quantized=quantized),
+            *(sum_check.measure([term]) for term in self._terms.values()),
+            *self._measured_buckets,
+        ]
         checks = [sum_check.matches(measured, self._descriptions)]
         if self._pending.total is not None:  # until the commit, the values are the next residual
             checks.append(sum_check.is_bounded(self.values, self._descriptions[0]))
         checks.append((self._rows_twice[0] == self._rows_twice[1]).all())
-        checks.append(self[MEMBERS][0] == self._members)
+        checks.append(self._rows_twice[0, -1] == self._members)
         return torch.stack(checks).all()
 
     def __getitem__(self, name: str) -> torch.Tensor:
-        """Return a term or a table of rows."""
-        return self._terms[name] if name in self._terms else self._rows[name]
+        """Return a summed term, on the device, or a summed table of rows, on the CPU."""
+        if name in self._terms:
+            return self._terms[name]
+        tables = self._rows_on_host().split(list(self._row_sizes.values()))
+        return dict(zip(self._row_sizes, tables, strict=True))[name]
 
     def bound(self) -> torch.Tensor:
         """Return a magnitude that no element of the summed ``values`` exceeds."""

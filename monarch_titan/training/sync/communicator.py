@@ -94,6 +94,12 @@ class Communicator:
         except Exception as error:  # noqa: BLE001 (as in TorchFT: an aborted group can raise anything)
             self.abort(one_line(error))
 
+    def is_busy(self) -> bool:
+        """Return whether kernels of an exchange may still run. After a failure, that is no longer known."""
+        with self._listing:
+            spans = list(self._watched)
+        return not all(span.is_over() for span in spans) or bool(self.failure)
+
     def _watch_all(self) -> None:
         while True:
             self._watch(self._watched[0])

@@ -17,6 +17,7 @@ from monarch_titan.training.tensors import (
     has_finite_norm,
     host_copy,
     local,
+    persistent_buffers,
     quick_checksum,
     quick_checksums,
     rank_count,
@@ -372,10 +373,9 @@ class FloatBuffers:
         self._buffers: list[torch.Tensor] = []
         self._is_frozen: list[bool] = []
         for model in model_parts:
-            persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
             frozen_layers = [each for each in model.modules() if getattr(each, "freeze_expert_bias", False)]
             frozen = {id(buffer) for layer in frozen_layers for buffer in layer.buffers(recurse=False)}
-            buffers = [buffer for buffer in model.buffers() if id(buffer) in persistent and buffer.is_floating_point()]
+            buffers = [buffer for buffer in persistent_buffers(model) if buffer.is_floating_point()]
             self._buffers += map(local, buffers)
             self._is_frozen += [id(buffer) in frozen for buffer in buffers]
         self.size = sum(buffer.numel() for buffer in self._buffers)

@@ -45,6 +45,11 @@ class Frozen:
         if self._known is None:
             self._known = self._summary()
 
+    @property
+    def checksum(self) -> int:
+        """That of the parameters when they were last intact."""
+        return 0 if self._known is None else self._known.checksum
+
     def are_intact(self, *, user_may_change: bool = False) -> bool:
         """Return whether they are unchanged. A user's change is accepted unless their largest value has jumped."""
         if self._known is None or quick_checksum(self.parameters) == self._known.checksum:

@@ -55,7 +55,7 @@ class GlobalRequest:
     def on_all_ranks(self, device: torch.device) -> GlobalRequest:
         """Merge the requests of this replica's ranks. All ranks must call this together."""
         values = [self.ends, self.saves, self.interrupts, self.lr_factor]
-        fields = torch.tensor(values, dtype=torch.float32, device=device)
+        fields = torch.tensor(values, dtype=torch.float32, device="cpu").to(device, non_blocking=True)
         if dist.get_world_size() > 1:
             dist.all_reduce(fields, dist.ReduceOp.MAX)
         ends, saves, interrupts, lr_factor = fields.tolist()

@@ -4,10 +4,13 @@ The quorum forms before the forward pass. The gradients times the replica's weig
 them during the backward pass (``training.sync.overlap``). The weight is the number of tokens in the replica's loss,
 relative to a full step. If a peer fails in the sum, the survivors retry with the same gradients. If the peers commit
 without this replica, it loads their state, which includes its gradients if they arrived, and continues at their step.
+
+Everything else that the update depends on is in ``training.sync.shared_update``.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -18,16 +21,18 @@ from monarch_titan.options.sections import Float8Comm
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.data_position import CommittedBatches, Shards
 from monarch_titan.training.outliers.base import Guard
+from monarch_titan.training.outliers.meter import StepLoss
 from monarch_titan.training.sync.attempt import Attempt, Outcome
-from monarch_titan.training.sync.base import NO_TOKENS, PeerSync, Request, StepTokens, SyncResult
+from monarch_titan.training.sync.base import NO_TOKENS, BufferDigests, PeerSync, Request, StepTokens, SyncResult
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.comparison import SharedState, StateDamaged
 from monarch_titan.training.sync.frozen import Frozen
-from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.headroom import Headroom
 from monarch_titan.training.sync.overlap import Overlap
 from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.tensors import digest, has_finite_norm, local, quick_checksum, sharded
+from monarch_titan.training.sync.shared_update import SharedUpdate
+from monarch_titan.training.sync.weight_sums import WeightSums
+from monarch_titan.training.tensors import digest, fetch, local, parameters_of, quick_checksum, total_norm
 
 
 class StepSuperseded(Exception):
@@ -57,8 +62,23 @@ class GradientSync(PeerSync):
         has_user_code: bool = False,
     ) -> None:
         super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
-        self._device = next(parameter.device for model in model_parts for parameter in sharded(model).parameters())
-        self._overlap = Overlap(model_parts, lambda: SumBuffer(manager, self._exchange, self._device), self._device)
+        self._device = parameters_of(model_parts)[0].device
+        self._model_parts = model_parts
+        self._weight_sums = WeightSums(frozen)
+        # A user's code may change weights for a pass, and restore them later. A CPU has no launches to hide.
+        sums_early = self._device.type != "cpu" and not has_user_code
+        self._overlap = Overlap(
+            model_parts,
+            lambda: SumBuffer(manager, self._exchange, self._device),
+            self._device,
+            has_user_code=has_user_code,
+            on_sent=lambda bucket: self._weight_sums.take(bucket.parameters if sums_early else ()),
+        )
+        self._is_only_replica = len(consumed.counts) == 1
+        shared_parts = [] if self._is_only_replica else model_parts
+        self._update = SharedUpdate(shared_parts, self._device, has_user_code=has_user_code)
+        self._loss: StepLoss | None = None
+        """That of the step in progress, if it has data."""
         self._headroom = Headroom(self._device)
         self._group: int | None = None
         self._last_group: int | None = None
@@ -70,6 +90,8 @@ class GradientSync(PeerSync):
         # In the first step of a group, NCCL connects on this thread, and a new member may still be compiling.
         self._group = self._manager.client.group_id
         overlaps = has_room and self._group == self._last_group and self._manager.num_participants() > 1
+        self._weight_sums.forget()
+        self._update.begin_passes(healed=self._manager.healed)
         self._overlap.begin_passes(lambda: self._weight(tokens()), overlaps=overlaps)
 
     def _weight(self, tokens: StepTokens) -> torch.Tensor:
@@ -79,6 +101,9 @@ class GradientSync(PeerSync):
         if isinstance(counted, torch.Tensor) and not counted.is_cpu:
             return (local(counted).reshape(()).double() / tokens.full).to(self._device, torch.float32)
         return torch.full((), int(counted) / tokens.full, dtype=torch.float32, device=self._device)
+
+    def measure_step(self, loss: StepLoss) -> None:
+        self._loss = loss
 
     def after_backward(self, tokens: StepTokens, request: Request) -> Iterator[SyncResult]:
         """Replace each gradient by its mean over the tokens of the quorum, and commit. Yields the failed attempts.
@@ -91,15 +116,17 @@ class GradientSync(PeerSync):
         """
         self._headroom.note_passes()
         self._last_group = self._group
-        gradients = [local(each.grad) for each in self._overlap.parameters() if each.grad is not None]
-        if not (has_finite_norm(gradients) or all(gradient.isfinite().all() for gradient in gradients)):
-            raise FloatingPointError("gradients are not finite in this step")
+        self._overlap.end_passes()
+        norm = total_norm(self._gradients())
+        if self._loss is not None:
+            self._guard.note_step(self._loss, norm)
+            self._loss = None
         self._frozen.note_step()
         if fault := self._memory_fault():
             raise StateDamaged(fault)
         outer_step = self.outer_step
         with self._manager.waiting():
-            while not (result := self._attempt(self._weight(tokens), request())).committed:
+            while not (result := self._attempt(self._weight(tokens), norm, request)).committed:
                 yield result
                 is_outlier = self._manager.discarded
                 self.join_quorum()
@@ -108,38 +135,65 @@ class GradientSync(PeerSync):
                 elif self._manager.healed:
                     raise StepSuperseded
 
-    def _attempt(self, weight: torch.Tensor, request: GlobalRequest) -> SyncResult:
+    def _gradients(self) -> list[torch.Tensor]:
+        return [each.grad for each in self._overlap.parameters if each.grad is not None]
+
+    def _attempt(self, weight: torch.Tensor, norm: torch.Tensor, request: Request) -> SyncResult:
         begin = time.monotonic()
         buffer = self._overlap.send_rest(weight)
-        state = SharedState(step=self.outer_step, checksum=quick_checksum(self._overlap.parameters()))
-        attempt = self._begin_attempt(request, state, contributes=bool(weight > 0))
-        self._sum(attempt, buffer, weight)
+        checksum = self._weight_sums.finish(self._overlap.parameters)
+        figures = fetch(torch.stack([weight, norm.to(weight), self._overlap.is_outdated(weight).to(weight)]))
+        own_request = request()  # this waits for the device, so the figures have arrived after it
+        own_weight, own_norm, is_outdated = figures().tolist()
+        if not (math.isfinite(own_norm) or all(local(each).isfinite().all() for each in self._gradients())):
+            raise FloatingPointError("gradients are not finite in this step")
+        state = SharedState(step=self.outer_step, checksum=checksum() + self._frozen.checksum)
+        attempt = self._begin_attempt(own_request, state, contributes=own_weight > 0)
+        self._sum(attempt, buffer, weight, is_outdated=bool(is_outdated))
         if self._manager.exchanged() and buffer["outdated"]:
             buffer.free()
             self._overlap.pause()
             buffer = self._overlap.send_rest(weight, divides_again=True)
-            self._sum(attempt, buffer, weight)
+            self._sum(attempt, buffer, weight, is_outdated=False)
         result = self._decide(attempt, window_steps=1)
         if result.outcome is Outcome.RETRY:
             return replace(result, seconds=time.monotonic() - begin)
-        (weights,) = buffer["weight"]
-        divisor = weights.where(weights > 0, 1.0)
-        for bucket, total in zip(self._overlap.buckets, [*buffer.buckets, buffer.values], strict=True):
-            bucket.read(total, divisor)
-        lacks_data = self._consumed.finite and not weights
+        self._read_mean(buffer)
+        lacks_data = self._consumed.finite and not buffer["contributors"]
+        has_update = result.outcome is Outcome.COMMITTED and not lacks_data
+        if has_update and not self._is_only_replica:
+            self._update.begin_update(buffer, self.outer_step)
         buffer.free()
         self._committed = replace(result, seconds=time.monotonic() - begin)
-        if lacks_data or result.outcome is Outcome.DROPPED:
+        if not has_update:
             raise NoGradients
         return self._committed
 
-    def _sum(self, attempt: Attempt, buffer: SumBuffer, weight: torch.Tensor) -> None:
+    def _sum(self, attempt: Attempt, buffer: SumBuffer, weight: torch.Tensor, *, is_outdated: bool) -> None:
         """Complete a sum with its last bucket."""
         last = self._overlap.buckets[-1]
-        outdated = weight.new_full((1,), self._overlap.is_outdated(weight))
-        attempt.use(buffer, last.numel, {"weight": weight[None], "outdated": outdated})
+        terms = self._update.terms(*self._manager.rank_and_size, contributes=attempt.contributes)
+        rows = {
+            "gradients": [each.grad is not None for each in self._overlap.parameters],
+            "contributors": [attempt.contributes],
+            "outdated": [is_outdated],
+        }
+        as_tensors = {name: torch.tensor(row, dtype=torch.float32, device="cpu") for name, row in rows.items()}
+        attempt.use(buffer, last.numel, {"weight": weight[None], **terms}, **as_tensors)
         last.write(buffer.values, weight)
         buffer.sum()
+
+    def _read_mean(self, buffer: SumBuffer) -> None:
+        for parameter, members in zip(self._overlap.parameters, buffer["gradients"].tolist(), strict=True):
+            if members and parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+        weights = buffer["weight"][0]
+        divisor = weights.where(weights > 0, 1.0)
+        for bucket, total in zip(self._overlap.buckets, [*buffer.buckets, buffer.values], strict=True):
+            bucket.read(total, divisor)
+
+    def end_step(self) -> None:
+        self._update.end_update()
 
     def outer_steps(self, request: Request) -> Iterator[SyncResult]:
         """Yield the committed exchange, now that the optimizer has applied it."""
@@ -161,7 +215,10 @@ class GradientSync(PeerSync):
 
     def digest(self) -> str:
         """Return a hash of the parameters, which are also the global parameters."""
-        return digest(self._overlap.parameters())
+        return digest(parameters_of(self._model_parts))
+
+    def buffer_digests(self) -> BufferDigests:
+        return BufferDigests() if self._manager.healed else self._update.digests()
 
     def checksum(self) -> str:
-        return f"{quick_checksum(self._overlap.parameters()):x}"
+        return f"{quick_checksum(parameters_of(self._model_parts)):x}"

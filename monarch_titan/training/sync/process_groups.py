@@ -278,8 +278,9 @@ class AbortableNCCL(ProcessGroup):
         return not objections
 
     def errored(self) -> Exception | None:
-        """Wait for the current stream, and return the group's error: MemberLost if a member has failed."""
-        torch.accelerator.current_stream().synchronize()
+        """Wait for the exchanges of the current stream, and return any error: MemberLost if a member has failed."""
+        if self._communicator is not None and self._communicator.is_busy():
+            torch.accelerator.current_stream().synchronize()
         if self._communicator is None or not self._communicator.failure:
             return None
         return MemberLost() if self._members.lost else RuntimeError(self._communicator.failure)

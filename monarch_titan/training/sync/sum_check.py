@@ -6,13 +6,15 @@ Each member describes each block of its values with three numbers, which are sum
     probe        a linear function of the block, so the probe of the sum is the sum of the probes,
     tolerance    up to the sum of these.
 
-The probe is the sum of the block. With FP8, whose worst rounding would hide any error in that, it is one element.
+The probe is the sum of the block. With FP8, whose worst rounding would hide any error in that, it is one element, at
+another position in each block.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -20,8 +22,11 @@ import torch.nn.functional as F
 BLOCK = 4096
 """Elements that share three numbers, which add 0.07% to the bytes of float32 and 0.3% to those of FP8."""
 
-PROBED_ELEMENT = 77
-"""Not the first of a block, which a wrong order of the elements would leave in its place."""
+PROBE_STRIDE = 77
+"""The probed position moves by this much from block to block.
+
+It is odd, so any 128 blocks in a row probe all 128 lanes of a kernel, and any 4,096 all positions of a block.
+"""
 
 FLOAT32_ERROR = 2.0**-23
 
@@ -60,10 +65,10 @@ def describe(
     largest = _largest(values)
     if limit < math.inf:
         largest = largest.where(largest < limit, limit)
-    probes = _probes(values, quantized=quantized)
+    probes = _joined(_probes(values, quantized=quantized), values)
     if residual is not None:
         largest = largest + _largest(residual)
-        probes = probes + _probes(residual, quantized=quantized)
+        probes = probes + _joined(_probes(residual, quantized=quantized), residual)
     if not quantized:
         error = (members + PROBE_ADDITIONS) * FLOAT32_ERROR * largest + FLUSHED
         return torch.cat([largest + error, probes, min(len(values), BLOCK) * error])
@@ -77,16 +82,37 @@ def bounds_of(description: torch.Tensor) -> torch.Tensor:
     return description[: len(description) // 3]
 
 
-def measure(total: Iterable[torch.Tensor], *, quantized: bool = False) -> list[torch.Tensor]:
-    """Return the largest magnitudes and the probes of a sum in consecutive pieces, as tensors of shape (2, blocks)."""
-    return [torch.stack([_largest(each), _probes(each, quantized=quantized)]) for each in _whole_blocks(total)]
+class Measured(NamedTuple):
+    """The figures of the blocks of a sum, in consecutive pieces."""
+
+    probes: list[torch.Tensor]
+    largest: list[torch.Tensor]
+    """Empty if the bounds are not checked."""
 
 
-def matches(measured: list[torch.Tensor], descriptions: Sequence[torch.Tensor]) -> torch.Tensor:
+def measure(total: Iterable[torch.Tensor], *, quantized: bool = False, with_largest: bool = True) -> Measured:
+    """Measure a sum that comes in consecutive pieces.
+
+    Args:
+        with_largest: False saves a pass. In float32, a value far beyond its bound also shows in the probe.
+    """
+    measured = Measured([], [])
+    for piece in _whole_blocks(total):
+        measured.probes.extend(_probes(piece, quantized=quantized, first_block=sum(map(len, measured.probes))))
+        if with_largest:
+            measured.largest.append(_largest(piece))
+    return measured
+
+
+def matches(measured: Sequence[Measured], descriptions: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return whether some sums match the sums of the members' descriptions. All share the kernels of one comparison."""
-    bounds, expected, tolerances = torch.cat([each.view(3, len(each) // 3) for each in descriptions], dim=1)
-    largest, probes = torch.cat(measured, dim=1)
-    return _all_finite_blocks((largest <= bounds) & ((probes - expected).abs() <= tolerances), bounds)
+    pairs = sorted(zip(measured, descriptions, strict=True), key=lambda pair: not pair[0].largest)
+    bounds, expected, tolerances = torch.cat([each.view(3, len(each) // 3) for _, each in pairs], dim=1)
+    probes = torch.cat([piece for each, _ in pairs for piece in each.probes])
+    largest = torch.cat([piece for each, _ in pairs for piece in each.largest])
+    holds = (probes - expected).abs() <= tolerances
+    holds[: len(largest)].logical_and_(largest <= bounds[: len(largest)])
+    return _all_finite_blocks(holds, bounds)
 
 
 def is_bounded(residual: torch.Tensor, description: torch.Tensor) -> torch.Tensor:
@@ -113,17 +139,33 @@ def _whole_blocks(pieces: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
 
 
 def _largest(values: torch.Tensor) -> torch.Tensor:
-    return _by_block(values, lambda blocks: blocks.amax(1).maximum(-blocks.amin(1)))
+    if values.is_cpu:  # where that norm takes 10 times as long as these two passes
+        return _joined([blocks.amax(1).maximum(-blocks.amin(1)) for blocks in _matrices(values)], values)
+    return _joined([torch.linalg.vector_norm(blocks, math.inf, dim=1) for blocks in _matrices(values)], values)
 
 
-def _probes(values: torch.Tensor, *, quantized: bool) -> torch.Tensor:
-    if quantized:
-        return _by_block(values, lambda blocks: blocks[:, PROBED_ELEMENT % blocks.shape[1]])
-    return _by_block(values, lambda blocks: blocks.sum(1))
+def _probes(values: torch.Tensor, *, quantized: bool, first_block: int = 0) -> list[torch.Tensor]:
+    if not quantized:
+        return [blocks.sum(1) for blocks in _matrices(values)]
+    probes = []
+    start = (first_block + 1) * PROBE_STRIDE
+    for blocks in _matrices(values):
+        end = start + len(blocks) * PROBE_STRIDE
+        positions = torch.arange(start, end, PROBE_STRIDE, device=values.device) % blocks.shape[1]
+        probes.append(blocks.gather(1, positions[:, None])[:, 0])
+        start = end
+    return probes
 
 
-def _by_block(values: torch.Tensor, reduce: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
-    """Return one number for each block. ``reduce`` gets blocks as rows. The last block may be shorter."""
+def _matrices(values: torch.Tensor) -> list[torch.Tensor]:
+    """Return the whole blocks as rows, and then the last block if it is shorter."""
     count = len(values) // BLOCK
     matrices = values[: count * BLOCK].view(count, BLOCK), values[None, count * BLOCK :]
-    return torch.cat([reduce(each) for each in matrices if each.numel()]) if len(values) else values
+    return [each for each in matrices if each.numel()]
+
+
+def _joined(pieces: list[torch.Tensor], values: torch.Tensor) -> torch.Tensor:
+    """Join the figures of the blocks of ``values``."""
+    if len(pieces) == 1:
+        return pieces[0]
+    return torch.cat(pieces) if pieces else values

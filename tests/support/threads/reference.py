@@ -66,7 +66,7 @@ class Reference:
         self.optimizers[replica].load_state_dict(copy.deepcopy(self.optimizers[peer].state_dict()))
 
     def synchronous_steps(self, count=1, *, shards=None):
-        """Train one model on a batch of each of the listed shards per step. Nothing averages buffers then."""
+        """Train one model on a batch of each of the listed shards per step. Buffers are not compared then."""
         for _ in range(count):
             losses = [self._loss(0, shard) for shard in shards or self._own_shards()]
             total = sum(tokens for _, tokens in losses)

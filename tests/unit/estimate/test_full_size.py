@@ -123,9 +123,9 @@ def test_make_does_not_install_a_torch_for_nvidia_on_an_amd_machine(tmp_path):
 
 def test_hosts_of_float8_experts_need_torchao_and_the_kernel(monkeypatch):
     needs = {name: prepare.host_requirements(load(name), SimpleNamespace(first_files=[])) for name in RUNS}
-    assert [("torchao" in each["versions"], each["float8_experts"]) for each in needs.values()] == [
-        (False,) * 2,
-        (True,) * 2,
+    assert [("torchao" in each["versions"], each["kernels"]) for each in needs.values()] == [
+        (False, []),
+        (True, ["float8_experts", "float8_comm"]),
     ]
     monkeypatch.setattr(devices, "select", lambda _: torch.device("cpu"))
     monkeypatch.setattr(torch.cpu, "get_device_properties", lambda _: None, raising=False)

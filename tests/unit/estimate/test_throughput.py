@@ -320,13 +320,32 @@ def test_plan_of_a_recipe(capsys):
         exchanges.append(
             float(re.search(r"4 replicas average their models every \d+ steps, and wait ([\d.]+) s", told)[1])
         )
-    on_gpu = 192 * 8.03e9 / 8 / (0.8 * H100.bandwidth)  # the outer optimizer and the checks
+    on_gpu = 227 * 17 * 25e-6  # the launches of the outer optimizer and the checks, which outlast their kernels
     assert exchanges[1] - on_gpu == pytest.approx(50 * (exchanges[0] - on_gpu), rel=0.01)
     assert re.search(r"2 x 2 +[\d,]+ +\d+ GiB\n4 x 1, current", told)
     # Over 1 Gbit/s they mostly wait for each other, and so gain most from a faster network.
     assert re.search(r"10% more of +adds to the speed *\nnetwork +[5-9]", told)
     assert main([*plan, "--hosts", "0"]) == 2
     assert "--hosts must be greater than 0, got 0." in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("method", ["diloco", "none"])
+def test_plan_has_both_methods_side_by_side_and_recommends_by_the_network(capsys, method):
+    def plan(*options):
+        assert main(["plan", "llama3_8b_diloco", "monarch.num_replicas=8", *options]) == 0
+        return capsys.readouterr().out
+
+    told = plan(f"fault_tolerance.semi_sync_method={method}")
+    rows = re.findall(r"^(DiLoCo|synchronous)(, current)? +([\d,]+) +(\d+)% +([\d,]+) +\d+ GiB", told, re.MULTILINE)
+    assert [(name, bool(current), worth) for name, current, _, worth, _ in rows] == [
+        ("DiLoCo", method == "diloco", "80"),
+        ("synchronous", method == "none", "100"),
+    ]
+    (other,) = [row for row in rows if not row[1]]
+    other_method = "none" if method == "diloco" else "diloco"
+    assert f"\n{other[2]} tokens/s per GPU" in plan(f"fault_tolerance.semi_sync_method={other_method}")
+    assert 'recommended: fault_tolerance.semi_sync_method = "none"' in told
+    assert 'semi_sync_method = "diloco"' in plan(f"fault_tolerance.semi_sync_method={method}", "--network", "10")
 
 
 def test_plan_counts_copies_in_host_memory(capsys):

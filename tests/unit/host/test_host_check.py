@@ -7,10 +7,13 @@ import socket
 import tomllib
 
 import pytest
+import torch
 
 import monarch_titan as mt
 from monarch_titan import prepare
-from monarch_titan.host.host_check import GpuCheck, identity, unmet_requirement
+from monarch_titan.float8 import ops
+from monarch_titan.gpu_check import quick
+from monarch_titan.host.host_check import KERNELS, GpuCheck, identity, unmet_requirement
 from monarch_titan.launch.contracts import HOST_NAME
 from tests.support import ROOT
 
@@ -65,3 +68,18 @@ def test_agent_of_an_earlier_release_can_compare_the_versions():
 
 def test_host_without_a_package_is_refused():
     assert unmet_requirement([], {"absent": "1.0"}) == "it has no absent, but the controller has 1.0"
+
+
+@pytest.mark.parametrize("kernels", ["", "float8_comm"])
+def test_host_of_a_job_with_float8_is_refused_for_a_kernel_that_loses_half_its_lanes(monkeypatch, kernels):
+    monkeypatch.setenv(KERNELS, kernels)
+    assert quick.check_host()["wrong"] == []
+    library = ops.implementation(torch.device("cpu"))
+    unpack = library.unpack
+
+    def unpack_half(*arguments, out):
+        unpack(*arguments, out=out)[::2] = 0
+
+    monkeypatch.setattr(library, "unpack", unpack_half)
+    wrong = quick.check_host()["wrong"]
+    assert [each.startswith("its FP8 kernels differ") and "unpack" in each for each in wrong] == [True] * bool(kernels)

@@ -66,7 +66,7 @@ def test_host_imports_from_the_directory_of_its_newest_controller(tmp_path, monk
 
     async def imported(agent, directory):
         agent._enter(str(tmp_path / directory))
-        options = {"preload": False, "single_rank": True, "tls": {}, "float8_experts": False}
+        options = {"preload": False, "single_rank": True, "tls": {}, "kernels": []}
         environment, start = await agent._prepare("127.0.0.1", **options)
         return subprocess.check_output(
             start, env=environment | {MODULE_VARIABLE: "mine"}, text=True, timeout=60

@@ -4,6 +4,7 @@ import errno
 import inspect
 import pickle
 import re
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -18,6 +19,7 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from monarch_titan import upstream
 from monarch_titan.titan.v3 import compat
+from monarch_titan.upstream.distributed import MOST_GATHERED
 
 
 def test_context_parallel_masks_come_in_blocks():
@@ -180,3 +182,21 @@ def test_shards_are_parts_of_one_random_tensor(placements, rows, fill):
     for rank in range(4):
         shard, expected, has_same_state = drawn(rank, placements, fill, rows)
         assert torch.equal(shard, expected) and has_same_state
+
+
+def test_sums_of_floats_are_gathered_in_this_thread_and_only_within_the_context():
+    """The fake group's all-reduce changes nothing, and its all-gather repeats this rank's values."""
+
+    def results():
+        norm = torch.nn.utils.get_total_norm([DTensor.from_local(torch.tensor([2.0]), mesh, [Shard(0)])])
+        tensors = [torch.tensor(1.0), torch.tensor(1.0), torch.tensor(1), torch.ones(MOST_GATHERED // 4 + 1)]
+        for tensor, operation in zip(tensors, ("SUM", "MAX", "SUM", "SUM"), strict=True):
+            dist.all_reduce(tensor, op=getattr(dist.ReduceOp, operation), group=mesh.get_group())
+        return [float(norm.full_tensor()), *(float(tensor.max()) for tensor in tensors)]
+
+    with compat.fake_world(0, 4, "partial_dtensor"), ThreadPoolExecutor(1) as other_thread:
+        mesh = dist.init_device_mesh("cpu", (4,))
+        with upstream.sums_in_rank_order():
+            assert results() == [4, 4, 1, 1, 1]
+            assert other_thread.submit(results).result() == [2, 1, 1, 1, 1]
+        assert results() == [2, 1, 1, 1, 1]

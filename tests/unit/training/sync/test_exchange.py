@@ -130,12 +130,13 @@ def test_gradients_of_every_step():
     attempts = [(outcomes, sync.after_backward(StepTokens(1, 1), GlobalRequest)) for _, outcomes, sync in syncs]
     peers.together([functools.partial(outcomes.extend, failed) for outcomes, failed in attempts])
     mean = sum(gradients) / 2
+    own_rows = 4 * 2 * 3  # both copies of one flag for a gradient, the contributors and "outdated"
     for layer, outcomes, sync in syncs:
         outcomes.extend(sync.outer_steps(GlobalRequest))
         assert torch.equal(layer.weight.grad, syncs[0][0].weight.grad)
         assert 0 < (layer.weight.grad - mean).norm() < 0.042 * mean.norm()
         assert [outcome.committed for outcome in outcomes] == [False, True]
-        assert outcomes[1].bytes == 2 * (2 * 132 + 8) + 4 + outer_steps.TAIL
+        assert outcomes[1].bytes == 2 * (2 * 132 + 8) + outer_steps.TAIL - outer_steps.DESCRIPTION + own_rows
 
 
 # The residual

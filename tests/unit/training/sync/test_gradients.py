@@ -7,9 +7,10 @@ import pytest
 import torch
 from torch.distributed import ReduceOp
 
+from monarch_titan.training import tensors
 from monarch_titan.training.data_position import COLUMNS, CommittedBatches
 from monarch_titan.training.rank import share
-from monarch_titan.training.sync import comparison, overlap
+from monarch_titan.training.sync import comparison
 from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.gradients import GradientSync, StepSuperseded
@@ -27,6 +28,7 @@ class Manager:
         """Whether each quorum heals us; False when there are more."""
         self.healed, self.discarded, self.attempt = False, False, 0
         self.calls, self.buffers = [], []
+        self.rank_and_size = 0, 1 + len(peers)
 
     def waiting(self):
         return contextlib.nullcontext()
@@ -43,8 +45,8 @@ class Manager:
         self.calls.append("allreduce")
         self.buffers.append(buffer.clone())
         # Changed by wait() only: reading the buffer before must not pass. Peers have drawn no batches.
-        tails = torch.tensor([1.0] + TAIL // 4 * [0.0])
-        total = torch.stack([buffer, *(torch.cat([peer, tails]) for peer in self.peers)]).sum(0)
+        with_weights = [torch.cat([peer, torch.ones(1)]) for peer in self.peers]
+        total = buffer + sum(torch.nn.functional.pad(peer, (0, len(buffer) - len(peer))) for peer in with_weights)
         return SimpleNamespace(wait=lambda: buffer.copy_(total))
 
     def confirm(self, is_right, reason):
@@ -68,7 +70,9 @@ class Manager:
 
 REPLICAS = 2
 FULL = StepTokens(8, 8)
-TAIL = 4 * (2 * ((COLUMNS + comparison.COLUMNS) * REPLICAS + 1) + 1) + 3 * DESCRIPTION
+ROWS = (COLUMNS + comparison.COLUMNS) * REPLICAS + 4 + 3
+"""The counts and the fingerprints, a flag for each of 4 parameters, the contributors, "outdated" and the members."""
+TAIL = 4 * 2 * ROWS + 2 * DESCRIPTION
 
 
 def sync_of(manager, parts):
@@ -266,6 +270,6 @@ def test_parameters_that_fsdp_has_left_gathered_are_averaged_too(monkeypatch):
     """As after a validation where a captured graph stands for the hooks that would divide them again."""
     shard, whole = torch.nn.Linear(2, 1, bias=False), torch.nn.Linear(2, 1, bias=False)
     shard.weight.grad = torch.ones(1, 2)
-    monkeypatch.setattr(overlap, "sharded", lambda model: shard if model is whole else model)
+    monkeypatch.setattr(tensors, "sharded", lambda model: shard if model is whole else model)
     sync_of(Manager([torch.tensor([3.0, 5.0])]), [whole]).average()
     assert shard.weight.grad.tolist() == [[2.0, 3.0]]

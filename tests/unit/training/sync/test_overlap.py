@@ -32,13 +32,14 @@ def buckets_under_way(sync):
 
 
 class Replica:
-    def __init__(self, manager, float8, dtype):
+    def __init__(self, manager, float8, dtype, has_user_code):
         torch.manual_seed(0)
         self.model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, dtype=dtype) for _ in range(LAYERS)))
         self.rank = manager.rank
         self.inputs = torch.randn(3, WIDTH, dtype=dtype) + self.rank
         consumed = CommittedBatches(2, self.rank)
-        self.sync = GradientSync(manager, None, [self.model], shards(consumed, self.rank), consumed, float8)
+        batches = shards(consumed, self.rank)
+        self.sync = GradientSync(manager, None, [self.model], batches, consumed, float8, has_user_code=has_user_code)
 
     def step(self, passes, change):
         """Return the number of buckets that were sent during the passes, and the replica's own gradients."""
@@ -62,9 +63,9 @@ class Replica:
 
 
 class Pair:
-    def __init__(self, float8=None, dtype=torch.float32):
+    def __init__(self, float8=None, dtype=torch.float32, *, has_user_code=False):
         self.peers = Peers(2)
-        self.replicas = [Replica(manager, float8, dtype) for manager in self.peers.managers]
+        self.replicas = [Replica(manager, float8, dtype, has_user_code) for manager in self.peers.managers]
         self.tolerance = 0.06 if float8 else 4 * torch.finfo(dtype).eps
 
     def step(self, passes=1, change=lambda replica: None):
@@ -88,10 +89,15 @@ def test_all_layers_are_sent_in_the_last_pass_with_the_same_result(float8, dtype
     assert torch.equal(pair.replicas[0].gradients(), after_the_passes)
 
 
-CHANGES = {
+THROUGH_DATA = {
     "doubled": lambda replica: replica.model[-1].weight.grad.data.mul_(2),
     "negated": lambda replica: replica.model[-1].weight.grad.data.neg_(),
     "one value": lambda replica: replica.model[-1].weight.grad.data[3, 3].zero_(),
+}
+"""Changes that torch does not count, and only a user's code makes."""
+CHANGES = {
+    **THROUGH_DATA,
+    "in place": lambda replica: replica.model[-1].weight.grad[3].neg_(),
     "replaced": lambda replica: setattr(replica.model[-1].bias, "grad", torch.ones(WIDTH)),
     "another pass": Replica.backward,
     "other tokens": lambda replica: setattr(replica, "tokens", 1),
@@ -100,10 +106,37 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_change_after_a_bucket_has_left_is_in_the_sum_and_pauses_the_overlap(change):
-    pair = Pair()
+    pair = Pair(has_user_code=change in THROUGH_DATA)
     pair.step()
     assert pair.step(change=CHANGES[change]) == (LAYERS, LAYERS)
     assert [pair.step() for _ in range(FIRST_PAUSE_STEPS + 1)] == [(0, 0)] * FIRST_PAUSE_STEPS + [(LAYERS, LAYERS)]
+
+
+def test_layer_without_a_gradient_in_one_replica_gets_the_mean():
+    pair = Pair()
+    pair.step()
+    for replica in pair.replicas:
+        replica.model.zero_grad()
+    first, second = pair.replicas
+    second.model[0].register_forward_hook(lambda *arguments: arguments[-1].detach())
+    (_, own), _ = pair.peers.together([lambda each=each: each.step(1, lambda _: None) for each in pair.replicas])
+    assert torch.equal(first.gradients(), second.gradients())
+    share = first.tokens / (first.tokens + second.tokens)
+    torch.testing.assert_close(second.model[0].weight.grad.flatten(), share * own[: WIDTH**2])
+
+
+def test_neighbours_in_memory_are_one_tensor_and_all_others_keep_their_values():
+    memory = torch.arange(20.0)
+    gradients = [memory[:4].view(2, 2), memory[4:6], memory[7:9], None, memory[9:13].view(2, 2).T, memory[13:15]]
+    parameters = [torch.nn.Parameter(torch.zeros(3) if each is None else torch.zeros_like(each)) for each in gradients]
+    for parameter, gradient in zip(parameters, gradients, strict=True):
+        parameter.grad = gradient
+    bucket, flat = buckets.Bucket(parameters), torch.empty(17)
+    assert [each.numel() for each in bucket.gradients()] == [6, 2, 4, 2]
+    bucket.write(flat, torch.tensor(1.0))
+    assert flat.tolist() == [0, 1, 2, 3, 4, 5, 7, 8, 0, 0, 0, 9, 11, 10, 12, 13, 14]
+    bucket.read(flat, torch.tensor(-1.0))
+    assert memory.tolist() == [value if value in (6, *range(15, 20)) else -value for value in range(20)]
 
 
 def test_fewer_passes_than_before_are_sent_after_them():

@@ -1,11 +1,13 @@
 """The check of a sum passes every rounding, and finds damage in any section of the buffer."""
 
 import functools
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from monarch_titan.options.sections import Float8Comm
+from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.sum_check import BLOCK
@@ -65,7 +67,7 @@ DAMAGES = {
     "half is cleared": lambda buffer: buffer.values[: NUMEL // 2].zero_(),
     "shifted": lambda buffer: buffer.values.copy_(buffer.values.roll(4)),
     "weight": lambda buffer: buffer["weight"].mul_(0.999),
-    "lowest bit of a row": lambda buffer: buffer["row"][:1].view(torch.int32).bitwise_xor_(1),
+    "lowest bit of a row": lambda buffer: buffer._rows_twice[0, :1].view(torch.int32).bitwise_xor_(1),
     "all is cleared": lambda buffer: buffer._flat.zero_(),
     "all is doubled": lambda buffer: buffer._flat.mul_(2),
 }
@@ -84,3 +86,31 @@ def test_float32_finds_an_error_of_a_tenth_of_the_largest_value():
     buffer, _ = summed(None, 2)
     buffer.values[1] += buffer.values.max() / 10
     assert not buffer._is_right()
+
+
+@pytest.mark.parametrize("lane", [0, 1, 64, 77, 127])
+def test_float8_finds_a_kernel_that_loses_one_of_its_128_lanes(lane):
+    values = 1 + torch.rand(128 * BLOCK, generator=torch.Generator().manual_seed(0))
+    description = sum_check.describe(values, 1, quantized=True)
+
+    def matches():
+        return sum_check.matches([sum_check.measure(values.split(100_000), quantized=True)], [description])
+
+    assert matches()
+    values[lane::128] = 0
+    assert not matches()
+
+
+@pytest.mark.parametrize("damage", ["bit 30", "NaN", "doubled", "halved", "negated", "half is cleared", "shifted"])
+def test_probes_alone_find_damage_to_a_bucket_in_float32(damage):
+    bucket = SimpleNamespace(values=torch.randn(NUMEL, generator=torch.Generator().manual_seed(0)))
+    one = torch.ones(1)
+    descriptions = [sum_check.describe(bucket.values, 2), sum_check.describe(one, 2)]
+
+    def matches():
+        measured = [sum_check.measure([bucket.values], with_largest=False), sum_check.measure([one])]
+        return sum_check.matches(measured, descriptions)
+
+    assert matches()
+    DAMAGES[damage](bucket)
+    assert not matches()

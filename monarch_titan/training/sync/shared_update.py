@@ -1,0 +1,116 @@
+"""Between the sum of the gradients and the end of the step, only values that all members share decide.
+
+The synchronous mode demands weights that are equal bit for bit. So each input of an update is the same in all members:
+
+    the gradients                      their mean
+    which parameters have a gradient   those that have one in any member
+    the experts' token counts          their sum
+    the largest attention logits       their maximum
+    small persistent float buffers     those of the first member, as in DistributedDataParallel
+    sums over a replica's ranks        added in the order of the ranks; the gradient norm is one
+    torch's random numbers             seeded with the number of the step
+    weights, optimizer and schedule    equal before the update, by healing and by ``training.sync.comparison``
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+import torch
+
+from monarch_titan import upstream
+from monarch_titan.titan.step_figures import StepFigures
+from monarch_titan.training.randomness import seeded
+from monarch_titan.training.sync.base import BufferDigests
+from monarch_titan.training.sync.buffer import SumBuffer
+from monarch_titan.training.tensors import digest, local, persistent_buffers, rank_count
+
+LARGEST_BUFFER = 2**16
+"""Elements. A larger buffer is a table or a queue, which would cost too much to send in every step."""
+
+
+class SharedUpdate:
+    """Adds those inputs to one rank's sums, and gives them to its updates. Its methods are in the order of a step.
+
+    Args:
+        has_user_code: only that draws random numbers in an update.
+    """
+
+    def __init__(self, model_parts: Sequence[torch.nn.Module], device: torch.device, *, has_user_code: bool) -> None:
+        self._device = device
+        self._has_user_code = has_user_code
+        self._figures = StepFigures(model_parts)
+        shared = {id(buffer) for model in model_parts for buffer in persistent_buffers(model) if _is_small(buffer)}
+        self._buffer_names = [
+            (module, name)
+            for model in model_parts
+            for module in model.modules()
+            for name, buffer in module.named_buffers(recurse=False)
+            if id(buffer) in shared
+        ]
+        self._has_shared_buffers = False
+        self._update = contextlib.ExitStack()
+
+    def _buffers(self) -> list[torch.Tensor]:
+        return [local(getattr(module, name)) for module, name in self._buffer_names]
+
+    def begin_passes(self, *, healed: bool) -> None:
+        """Begin a step. A peer's state may have come with the figures of that peer's passes."""
+        self._has_shared_buffers = False
+        if healed:
+            self._figures.clear()
+
+    def terms(self, rank: int, members: int, *, contributes: bool) -> dict[str, torch.Tensor]:
+        """Return the terms that the member with this rank in the quorum adds to the sum."""
+        terms = {}
+        if counts := self._figures.counts():
+            terms["counts of experts"] = self._flat(counts, is_sent=contributes)
+        if buffers := self._buffers():
+            terms["buffers"] = self._flat(buffers, is_sent=rank == 0)
+        if maxima := self._figures.maxima():
+            own = self._flat(maxima, is_sent=contributes)
+            terms["maxima"] = torch.nn.functional.pad(own, (rank * len(own), (members - rank - 1) * len(own)))
+        return terms
+
+    def _flat(self, tensors: list[torch.Tensor], *, is_sent: bool) -> torch.Tensor:
+        if not is_sent:
+            return torch.zeros(sum(each.numel() for each in tensors), dtype=torch.float32, device=self._device)
+        return torch.cat([each.reshape(-1) for each in tensors]).to(self._device, torch.float32)
+
+    def begin_update(self, total: SumBuffer, step: int) -> None:
+        """Take the terms of a committed sum into the model, and share the rest until ``end_update``."""
+        if counts := self._figures.counts():
+            _fill(counts, total["counts of experts"])
+        if buffers := self._buffers():
+            _fill(buffers, total["buffers"])
+        if maxima := self._figures.maxima():
+            _fill(maxima, total["maxima"].view(-1, sum(map(len, maxima))).amax(0))
+        self._has_shared_buffers = True
+        if rank_count() > 2:  # two numbers have the same sum in either order
+            self._update.enter_context(upstream.sums_in_rank_order())
+        if self._has_user_code:
+            self._update.enter_context(seeded(step))
+
+    def end_update(self) -> None:
+        """End the step, with or without an update."""
+        self._update.close()
+        self._figures.clear()  # or the next sum would count them once for each member
+
+    def digests(self) -> BufferDigests:
+        """Return hashes of the shared buffers, which are empty if this rank's last passes had no update."""
+        if not self._has_shared_buffers:
+            return BufferDigests()
+        return BufferDigests(digest(self._figures.biases()), digest(self._buffers()))
+
+
+def _is_small(buffer: torch.Tensor) -> bool:
+    """Return whether a buffer is small, and has numbers that float32 holds exactly."""
+    return (
+        buffer.dtype in (torch.float32, torch.bfloat16, torch.float16) and 0 < local(buffer).numel() <= LARGEST_BUFFER
+    )
+
+
+def _fill(tensors: list[torch.Tensor], flat: torch.Tensor) -> None:
+    pieces = flat.to(tensors[0].device).split([each.numel() for each in tensors])
+    upstream.copy_all(tensors, [piece.view(each.shape) for piece, each in zip(pieces, tensors, strict=True)])
