@@ -26,6 +26,7 @@ from monarch_titan.checkpoints.resume.checks import (
     require_resumable,
 )
 from monarch_titan.checkpoints.resume.run_checkpoints import resumed_event
+from monarch_titan.checkpoints.resume.way_in import remove_borrowed
 from monarch_titan.checkpoints.saved.earlier_starts import keep_checkpoints
 from monarch_titan.checkpoints.saved.previous import choose, saved_run
 from monarch_titan.checkpoints.saved.run import SavedRun
@@ -118,6 +119,8 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             _require_no_retry(last_failure, folder)
             _wait_for_previous_hosts(folder.path, say)
             finish_replacements(folder.all_checkpoints())
+            remove_borrowed(folder)  # of a start that was killed
+            stack.callback(remove_borrowed, folder)
             saved.open(say)
             checkpoint = choose(unresolved, saved)
 
@@ -317,7 +320,7 @@ def host_requirements(config: MonarchTrainer.Config, data: RunData, previous: Re
     if options.data.name != "local_text" and os.path.exists(options.data.path or ""):
         dataset_path = options.data.path  # one of TorchTitan's datasets, read from disk
     tokenizer = None if is_stock(config) else options.tokenizer_folder  # else hosts read the copy in dump_folder
-    paths = [*data.first_files, dataset_path, tokenizer, titan.first_weights(config, previous)]
+    paths = [*data.first_files, dataset_path, tokenizer, titan.first_weights(config, previous), previous.plain]
     float8 = config.float8_comm
     sends_float8 = float8.all_gather or float8.reduce_scatter or float8.between_replicas or float8.expert_dispatch
     kernels = {FLOAT8_EXPERTS: options.float8_experts, FLOAT8_COMM: sends_float8}

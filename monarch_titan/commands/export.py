@@ -9,6 +9,7 @@ import os
 import shutil
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -46,12 +47,21 @@ FAILED = "this model cannot be exported"
 
 
 def export(options: argparse.Namespace) -> int:
-    """Export a checkpoint for Hugging Face transformers."""
+    """Export a checkpoint for Hugging Face transformers, or for TorchTitan alone."""
     source = options.run_dir
     output = options.output
     if output is not None:
         _require_empty(output)
-    if isinstance(source, Path) and not (STEP.fullmatch(source.name) or shared_files.exists(manifest_path(source, 0))):
+    is_run = isinstance(source, Path) and not (
+        STEP.fullmatch(source.name) or shared_files.exists(manifest_path(source, 0))
+    )
+    if options.for_torchtitan:
+        if not is_run:
+            remedy = f"{PROGRAM} branch makes one from it"
+            raise ConfigError(f"RUN_DIR must be a dump_folder with --for-torchtitan, got '{source}': {remedy}.")
+        with terminable(), contextlib.ExitStack() as holds:
+            _export_for_torchtitan(source, options, holds)
+    elif is_run:
         with terminable(), contextlib.ExitStack() as holds:
             _export_run(source, options, holds)
     elif output is None:
@@ -66,27 +76,14 @@ def export(options: argparse.Namespace) -> int:
 
 def _export_run(run: Path, options: argparse.Namespace, holds: contextlib.ExitStack) -> None:
     """Export the newest whole checkpoint in a run's folder, or that of ``--step``."""
-    from monarch_titan.checkpoints.folder.choice import newest_step_dir
     from monarch_titan.checkpoints.saved.look import find_run, own_step
-
-    def hold_and_verify(checkpoint: Path) -> None:
-        holds.enter_context(holding([checkpoint]))
-        _verify(checkpoint)
 
     found = find_run(run)
     point = own_step(found, options.step)
     if (file := point.config_file or _first_config(run)) is None:
         raise ConfigError(f"{run} must be the dump_folder of a run, or the folder of one of its steps.")
     config = _exportable_of_run(file, found, point.step_dir) if point.step else None  # refuse before the long reads
-    with _console().status(COMPARING):
-        checkpoint, ignored = newest_step_dir(found.all_checkpoints(), options.step, hold_and_verify)
-    for line in ignored:
-        _say(f"not exported: {line}")
-    if checkpoint is None:
-        steps = ", ".join(map(str, found.steps())) or "none"
-        if options.step is None:
-            raise ConfigError(f"{run} must have a whole checkpoint, got {steps}.")
-        raise ConfigError(f"--step must be one with a whole checkpoint, got {options.step}; {run} has {steps}.")
+    checkpoint = _newest_whole(found, options.step, _verify, holds)
     # The default folder may already hold the final model in PyTorch's format.
     folder = options.output or run / checkpoint.relative_to(run).parts[0] / MODELS / checkpoint.name
     if any(folder.glob("*.safetensors")):
@@ -95,6 +92,53 @@ def _export_run(run: Path, options: argparse.Namespace, holds: contextlib.ExitSt
         config = _exportable_of_run(own_step(found, step_of(checkpoint)).config_file or file, found, checkpoint)
     name = str(checkpoint.relative_to(run))
     _carry_out(_planned(config, checkpoint, name, folder, options), name)
+
+
+def _newest_whole(
+    run: RunFolder, step: int | None, verify: Callable[[Path], object], holds: contextlib.ExitStack
+) -> Path:
+    """Return one replica's folder of the newest step that passes ``verify``, or of ``step``. Raises ConfigError."""
+    from monarch_titan.checkpoints.folder.choice import newest_step_dir
+
+    def hold_and_verify(checkpoint: Path) -> None:
+        holds.enter_context(holding([checkpoint]))
+        verify(checkpoint)
+
+    with _console().status(COMPARING):
+        checkpoint, ignored = newest_step_dir(run.all_checkpoints(), step, hold_and_verify)
+    for line in ignored:
+        _say(f"not exported: {line}")
+    if checkpoint is not None:
+        return checkpoint
+    steps = ", ".join(map(str, run.steps())) or "none"
+    if step is None:
+        raise ConfigError(f"{run.path} must have a whole checkpoint, got {steps}.")
+    raise ConfigError(f"--step must be one with a whole checkpoint, got {step}; {run.path} has {steps}.")
+
+
+def _export_for_torchtitan(run: Path, options: argparse.Namespace, holds: contextlib.ExitStack) -> None:
+    """Write a run's newest whole checkpoint, or that of ``--step``, where TorchTitan looks for its own."""
+    for flag, value in (("--dtype", options.dtype), ("--weights-only", options.weights_only)):
+        if value:
+            raise ConfigError(f"{flag} must be omitted with --for-torchtitan, which keeps the whole state as it is.")
+    from monarch_titan.checkpoints.saved.look import find_run, own_step
+    from monarch_titan.checkpoints.saved.run import SavedRun
+
+    found = find_run(run)
+    own_step(found, options.step)  # refuses before the long reads
+    checkpoint = _newest_whole(found, options.step, verified, holds)
+    target = options.output or found.plain_checkpoints / checkpoint.name
+    if shared_files.names_in(target):
+        raise ConfigError(f"--output must be given for another export, because there is one in {target}.")
+    with upstream.quiet_libraries():
+        from monarch_titan.checkpoints.resume.way_out import hand_over
+
+    point = own_step(found, step_of(checkpoint))
+    holds.enter_context(holding(point.step_dirs.values()))
+    for note in hand_over(SavedRun(found), point, checkpoint, target):
+        _say(note)
+    _say(f"exported {checkpoint.relative_to(run)}")
+    print(target)
 
 
 def _exportable_of_run(file: Path, run: RunFolder, checkpoint: Path | None) -> Any:
@@ -242,6 +286,8 @@ def export_options(command: argparse.ArgumentParser) -> None:
     command.add_argument("--dtype", choices=["float32", "bfloat16", "float16"], help=dtype)
     weights = "write no config.json, also for a model that transformers cannot run"
     command.add_argument("--weights-only", action="store_true", help=weights)
+    whole = "write the whole state for TorchTitan without this package (default folder: checkpoint/step-N in RUN_DIR)"
+    command.add_argument("--for-torchtitan", action="store_true", help=whole)
 
 
 @inspecting(FAILED)

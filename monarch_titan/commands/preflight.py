@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from monarch_titan.checkpoints.resume.way_in import plain_notes
 from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes
 from monarch_titan.config.data import list_data
 from monarch_titan.config.resolve import resolving
@@ -27,7 +28,7 @@ def planned(config: MonarchTrainer.Config) -> list[str]:
         previous = resolved.previous
         notes = use_trained_tokenizer(config, previous)
         check(config, files=False)
-        for line in (*previous.notes, *notes, *list_data(config, previous).lines):
+        for line in (*previous.notes, *notes, *plain_notes(config, previous), *list_data(config, previous).lines):
             print(line, file=sys.stderr)
         check_here(config, previous, create=False)
     return launcher.planned(config.monarch, Path(config.dump_folder).absolute())

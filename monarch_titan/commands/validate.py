@@ -202,6 +202,7 @@ def _check_and_measure(
     notes: list[str],
 ) -> tuple[Estimate | None, ConfigError | None]:
     """Check the configuration, add lines to ``data`` and ``notes``, and return its estimate and its error."""
+    from monarch_titan.checkpoints.resume.way_in import plain_notes
     from monarch_titan.config.checks import check
     from monarch_titan.config.data import list_data
     from monarch_titan.config.vocabulary import require_same_vocabulary, template_notes
@@ -215,6 +216,7 @@ def _check_and_measure(
             check(config, files=False)
             require_packable(config)
             notes += require_same_vocabulary(config, previous) + template_notes(config, previous)
+            notes += plain_notes(config, previous)
             listed = list_data(config, previous)
             data += [*listed.lines, *listed.sample.splitlines()]
             notes += listed.warnings

@@ -87,7 +87,8 @@ def local_sources(config: MonarchTrainer.Config) -> list[tuple[Dataset, list[Con
 def list_data(config: MonarchTrainer.Config, point: ResumePoint = NEW_RUN) -> RunData:
     """List and check the files, as a start from the checkpoint ``point`` reads them. Raises ConfigError."""
     run = RunFolder(Path(config.dump_folder))
-    previous = point.options if point.step and installed.titan_options(config).loads_data_position else None
+    has_record = point.step and point.plain is None
+    previous = point.options if has_record and installed.titan_options(config).loads_data_position else None
     inventories = []
     before = [] if previous is None else _manifest(run, point)
     has_older_chats = any(each.chats and not each.skips_incomplete for each in before)

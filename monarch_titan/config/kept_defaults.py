@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.config.origins import options_set, set_value
 from monarch_titan.options.given import lookup
 from monarch_titan.titan import installed
@@ -19,9 +21,12 @@ from monarch_titan.titan.changed_defaults import (
     PROCESS_GROUP,
     RAMP,
     ROUTING,
+    TOKENIZATION,
+    VALUES_KEY,
     ChangedDefault,
     RunDefaults,
     run_defaults,
+    tokenization_of,
 )
 
 if TYPE_CHECKING:
@@ -38,6 +43,7 @@ def keep_defaults(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN
     """
     kept = []
     run = run_defaults(previous)
+    plain = _of_plain_step(config, previous.plain) if previous.plain and previous.step else {}
     sources = options_set(config)
     for change in CHANGED:
         given = lookup(config, change.option)
@@ -46,12 +52,27 @@ def keep_defaults(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN
         default = change.new if given == change.unset else given
         if change is ROUTING and run is None:
             default = titan.first_routing(config)
-        value = run.value(change) if run is not None and _applies(config, change, run) else default
+        value = (
+            run.value(change)
+            if run is not None and _applies(config, change, run)
+            else plain.get(change.option, default)
+        )
         if value != given:
             set_value(config, change.option, value)
         if value == change.old != default:
             kept.append(f"{change.option} = {json.dumps(value)}")
     return [f"the run keeps its old defaults until you set them: {', '.join(kept)}"] if kept else []
+
+
+def _of_plain_step(config: MonarchTrainer.Config, folder: Path) -> dict[str, Any]:
+    """Return the values with which the model and its data stay as they were when TorchTitan saved a step."""
+    if options := read_options(folder):  # a step of another run of ours, as the initial state
+        stored = options.get(VALUES_KEY, {})
+        return {TOKENIZATION.option: tokenization_of(options), ROUTING.option: stored.get(ROUTING.option, ROUTING.old)}
+    titan_options = installed.titan_options(config)
+    values = {ROUTING.option: ROUTING.old} if titan.has_known_routers(titan_options.model) else {}
+    needs_this_package = titan_options.data.name == "local_text" or config.torchtitan.model  # under torchrun, then
+    return values if needs_this_package else values | {TOKENIZATION.option: TOKENIZATION.old}
 
 
 def _applies(config: MonarchTrainer.Config, change: ChangedDefault, run: RunDefaults) -> bool:

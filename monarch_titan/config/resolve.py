@@ -48,7 +48,12 @@ def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *,
     if options.checkpoints and not installed.titan_options(original).checkpoints:
         load_only = installed.option_name("checkpoint.load_only")
         notes.append(f"checkpoints are on, as for every run on a cluster; to save nothing, set {load_only}")
-    notes += complete(config, previous)
+    if previous.plain is not None and not previous.step:  # TorchTitan's seed checkpoint has only weights
+        loading = installed.checkpoint_format(config).options
+        loading.initial_load_path = str(previous.plain)
+        loading.initial_load_model_only = True
+        loading.initial_load_in_hf = loading.initial_load_in_hf_quantized = False
+    notes += complete(config, NEW_RUN if previous.plain else previous)
     if not torchrun:
         fit_to_replica(config)
     if options.seed is None and not torchrun:

@@ -68,7 +68,8 @@ def _template(folder: Path) -> object:
 
 def require_same_vocabulary(config: MonarchTrainer.Config, previous: ResumePoint) -> list[str]:
     """Raise ConfigError if the weights that a start loads are known to have another vocabulary. Returns notes."""
-    trained = _of_checkpoint(config, previous) if previous.step else _of_initial_weights(config)
+    is_own_step = previous.step and previous.plain is None
+    trained = _of_checkpoint(config, previous) if is_own_step else _of_initial_weights(config)
     if trained is None or not (source := vocabulary_source(config)):
         return []
     if trained.checksum and (checksum := _checksum(source)):
@@ -78,7 +79,7 @@ def require_same_vocabulary(config: MonarchTrainer.Config, previous: ResumePoint
     if not trained.source or _same_files(source, trained.source):
         return []
     before = _vocabulary(trained.source)
-    if before is None and previous.step and source == BYTE_TOKENIZER:
+    if before is None and is_own_step and source == BYTE_TOKENIZER:
         raise _refusal(config, trained, "each byte is a token")
     if before is None or (now := _vocabulary(source)) is None:  # check_tokenizer reports a folder without one
         return []

@@ -82,7 +82,7 @@ class Exchange:
         return max(self.sent / rate, self.collectives * LAUNCH_SECONDS) + staged
 
     def seconds(self, gpu: Gpu, rate: float, rates: Rates, backward: float = 0.0) -> float:
-        """Return the time of the kernels or their launches, and of the collectives that ``backward`` seconds cannot hide."""
+        """Return the time of the kernels or their launches, and of the collectives that ``backward`` cannot hide."""
         transfer = self.transfer_seconds(rate, rates)
         hidden = (1 - OVERLAP_SLOWDOWN) * min(self.ahead * transfer, backward)
         work = max(self.traffic / (COPY_EFFICIENCY * gpu.bandwidth), self.kernels * KERNEL_SECONDS)
@@ -90,7 +90,7 @@ class Exchange:
 
 
 def exchange(config: MonarchTrainer.Config, parameters: int, buckets: Sequence[int] = (), tensors: int = 0) -> Exchange:
-    """Count the exchanges of a job's rank that has this many parameters and tensors, and ``RankGroup.buckets``."""
+    """Count the exchanges of a job's rank with these figures of a ``RankGroup``."""
     section = config.fault_tolerance
     return count_exchange(
         backend_of(section, on_gpus=not installed.titan_options(config).offloads),

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
     from monarch_titan.titan.checks.common_rules import build_tokenizer, check_ids, check_test_data, separator_notes
     from monarch_titan.titan.checks.weight_checks import (
+        check_plain,
         check_resumed,
         check_weights,
         first_weights,
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from monarch_titan.titan.model_size import costs, parameter_counts
     from monarch_titan.titan.muon import allocate_state, check_muon
     from monarch_titan.titan.optimizers import rewind_schedules, scale_learning_rate
-    from monarch_titan.titan.routing import first_routing, record_routing
+    from monarch_titan.titan.routing import first_routing, has_known_routers, record_routing
     from monarch_titan.titan.trained_model import own_parts
 
 HOMES = {
@@ -46,7 +47,7 @@ HOMES = {
     "{version}.trainer": "Adapter Checkpointer Trainer",
     "checks.checkpoint_checks": "change_notes check_changes checkpoint_options recorded",
     "checks.common_rules": "build_tokenizer check_ids check_test_data separator_notes",
-    "checks.weight_checks": "check_resumed check_weights first_weights initial_weights model_notes",
+    "checks.weight_checks": "check_plain check_resumed check_weights first_weights initial_weights model_notes",
     "compat": "install_cpu_device main",
     "effects": "options_without_effect unmet_choices",
     "hf.assets": "replace_lost_files use_own_folder",
@@ -56,7 +57,7 @@ HOMES = {
     "model_size": "costs parameter_counts",
     "muon": "allocate_state check_muon",
     "optimizers": "rewind_schedules scale_learning_rate",
-    "routing": "first_routing record_routing",
+    "routing": "first_routing has_known_routers record_routing",
     "trained_model": "own_parts",
 }
 """The modules of this folder, and the names that each provides."""

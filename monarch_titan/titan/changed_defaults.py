@@ -87,6 +87,7 @@ ROUTING = ChangedDefault(
     unset="auto",
     scope="with `auto`, as in the recipes with experts",
 )
+TOKENIZATION = ChangedDefault(option="torchtitan.tokenization", version="0.2.0", old="torchtitan", new="transformers")
 MUON = (
     ChangedDefault(
         option="torchtitan.muon_dtype",
@@ -110,7 +111,7 @@ CHANGED = (
     ChangedDefault(option="fault_tolerance.seed_per_replica", version="0.3.0", old=False, new=True, for_old_runs=True),
     ChangedDefault(option="fault_tolerance.sync_frozen_parameters", version="0.3.0", old=True, new=False),
     ChangedDefault(option="monarch.filter_validation_files", version="0.2.0", old=False, new=True, for_old_runs=True),
-    ChangedDefault(option="torchtitan.tokenization", version="0.2.0", old="torchtitan", new="transformers"),
+    TOKENIZATION,
     ChangedDefault(
         option="monarch.recovery.max_window_factor", version="0.2.0", old=0.0, new=RecoveryPolicy().window_factor
     ),
@@ -157,12 +158,12 @@ class RunDefaults:
 
 
 def run_defaults(previous: ResumePoint) -> RunDefaults | None:
-    """Return the version and the values of a run at its checkpoint. None for a new run.
+    """Return the version and the values of a run at its checkpoint. None for a new run, or a step of TorchTitan's.
 
     The checkpoint decides, because a later start may have saved nothing. ``config.toml`` adds the values that the
     checkpoint does not store.
     """
-    if not previous.step:
+    if not previous.step or previous.plain:
         return None
     options = previous.options
     version = _version(options.get(VERSION_KEY), options=options)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from typing import Any
 
 RANK = "dp_rank_"
 """Precedes the reader's number, which counts through all shards."""
@@ -20,3 +21,13 @@ def require_readers(state: object, readers: set[int]) -> None:
     found = readers_in(state)
     if missing := readers - found:
         raise RuntimeError(f"a data position must be that of data rank {min(missing)}, got one of {sorted(found)}.")
+
+
+def world_size_in(state: Mapping[str, Any]) -> int:
+    """Return the number of readers of which a dataloader's state is one or several; 0 if it does not tell."""
+    return int(state.get("world_size") or state.get("dp_world_size") or len(readers_in(state)))
+
+
+def of_reader(state: Mapping[str, Any], reader: int) -> dict[str, Any]:
+    """Return the state of one dataloader, given the merged state of all."""
+    return {key: value for key, value in state.items() if readers_in({key: value}) <= {reader}}

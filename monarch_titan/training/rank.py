@@ -29,8 +29,8 @@ from monarch_titan.titan.trainer import TITAN_STATES
 from monarch_titan.training.assembly import Components, build_loop
 from monarch_titan.training.batch_feed import BatchFeed
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
-from monarch_titan.training.checkpoints.background import REPLICA
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.checkpoints.save import REPLICA
 from monarch_titan.training.checkpoints.user_classes import for_replica, unused_methods
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.code_checks import (

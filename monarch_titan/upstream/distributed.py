@@ -183,6 +183,13 @@ def stored_at(file: str, offset: int, length: int) -> Any:
     return _StorageInfo(file, offset, length)
 
 
+def nested(flat: dict[str, Any], paths: dict[str, Any]) -> dict[str, Any]:
+    """Return the state that a checkpoint's dotted entries came from, given the ``planner_data`` of its metadata."""
+    from torch.distributed.checkpoint._nested_dict import unflatten_state_dict
+
+    return unflatten_state_dict(flat, paths)
+
+
 def root_cause(error: BaseException) -> BaseException:
     """Return the first failed rank's error from a CheckpointException, or any other error unchanged.
 

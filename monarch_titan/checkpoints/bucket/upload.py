@@ -22,6 +22,7 @@ from monarch_titan.checkpoints.folder.choice import newest
 from monarch_titan.checkpoints.folder.files import (
     CheckpointCorrupt,
     RankManifest,
+    is_borrowed,
     manifest_path,
     read_manifests,
     verified,
@@ -100,6 +101,8 @@ class _LocalSteps:
         is_new = step > self._history.starts[-1].step
 
         def own_manifests(checkpoint: Path) -> list[RankManifest]:
+            if is_borrowed(checkpoint):
+                raise CheckpointCorrupt("its files are TorchTitan's")
             manifests = verified(checkpoint, read=False)
             if is_new and manifests[0].start != self._start:
                 raise CheckpointCorrupt("this start has passed over it")

@@ -44,6 +44,8 @@ class ResumePoint:
     """Replicas whose checkpoint is intact. The others heal from them."""
     step_dirs: dict[int, Path] = field(default_factory=dict, compare=False)
     """Replica -> its folder of the step, for each replica whose checkpoint is intact."""
+    plain: Path | None = None
+    """The folder of the step, if TorchTitan has saved it. Replicas get their folders when the start has checked it."""
     start: str = ""
     """The id of the start that saved it; empty before format 4."""
     options: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)

@@ -55,6 +55,9 @@ DATA_FILES = "data_manifest.json"
 
 OPTIONS = "options.json"
 
+BORROWED = "borrowed_from"
+"""A file with the path of TorchTitan's step, in a folder that only refers to that step. It lasts for one start."""
+
 DATA_MANIFESTS = "data_manifests"
 """The folder of all data manifests, in the folder of the run."""
 
@@ -144,6 +147,11 @@ def manifest_path(folder: Path, rank: int) -> Path:
 def has_manifest(folder: Path) -> bool:
     """Return whether rank 0 has completed a step's folder. Nothing is written into it afterwards."""
     return shared_files.exists(manifest_path(folder, 0))
+
+
+def is_borrowed(folder: Path) -> bool:
+    """Return whether a step's folder only refers to a step of TorchTitan's."""
+    return shared_files.exists(folder / BORROWED)
 
 
 def is_complete(folder: Path) -> bool:

@@ -114,6 +114,16 @@ class RunFolder:
         return self.path / "last_failure.json"
 
     @property
+    def plain_checkpoints(self) -> Path:
+        """The folder in which TorchTitan itself saves with this ``dump_folder``."""
+        return self.path / self.checkpoint_name
+
+    @property
+    def handed_over(self) -> Path:
+        """The number of the step that was last exported for TorchTitan."""
+        return self.path / "handed_over"
+
+    @property
     def _starts_of_0_3(self) -> Path:
         return self.path / "bucket_history.json"
 
@@ -134,7 +144,7 @@ class RunFolder:
         if not path.is_relative_to(self.path) or path == self.path:
             return self.path.is_relative_to(path)
         name = path.relative_to(self.path).parts[0]
-        files = (self.config, self.started_config, self.starts, self.last_failure)
+        files = (self.config, self.started_config, self.starts, self.last_failure, self.handed_over)
         logs = (self.events, self.controller_log, self.fork_server_log)
         folders = (self.first_model, self.assets, self.data_manifests, self.transfers)
         return self.path / name in (*files, *logs, *folders) or bool(OTHER_ENTRIES.fullmatch(name))

@@ -10,6 +10,7 @@ from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config, replicas_to_load
 from monarch_titan.checkpoints.folder.files import CONFIG, SKIP_DATA, read_manifest
 from monarch_titan.checkpoints.resume.data_layout import with_data_layout
+from monarch_titan.checkpoints.resume.way_in import borrow
 from monarch_titan.checkpoints.saved.earlier_starts import keep_first_model, keep_special_inputs
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
@@ -34,7 +35,7 @@ def require_resumable(config: MonarchTrainer.Config, saved: SavedRun, point: Res
     options = installed.titan_options(config)
     if not options.checkpoints:
         return
-    if options.load_step != -1 and not point.step:
+    if options.load_step != -1 and not (point.step or point.plain):
         raise ConfigError.must("checkpoint.load_step", "be a step with a complete checkpoint", options.load_step)
     if (skip := config.monarch.skip_data) and not point.step:
         steps = ", ".join(map(str, saved.folder.steps()[-10:])) or "none"
@@ -94,7 +95,9 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
         ConfigError: a changed option prevents loading.
         CheckpointCorrupt: a file that had to be read is damaged. ``saved`` will not choose it again.
     """
-    if point.step:
+    if point.step and point.plain is not None:
+        point = borrow(config, saved.folder, point)
+    elif point.step:
         point = with_changes(config, saved, point)
         checkpoint = point.step_dirs[point.replicas[0]]
         titan.check_resumed(config, checkpoint)

@@ -21,7 +21,7 @@ from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.checkpoint_reader import Reader, load_alone
 from monarch_titan.titan.local_text import DATA_RANKS
-from monarch_titan.titan.reader_keys import RANK, readers_in
+from monarch_titan.titan.reader_keys import RANK, readers_in, world_size_in
 from monarch_titan.titan.stored_options import degree
 from monarch_titan.training.checkpoints.save import COMMITTED, LOADER, TRAINED
 from monarch_titan.training.rank_layout import RankLayout
@@ -85,16 +85,22 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
     )
     if before == now:
         return point
-    if not any(dataset.section == options.data.section for dataset, _ in local_sources(config)):
+    if not is_local_text(config):
         reason = f"only the dataset local_text can reshard its data, not {options.data.name or 'this dataloader'}"
         raise _refusal(point, before, now, reason, "set them as they were")
     try:
-        readers = _readers(saved, point)
+        readers = process_states(loader_states(saved, point))
     except KeyError as error:
         remedy = "train as before until the next checkpoint"
         raise _refusal(point, before, now, "the checkpoint lacks the exact position of a shard", remedy) from error
     note = f"the data was divided among {before}, and now is among {now}; reading resumes where it was"
     return dataclasses.replace(point, readers=readers, notes=[*point.notes, note])
+
+
+def is_local_text(config: MonarchTrainer.Config) -> bool:
+    """Return whether the training data is ``local_text``, which alone can be resharded."""
+    section = installed.titan_options(config).data.section
+    return any(dataset.section == section for dataset, _ in local_sources(config))
 
 
 def _earlier_layout(saved: SavedRun, point: ResumePoint) -> RankLayout | None:
@@ -114,8 +120,8 @@ def _earlier_layout(saved: SavedRun, point: ResumePoint) -> RankLayout | None:
     saved.files.require_intact(checkpoint, [positions_path(checkpoint, rank).name for rank in range(ranks)])
     readers: list[int] = []
     for rank in range(ranks):
-        if loader_states := read_positions(checkpoint, rank).get(shard):
-            readers += readers_in(loader_states[max(loader_states)])
+        if states := read_positions(checkpoint, rank).get(shard):
+            readers += readers_in(states[max(states)])
     if len(readers) != ranks:
         return None
     restarts = sum(later < earlier for earlier, later in itertools.pairwise(readers))  # each stage has all readers
@@ -134,21 +140,19 @@ def _refusal(point: ResumePoint, before: _Processes, now: _Processes, reason: st
     )
 
 
-def _readers(saved: SavedRun, point: ResumePoint) -> list[dict[str, Any]]:
-    """Return the dataset's state in each reading process: worker 0 of all ranks, then worker 1, and so on.
+def process_states(loaders: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the state of ``local_text`` in each reading process: worker 0 of all ranks, then worker 1, and so on.
 
-    Raises KeyError if a state is unknown.
+    Args:
+        loaders: the merged states of the dataloaders.
     """
-    loaders = _loader_states(saved, point)
-    ranks = loaders.pop("world_size", 1)
-    by_rank = {
-        int(key.removeprefix(RANK)): upstream.dataset_states(pickle.loads(each)) for key, each in loaders.items()
-    }
+    ranks = world_size_in(loaders) or 1
+    by_rank = {rank: upstream.dataset_states(pickle.loads(loaders[f"{RANK}{rank}"])) for rank in readers_in(loaders)}
     workers = max(map(len, by_rank.values()), default=1)
     return [by_rank[rank][worker] if rank in by_rank else {} for worker in range(workers) for rank in range(ranks)]
 
 
-def _loader_states(saved: SavedRun, point: ResumePoint) -> dict[str, Any]:
+def loader_states(saved: SavedRun, point: ResumePoint) -> dict[str, Any]:
     """Return the merged states of the dataloaders of all shards that were read. Raises KeyError if one is unknown."""
     checkpoints = [point.step_dirs[replica] for replica in point.replicas]
     if not (counts := _values(saved, checkpoints[0], COMMITTED).get(COMMITTED)):  # the replica had no peers
@@ -176,7 +180,7 @@ def _states_at(counts: list[int], saved: SavedRun, point: ResumePoint, *, of_all
 def _whole_shard(states: list[dict[str, Any]], point: ResumePoint) -> dict[str, Any]:
     """Merge the states of a shard's dataloaders. Raises KeyError unless they have all of its readers."""
     merged = {key: value for state in states for key, value in state.items()}
-    if len(readers_in(merged)) * point.saved_replicas < merged["world_size"]:
+    if len(readers_in(merged)) * point.saved_replicas < world_size_in(merged):
         raise KeyError(RANK)
     return merged
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config
+from monarch_titan.checkpoints.folder.files import is_borrowed
 from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
@@ -30,11 +31,13 @@ def find_run(path: Path) -> RunFolder:
 
 
 def own_step(folder: RunFolder, step: int | None) -> ResumePoint:
-    """Return a step of a run, by default the newest. Raises ConfigError if another run has saved it."""
+    """Return a step of a run, by default the newest. Raises ConfigError if another run or TorchTitan saved it."""
     saved = SavedRun(folder)
     saved.open()
     if (point := saved.choose(step)).step:
         saved.require_usable(point)
+    if point.step_dir is not None and is_borrowed(point.step_dir):
+        raise ConfigError(f"{folder.path} must have a checkpoint of its own, got only TorchTitan's step {point.step}.")
     return point
 
 
@@ -53,9 +56,10 @@ def look(
             saved.require_usable(point)
         except ConfigError as error:
             point = dataclasses.replace(point, notes=[f"train refuses this, because {error.message.rstrip('.')}"])
-    if point.step or not url:
+    if (point.step and point.plain is None) or not url:
         yield point
         return
+    here = point
     with tempfile.TemporaryDirectory(prefix="monarch-titan-") as temporary:
         try:
             saved = SavedRun(RunFolder(Path(temporary)), Bucket(url).with_timeout(BUCKET_PROBE_SECONDS))
@@ -63,4 +67,4 @@ def look(
             point = choose(saved)
         except ConfigError as error:
             point = ResumePoint(notes=[f"this is checked as a new run, because {error.message.rstrip('.')}"])
-        yield point
+        yield point if point.step or here.plain is None else here

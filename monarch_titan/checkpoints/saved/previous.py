@@ -12,6 +12,7 @@ from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import SKIP_DATA
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved.look import find_run, look
+from monarch_titan.checkpoints.saved.plain import or_plain
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.options.given import SourcedValue, leaves
 from monarch_titan.titan import installed, names
@@ -37,10 +38,14 @@ def choose(config: MonarchTrainer.Config, saved: SavedRun) -> ResumePoint:
     options = installed.titan_options(config)
     if not options.checkpoints:
         return NEW_RUN
-    point = saved.choose(None if options.load_step == -1 else options.load_step)
+
+    def of_step(step: int | None) -> ResumePoint:
+        return or_plain(config, saved, saved.choose(step), step)
+
+    point = of_step(None if options.load_step == -1 else options.load_step)
     skip = config.monarch.skip_data
     if skip and point.step != skip[0] and point.options.get(SKIP_DATA) != skip:  # it has not skipped the data yet
-        return saved.choose(skip[0])
+        return of_step(skip[0])
     return point
 
 

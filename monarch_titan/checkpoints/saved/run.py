@@ -267,12 +267,13 @@ class SavedRun:
             keep: ``checkpoint.keep_latest_k``.
             changed: whether it trains with other options than those of ``point``.
         """
-        self._write_to_bucket(lambda remote: remote.claim(self.history), required=not point.step)
+        is_first = not point.step or point.plain is not None
+        self._write_to_bucket(lambda remote: remote.claim(self.history), required=is_first)
         try:
             point = self._resume_from(point, replicas, self.start, keep, changed=changed)
         except OSError as error:
             raise self._refusal("be writable", f"{error.strerror or error}.") from error
-        self._write_to_bucket(RunBucket.publish, required=not point.step)
+        self._write_to_bucket(RunBucket.publish, required=is_first)
         return dataclasses.replace(point, notes=[*point.notes, *self._retention_notes(point.step)])
 
     def return_to(self, point: ResumePoint, replicas: Collection[int]) -> ResumePoint:

@@ -102,6 +102,15 @@ def check_resumed(config: TrainerConfig, step: Path) -> None:
         raise ConfigError(f"the model must {rule}, got {installed.titan_options(config).model_name}: {remedy}.")
 
 
+def check_plain(config: TrainerConfig, step: Path) -> None:
+    """Raise ConfigError if a step that TorchTitan has saved holds a different model."""
+    check_routing(config, step)
+    if difference := _difference(config, str(step), in_hf=False):
+        rule = f"be that of the checkpoint to resume, {str(step)!r}, where {difference}"
+        remedy = "use another dump_folder to start a new run"
+        raise ConfigError(f"the model must {rule}, got {installed.titan_options(config).model_name}: {remedy}.")
+
+
 def _require_same_changes(config: TrainerConfig, options: Mapping[str, Any], step: Path) -> None:
     """Raise ConfigError for two mismatches that loading the checkpoint would not notice.
 

@@ -37,7 +37,7 @@ from monarch_titan.snapshots.snapshot import Snapshot, identity, is_plain
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.checkpoints.files import Activity, Saver, Shares, discard
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
-from monarch_titan.training.checkpoints.save import CapturedState, Sharing, Tensors
+from monarch_titan.training.checkpoints.save import REPLICA, CapturedState, Sharing, Tensors
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
 from monarch_titan.training.replica_data import ReplicaData
@@ -51,9 +51,6 @@ MIN_FREE_BYTES = 2**16
 """A disk with fewer free bytes counts as full. File systems rarely report exactly zero."""
 
 POLL_SECONDS = 0.5
-
-REPLICA = "replica"
-"""The key of our parts of the state, next to TorchTitan's "train_state", "optimizer" and others."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

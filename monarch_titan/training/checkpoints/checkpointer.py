@@ -53,11 +53,11 @@ from monarch_titan.titan.contract import Exporter
 from monarch_titan.titan.local_text import data_layout
 from monarch_titan.titan.optimizers import ChangedOptions
 from monarch_titan.training.callbacks import CALLBACKS
-from monarch_titan.training.checkpoints.background import REPLICA, BackgroundSaves, Saved, failure_reason
+from monarch_titan.training.checkpoints.background import BackgroundSaves, Saved, failure_reason
 from monarch_titan.training.checkpoints.files import discard
 from monarch_titan.training.checkpoints.final_model import save_once
 from monarch_titan.training.checkpoints.rank_values import DATALOADER, RankValues
-from monarch_titan.training.checkpoints.save import CapturedState, Tensors
+from monarch_titan.training.checkpoints.save import REPLICA, CapturedState, Tensors
 from monarch_titan.training.checkpoints.verification import verify_checkpoint
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext

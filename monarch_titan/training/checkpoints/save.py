@@ -27,9 +27,18 @@ from monarch_titan.checkpoints.folder.files import manifest_path
 from monarch_titan.runtime import shared_files
 from monarch_titan.snapshots.snapshot import identity, is_plain
 from monarch_titan.training.checkpoints.files import File, Item, Shares
-from monarch_titan.training.checkpoints.rank_values import DATALOADER, RankPlan, hash_of, index_in_state, separate
+from monarch_titan.training.checkpoints.rank_values import (
+    DATALOADER,
+    OF_RANKS,
+    RankPlan,
+    hash_of,
+    index_in_state,
+    separate,
+)
 
 # The keys that the controller reads to reshard the data.
+REPLICA = "replica"
+"""The key of our parts of the state, next to TorchTitan's "train_state", "optimizer" and others."""
 COMMITTED = "replica.batches.counts"
 """The batches of each shard in the global parameters."""
 TRAINED = "replica.trained"
@@ -191,3 +200,8 @@ def write(
     finally:
         state.items.clear()  # TorchTitan rarely collects garbage, and they refer to the snapshot
     return writer.files
+
+
+def is_of_torchtitan(key: str) -> bool:
+    """Return whether TorchTitan's own checkpointer would have saved an entry too."""
+    return key.partition(".")[0] not in (REPLICA, OF_RANKS)

@@ -66,9 +66,13 @@ class NumberedBatches(BaseDataLoader):
         """Batches in each shard, unless they are infinite."""
         bad: list[list[int]] = field(default_factory=list)
         """Shard, first and last number of the batches that give a huge loss and huge gradients."""
+        names_reader: bool = False
+        """Whether the state has the keys of TorchTitan's dataloaders."""
 
-    def __init__(self, config, *, dp_rank, **_):
+    def __init__(self, config, *, dp_rank, dp_world_size, **_):
         self._config = config
+        self._key = f"dp_rank_{dp_rank}" if config.names_reader else "next"
+        self._constants = {"world_size": dp_world_size} if config.names_reader else {}
         self._shard = dp_rank
         self._next = 0
 
@@ -82,10 +86,10 @@ class NumberedBatches(BaseDataLoader):
             yield {"input": tokens, "scale": torch.tensor(BAD_SCALE if is_bad else 1.0)}, labels
 
     def state_dict(self):
-        return {"next": self._next}
+        return {self._key: self._next, **self._constants}
 
     def load_state_dict(self, state):
-        self._next = state["next"]
+        self._next = state[self._key]
 
 
 def unchanged(model, **_):

@@ -1,0 +1,211 @@
+"""Resumes from a step that TorchTitan has saved, whose files never change.
+
+Each replica gets a small step of ours that refers to those files, with the manifests and the data positions of all
+shards. So loading it, healing beside it and restarting from it need no code of their own. The start removes these
+*borrowed* steps at its end, and the next start chooses anew.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import shutil
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan import titan
+from monarch_titan.checkpoints.folder.choice import ResumePoint, move_aside, newest, steps_in
+from monarch_titan.checkpoints.folder.files import (
+    BORROWED,
+    RankManifest,
+    is_borrowed,
+    is_half_written,
+    is_model,
+    step_folder,
+    write_positions,
+)
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.resume.data_layout import is_local_text, process_states
+from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.runtime import shared_files
+from monarch_titan.runtime.files import link_folder, write_atomically
+from monarch_titan.titan import installed
+from monarch_titan.titan.installed import option_name
+from monarch_titan.titan.plain_step import StepEntries
+from monarch_titan.titan.reader_keys import of_reader, readers_in, world_size_in
+from monarch_titan.training.checkpoints.rank_values import DATALOADER
+from monarch_titan.training.checkpoints.save import REPLICA, is_of_torchtitan
+from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.rank_layout import RankLayout
+from monarch_titan.training.state.server import MANAGER
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class CheckedStep:
+    """A step of TorchTitan's that a configuration can resume from."""
+
+    entries: StepEntries
+    loaders: dict[str, Any]
+    """The merged state of its dataloaders; empty if the data begins anew."""
+    batches: int
+    """The batches that each of its readers has drawn."""
+    readers: list[dict[str, Any]] | None
+    """As in ``ResumePoint``."""
+    notes: list[str]
+
+
+def check_step(config: MonarchTrainer.Config, folder: Path) -> CheckedStep:
+    """Check that a configuration can resume from a step of TorchTitan's. Raises ConfigError."""
+    options = installed.titan_options(config)
+    entries = StepEntries(folder)
+    remedy = f"name an earlier step in {option_name('checkpoint.load_step')}"
+    rule = "have a whole checkpoint of TorchTitan as its newest, or none"
+    if is_model(folder):
+        weights = f"or begin a new run from these weights with {option_name('checkpoint.initial_load_path')}"
+        raise ConfigError.must("dump_folder", rule, f"{str(folder)!r}, which has only weights: {remedy}, {weights}")
+    try:
+        problem = f"{name} is missing or cut short" if (name := entries.short_file()) else ""
+        loaders = entries.state(DATALOADER) if options.loads_data_position and not problem else {}
+        tokens = 0 if problem else int(entries.state("train_state").get("ntokens_seen", 0))
+    except (ConfigError, shared_files.Unreadable):
+        raise
+    except Exception as error:  # a damaged file can raise any type of error
+        raise ConfigError.must("dump_folder", rule, f"{str(folder)!r}, where {one_line(error)}: {remedy}") from error
+    if problem:
+        raise ConfigError.must("dump_folder", rule, f"{str(folder)!r}, where {problem}: {remedy}")
+    titan.check_plain(config, folder)
+    readers = _resharded_readers(config, folder, loaders)
+    tokens *= options.cp  # a rank counts its part of each sequence
+    batch_tokens = options.microbatch_tokens if options.is_language_model else 0
+    notes = [f"TorchTitan has saved {folder}: it is never changed, and must stay until this run has a checkpoint"]
+    notes += _batch_notes(config, tokens * world_size_in(loaders) // entries.step)
+    notes += ["the data is divided among other ranks; reading resumes where it was"] if readers is not None else []
+    if config.monarch.data_shards > 1 and config.fault_tolerance.semi_sync_method != "none":
+        method = 'fault_tolerance.semi_sync_method = "none"'
+        notes.append(f"the replicas now train apart between outer steps; to keep the loss curve, set {method}")
+    batches = max(1, tokens // batch_tokens if batch_tokens else entries.step)
+    return CheckedStep(entries=entries, loaders=loaders, batches=batches, readers=readers, notes=notes)
+
+
+def plain_notes(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
+    """Check a point for a command that starts no run, if TorchTitan has saved it. Returns notes. Raises ConfigError."""
+    return check_step(config, point.plain).notes if point.step and point.plain is not None else []
+
+
+def _resharded_readers(
+    config: MonarchTrainer.Config, folder: Path, loaders: dict[str, Any]
+) -> list[dict[str, Any]] | None:
+    """Return ``ResumePoint.readers``. Raises ConfigError if the positions are for other readers, and stay theirs."""
+    options = installed.titan_options(config)
+    shards = config.monarch.data_shards
+    now = shards * options.dp_ranks
+    if not (found := len(readers_in(loaders))):  # as under torchrun, all ranks load the one saved state
+        return None
+    before = world_size_in(loaders)
+    if is_local_text(config) and found == before:
+        states = process_states(loaders)
+        is_same = before == now and len(states) == now * max(1, options.data.loader.num_workers)
+        return None if is_same else states
+    if found == before == now:
+        return None
+    exclude = option_name("checkpoint.exclude_from_loading")
+    replicas = "monarch.num_replicas" if shards == config.monarch.num_replicas else "monarch.max_replicas"
+    anew = f"read the data from its beginning with {exclude} = ['dataloader']"
+    if found < before:
+        remedy = f"use monarch-titan branch or export --for-torchtitan, or {anew}"
+        raise ConfigError(f"{folder} must have the data positions of all {before} ranks, got {found}: {remedy}.")
+    raise ConfigError(
+        f"{replicas} times the data-parallel ranks of a replica must be {before}, as when TorchTitan saved {folder}, "
+        f"got {shards} x {options.dp_ranks}: the data positions are those of {before} ranks. Either change these or "
+        f"monarch.procs_per_host, or {anew}.",
+        related=[replicas, "monarch.procs_per_host", exclude],
+    )
+
+
+def _batch_notes(config: MonarchTrainer.Config, before: int) -> list[str]:
+    """Return a note unless a step has as many tokens as ``before``, which is 0 if that is not known."""
+    options = installed.titan_options(config)
+    if not options.is_language_model:
+        return []
+    replicas = config.monarch.num_replicas
+    now = replicas * options.step_batch * options.seq_len
+    option = option_name("training.global_batch_size")
+    if before == now:
+        return []
+    if not before:
+        return [f"a step has {now:,} tokens in all replicas, because {option} is that of one: compare that with before"]
+    change = f"a step had {before:,} tokens on average, and now has {now:,}"
+    return [f"{change}: {option} is that of one replica, which needs {before // replicas:,} tokens to keep the number"]
+
+
+def borrow(config: MonarchTrainer.Config, run: RunFolder, point: ResumePoint) -> ResumePoint:
+    """Give each replica its folder of TorchTitan's step, and return the point with these. Raises ConfigError."""
+    assert point.plain is not None
+    step = check_step(config, point.plain)
+    # A start prefers a checkpoint with more outer steps to one within a window, so their count must not go back.
+    earlier = [each for each in run.steps() if each < point.step]
+    outer_step = newest(run.all_checkpoints(), earlier[-1]).outer_step if earlier else 0
+    step_dirs = {replica: run.step_dir(replica, point.step) for replica in range(config.monarch.num_replicas)}
+    try:
+        with tempfile.TemporaryDirectory(prefix=".borrowed-", dir=run.path) as staging:
+            folder = Path(staging, "step")
+            folder.mkdir()
+            _write(config, step, outer_step, folder)
+            for step_dir in step_dirs.values():
+                step_dir.parent.mkdir(parents=True, exist_ok=True)
+                if shared_files.exists(step_dir) and not is_half_written(step_dir):  # damaged, or it had been chosen
+                    move_aside([step_dir])
+                link_folder(folder, step_dir)
+    except OSError as error:
+        raise ConfigError.must("dump_folder", "be writable", f"{str(run.path)!r}: {error.strerror or error}") from error
+    return dataclasses.replace(
+        point,
+        outer_step=outer_step,
+        replicas=list(step_dirs),
+        step_dirs=step_dirs,
+        saved_replicas=config.monarch.data_shards,
+        saved_ranks=config.monarch.ranks_per_replica,
+        readers=step.readers,
+        notes=[*point.notes, *step.notes],
+    )
+
+
+def _write(config: MonarchTrainer.Config, step: CheckedStep, outer_step: int, folder: Path) -> None:
+    """Write a borrowed step, as if each replica had saved it with all shards at TorchTitan's positions."""
+    shards = config.monarch.data_shards
+    layout = RankLayout.of(installed.titan_options(config))
+    consumed = CommittedBatches(shards, replica=0)
+    consumed.counts = [step.batches] * shards
+    own = {"batches": consumed.state_dict(), MANAGER: {"step": outer_step, "batches_committed": 0}}
+    write_atomically(folder / BORROWED, str(step.entries.folder))
+    common = step.entries.describe(folder, is_of_torchtitan, {REPLICA: own}, place=str)
+    for rank, reader in enumerate(layout.readers()):
+        has_positions = step.loaders and step.readers is None
+        positions = {
+            shard: {step.batches: of_reader(step.loaders, shard * layout.dp + reader)}
+            for shard in range(shards if has_positions else 0)
+        }
+        manifest = RankManifest(
+            rank=rank,
+            ranks=config.monarch.ranks_per_replica,
+            replicas=shards,
+            outer_step=outer_step,
+            state=BORROWED if config.fault_tolerance.enable else "",
+            batches=step.batches,
+        )
+        manifest.with_files(folder, [write_positions(folder, rank, positions), *(() if rank else common)]).write(folder)
+
+
+def remove_borrowed(run: RunFolder) -> None:
+    """Remove the borrowed steps of a start that has ended."""
+    for checkpoints in run.all_checkpoints():
+        for step_dir in filter(is_borrowed, (step_folder(checkpoints, step) for step in steps_in(checkpoints))):
+            shutil.rmtree(step_dir, ignore_errors=True)
+            with contextlib.suppress(OSError):  # unless they have other files
+                checkpoints.rmdir()
+                checkpoints.parent.rmdir()

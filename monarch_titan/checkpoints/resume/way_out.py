@@ -1,0 +1,91 @@
+"""Turns a step of ours into one from which TorchTitan resumes without this package.
+
+One replica's folder has the whole model and optimizer, but the data position of only its own shard. The new step has
+hard links to that replica's files, and the positions of all shards.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from monarch_titan import versions
+from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
+from monarch_titan.checkpoints.resume.data_layout import loader_states
+from monarch_titan.checkpoints.saved.run import SavedRun
+from monarch_titan.errors import ConfigError
+from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
+from monarch_titan.titan.changed_defaults import ROUTING, TOKENIZATION, run_defaults
+from monarch_titan.titan.checkpoint_reader import written_by
+from monarch_titan.titan.installed import option_name
+from monarch_titan.titan.plain_step import StepEntries
+from monarch_titan.titan.reader_keys import readers_in, world_size_in
+from monarch_titan.training.checkpoints.rank_values import DATALOADER
+from monarch_titan.training.checkpoints.save import LOADER, is_of_torchtitan
+
+
+def hand_over(saved: SavedRun, point: ResumePoint, checkpoint: Path, target: Path) -> list[str]:
+    """Write a replica's verified ``checkpoint`` to a new or empty folder. Returns notes. Raises ConfigError."""
+    first = [replica for replica, step_dir in point.step_dirs.items() if step_dir == checkpoint]
+    point = dataclasses.replace(point, replicas=[*first, *(each for each in point.replicas if each not in first)])
+    try:
+        loaders = loader_states(saved, point)
+    except KeyError:
+        loaders = {}
+
+    def keeps(key: str) -> bool:
+        return is_of_torchtitan(key) and not key.startswith(LOADER)
+
+    entries = StepEntries(checkpoint)
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=".export-", dir=target.parent) as staging:
+            folder = Path(staging, "step")
+            folder.mkdir()
+
+            def link(file: Path) -> str:
+                link_or_copy(file, folder / file.name)
+                return file.name
+
+            entries.describe(folder, keeps, {DATALOADER: loaders} if loaders else {}, link)
+            sync_paths(folder)
+            folder.rename(target)
+        sync_paths(target.parent)
+        if target.parent == saved.folder.plain_checkpoints:
+            write_atomically(saved.folder.handed_over, str(point.step))
+    except OSError as error:
+        raise ConfigError(f"{checkpoint} cannot be exported to {target}: {error.strerror or error}.") from error
+    notes = [*_data_notes(point, loaders), *_model_notes(point, entries.keys())]
+    if later := [step for step in steps_in(target.parent) if step > point.step]:
+        load_step = f"{option_name('checkpoint.load_step')} = {point.step}"
+        notes.append(f"TorchTitan would resume from its own step-{max(later)}, unless you set {load_step}")
+    return notes
+
+
+def _data_notes(point: ResumePoint, loaders: dict[str, Any]) -> Iterator[str]:
+    anew = f"set {option_name('checkpoint.exclude_from_loading')} = ['dataloader'], and the data begins anew"
+    readers = world_size_in(loaders)
+    if not loaders or len(readers_in(loaders)) < readers:
+        yield f"the checkpoint lacks the position of a data shard: {anew}"
+    elif point.options.get("dataloader.dataset") == "local_text":
+        yield f"TorchTitan alone cannot read local_text: with another dataset, {anew}"
+    elif readers:
+        yield f"the data continues with {readers} data-parallel rank{'s' if readers > 1 else ''}; with others, {anew}"
+    elif point.saved_replicas > 1:
+        yield "the dataloader's state names no rank, so all ranks continue at the position of one of them"
+
+
+def _model_notes(point: ResumePoint, keys: list[str]) -> Iterator[str]:
+    """Name what this package has changed, and TorchTitan alone would do differently."""
+    defaults = run_defaults(point)
+    assert defaults is not None
+    if defaults.value(TOKENIZATION) != TOKENIZATION.old:
+        yield f"TorchTitan may add other special tokens to a text than {TOKENIZATION.option} = 'transformers' has"
+    has_experts = any(".router." in key for key in keys)
+    if has_experts and defaults.value(ROUTING) == ROUTING.new and written_by(point.options) == 3:
+        yield f"TorchTitan 0.3 routes otherwise than {ROUTING.option} = 'transformers': give its model those routers"
+    if written_by(point.options) != versions.torchtitan():
+        yield f"the step is for TorchTitan 0.{written_by(point.options)}, which has written it"
