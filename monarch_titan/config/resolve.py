@@ -52,7 +52,7 @@ def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *,
         loading = installed.checkpoint_format(config).options
         loading.initial_load_path = str(previous.plain)
         loading.initial_load_model_only = True
-        loading.initial_load_in_hf = loading.initial_load_in_hf_quantized = False
+        notes.append(f"the initial weights are those of TorchTitan's seed checkpoint, {previous.plain}")
     notes += complete(config, NEW_RUN if previous.plain else previous)
     if not torchrun:
         fit_to_replica(config)

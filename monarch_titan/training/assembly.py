@@ -161,6 +161,7 @@ def _peer_sync(
             guard,
             frozen,
             has_user_code=has_user_code,
+            seed=installed.titan_options(config).seed or 0,
         )
     return OuterSync(
         manager,

@@ -79,8 +79,9 @@ def _reseed(replica: int, step: int) -> None:
 
 
 @contextlib.contextmanager
-def seeded(seed: int) -> Generator[None]:
-    """Make torch draw the numbers of a seed, and then go on with those that it would have drawn."""
+def seeded(run_seed: int, step: int) -> Generator[None]:
+    """Make torch draw numbers that are the same in all replicas, and then go on with those that it would have drawn."""
+    seed = xxhash.xxh3_64_intdigest(f"{run_seed} {step}".encode())
     accelerator = upstream.accelerator()
     devices = [] if accelerator is None else [torch.accelerator.current_device_index()]
     with torch.random.fork_rng(devices, device_type=accelerator or "cuda"):

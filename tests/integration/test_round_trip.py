@@ -104,7 +104,7 @@ def test_synchronous_replicas_keep_the_batches_and_the_loss_curve(projects, tmp_
     ours = largest_difference(tmp_path, project.whole)
     layouts = largest_difference(project.other_layout(), project.whole)
     print(f"largest difference of the losses from torchrun's: {ours:.2g}; between two layouts: {layouts:.2g}")
-    assert ours <= max(3 * layouts, 1e-5), "both are roundings that have grown for 40 steps"
+    assert ours <= max(layouts, 1e-5), "a float32 near a loss of 3 has steps of 2e-7"
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -112,8 +112,7 @@ def test_synchronous_replicas_keep_the_batches_and_the_loss_curve(projects, tmp_
 def test_kill_in_a_synchronous_replica_changes_no_batch(projects, tmp_path, family):
     project = projects(family)
     assert project.round_trip(tmp_path, SYNCHRONOUS, KILL, NO_COPIES).events(ReplicaFailed)
-    print(f"largest difference of the losses: {(difference := largest_difference(tmp_path, project.whole)):.2g}")
-    assert difference < (1e-4 if family == "llama3" else 0.05)
+    assert largest_difference(tmp_path, project.whole) < (1e-4 if family == "llama3" else 1e-2)
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -122,7 +121,7 @@ def test_replica_that_loses_its_first_window_of_diloco_loses_and_repeats_no_samp
     run = project.round_trip(tmp_path, "fault_tolerance.sync_steps=10", KILL, NO_COPIES)
     assert run.events(ReplicaFailed)
     processes = [rows for rows in rows_in(tmp_path) if rows[-1][0] >= 40]  # the others' window was lost with them
-    for reader in ([batch for step, batch, _ in rows if step > 20] for rows in rows_in(project.whole)):
-        read = [batch for rows in processes for _, batch, _ in rows if batch in reader]
-        assert len(read) >= 30 and read == reader[: len(read)]
-    assert len({batch for rows in processes for _, batch, _ in rows}) == sum(map(len, processes))
+    readers = [[batch for step, batch, _ in rows if step > 20] for rows in rows_in(project.whole)]
+    trained = [[batch for rows in processes for _, batch, _ in rows if batch in reader] for reader in readers]
+    assert trained == [reader[: len(batches)] for reader, batches in zip(readers, trained, strict=True)]
+    assert sum(map(len, trained)) == sum(map(len, processes)) >= 4 * 30

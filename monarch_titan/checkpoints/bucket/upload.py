@@ -101,8 +101,6 @@ class _LocalSteps:
         is_new = step > self._history.starts[-1].step
 
         def own_manifests(checkpoint: Path) -> list[RankManifest]:
-            if is_borrowed(checkpoint):
-                raise CheckpointCorrupt("its files are TorchTitan's")
             manifests = verified(checkpoint, read=False)
             if is_new and manifests[0].start != self._start:
                 raise CheckpointCorrupt("this start has passed over it")
@@ -112,7 +110,8 @@ class _LocalSteps:
         parts = {}
         for replica, checkpoint in point.step_dirs.items():
             with contextlib.suppress(CheckpointCorrupt, FileNotFoundError):  # it is being deleted
-                parts[replica] = _files(checkpoint)
+                if not is_borrowed(checkpoint):
+                    parts[replica] = _files(checkpoint)
         if not parts or (is_new and step == self._in_progress and len(parts) < point.saved_members):
             return None
         index = Index(parts=parts, outer_step=point.outer_step, within_window=point.within_window)

@@ -120,7 +120,7 @@ class RunFolder:
 
     @property
     def handed_over(self) -> Path:
-        """The number of the step that was last exported for TorchTitan."""
+        """The record of the last export for TorchTitan."""
         return self.path / "handed_over"
 
     @property

@@ -85,22 +85,16 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
     )
     if before == now:
         return point
-    if not is_local_text(config):
+    if not any(dataset.section == options.data.section for dataset, _ in local_sources(config)):
         reason = f"only the dataset local_text can reshard its data, not {options.data.name or 'this dataloader'}"
         raise _refusal(point, before, now, reason, "set them as they were")
     try:
-        readers = process_states(loader_states(saved, point))
+        readers = _readers(saved, point)
     except KeyError as error:
         remedy = "train as before until the next checkpoint"
         raise _refusal(point, before, now, "the checkpoint lacks the exact position of a shard", remedy) from error
     note = f"the data was divided among {before}, and now is among {now}; reading resumes where it was"
     return dataclasses.replace(point, readers=readers, notes=[*point.notes, note])
-
-
-def is_local_text(config: MonarchTrainer.Config) -> bool:
-    """Return whether the training data is ``local_text``, which alone can be resharded."""
-    section = installed.titan_options(config).data.section
-    return any(dataset.section == section for dataset, _ in local_sources(config))
 
 
 def _earlier_layout(saved: SavedRun, point: ResumePoint) -> RankLayout | None:
@@ -140,14 +134,16 @@ def _refusal(point: ResumePoint, before: _Processes, now: _Processes, reason: st
     )
 
 
-def process_states(loaders: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the state of ``local_text`` in each reading process: worker 0 of all ranks, then worker 1, and so on.
+def _readers(saved: SavedRun, point: ResumePoint) -> list[dict[str, Any]]:
+    """Return the dataset's state in each reading process: worker 0 of all ranks, then worker 1, and so on.
 
-    Args:
-        loaders: the merged states of the dataloaders.
+    Raises KeyError if a state is unknown.
     """
-    ranks = world_size_in(loaders) or 1
-    by_rank = {rank: upstream.dataset_states(pickle.loads(loaders[f"{RANK}{rank}"])) for rank in readers_in(loaders)}
+    loaders = loader_states(saved, point)
+    ranks = loaders.pop("world_size", 1)
+    by_rank = {
+        int(key.removeprefix(RANK)): upstream.dataset_states(pickle.loads(each)) for key, each in loaders.items()
+    }
     workers = max(map(len, by_rank.values()), default=1)
     return [by_rank[rank][worker] if rank in by_rank else {} for worker in range(workers) for rank in range(ranks)]
 

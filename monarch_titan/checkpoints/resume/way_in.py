@@ -19,15 +19,16 @@ from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint, move_aside, newest, steps_in
 from monarch_titan.checkpoints.folder.files import (
     BORROWED,
+    DATA_LAYOUT,
     RankManifest,
     is_borrowed,
     is_half_written,
     is_model,
+    read_options,
     step_folder,
     write_positions,
 )
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.resume.data_layout import is_local_text, process_states
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_folder, write_atomically
@@ -54,8 +55,6 @@ class CheckedStep:
     """The merged state of its dataloaders; empty if the data begins anew."""
     batches: int
     """The batches that each of its readers has drawn."""
-    readers: list[dict[str, Any]] | None
-    """As in ``ResumePoint``."""
     notes: list[str]
 
 
@@ -79,17 +78,16 @@ def check_step(config: MonarchTrainer.Config, folder: Path) -> CheckedStep:
     if problem:
         raise ConfigError.must("dump_folder", rule, f"{str(folder)!r}, where {problem}: {remedy}")
     titan.check_plain(config, folder)
-    readers = _resharded_readers(config, folder, loaders)
+    _require_same_readers(config, folder, loaders)
     tokens *= options.cp  # a rank counts its part of each sequence
     batch_tokens = options.microbatch_tokens if options.is_language_model else 0
     notes = [f"TorchTitan has saved {folder}: it is never changed, and must stay until this run has a checkpoint"]
     notes += _batch_notes(config, tokens * world_size_in(loaders) // entries.step)
-    notes += ["the data is divided among other ranks; reading resumes where it was"] if readers is not None else []
     if config.monarch.data_shards > 1 and config.fault_tolerance.semi_sync_method != "none":
         method = 'fault_tolerance.semi_sync_method = "none"'
         notes.append(f"the replicas now train apart between outer steps; to keep the loss curve, set {method}")
     batches = max(1, tokens // batch_tokens if batch_tokens else entries.step)
-    return CheckedStep(entries=entries, loaders=loaders, batches=batches, readers=readers, notes=notes)
+    return CheckedStep(entries=entries, loaders=loaders, batches=batches, notes=notes)
 
 
 def plain_notes(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
@@ -97,34 +95,26 @@ def plain_notes(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
     return check_step(config, point.plain).notes if point.step and point.plain is not None else []
 
 
-def _resharded_readers(
-    config: MonarchTrainer.Config, folder: Path, loaders: dict[str, Any]
-) -> list[dict[str, Any]] | None:
-    """Return ``ResumePoint.readers``. Raises ConfigError if the positions are for other readers, and stay theirs."""
+def _require_same_readers(config: MonarchTrainer.Config, folder: Path, loaders: dict[str, Any]) -> None:
+    """Raise ConfigError unless each data-parallel rank finds its position. All load a state that names no rank."""
     options = installed.titan_options(config)
     shards = config.monarch.data_shards
-    now = shards * options.dp_ranks
-    if not (found := len(readers_in(loaders))):  # as under torchrun, all ranks load the one saved state
-        return None
+    found = len(readers_in(loaders))
     before = world_size_in(loaders)
-    if is_local_text(config) and found == before:
-        states = process_states(loaders)
-        is_same = before == now and len(states) == now * max(1, options.data.loader.num_workers)
-        return None if is_same else states
-    if found == before == now:
-        return None
     exclude = option_name("checkpoint.exclude_from_loading")
-    replicas = "monarch.num_replicas" if shards == config.monarch.num_replicas else "monarch.max_replicas"
     anew = f"read the data from its beginning with {exclude} = ['dataloader']"
-    if found < before:
-        remedy = f"use monarch-titan branch or export --for-torchtitan, or {anew}"
-        raise ConfigError(f"{folder} must have the data positions of all {before} ranks, got {found}: {remedy}.")
-    raise ConfigError(
-        f"{replicas} times the data-parallel ranks of a replica must be {before}, as when TorchTitan saved {folder}, "
-        f"got {shards} x {options.dp_ranks}: the data positions are those of {before} ranks. Either change these or "
-        f"monarch.procs_per_host, or {anew}.",
-        related=[replicas, "monarch.procs_per_host", exclude],
-    )
+    lacks_own_state = not loaders and options.loads_data_position and options.data.name == "local_text"
+    if lacks_own_state or 0 < found < before or (found and read_options(folder).get(DATA_LAYOUT)):
+        remedy = f"resume the run that has saved it, or a branch of that, or {anew}"
+        raise ConfigError(f"{folder} must have the whole data position of each rank, got only a part: {remedy}.")
+    if found not in (0, shards * options.dp_ranks):
+        replicas = "monarch.num_replicas" if shards == config.monarch.num_replicas else "monarch.max_replicas"
+        raise ConfigError(
+            f"{replicas} times the data-parallel ranks of a replica must be {before}, as when TorchTitan saved "
+            f"{folder}, got {shards} x {options.dp_ranks}: the data positions are those of {before} ranks. Either "
+            f"change these or monarch.procs_per_host, or {anew}.",
+            related=[replicas, "monarch.procs_per_host", exclude],
+        )
 
 
 def _batch_notes(config: MonarchTrainer.Config, before: int) -> list[str]:
@@ -170,7 +160,6 @@ def borrow(config: MonarchTrainer.Config, run: RunFolder, point: ResumePoint) ->
         step_dirs=step_dirs,
         saved_replicas=config.monarch.data_shards,
         saved_ranks=config.monarch.ranks_per_replica,
-        readers=step.readers,
         notes=[*point.notes, *step.notes],
     )
 
@@ -185,10 +174,9 @@ def _write(config: MonarchTrainer.Config, step: CheckedStep, outer_step: int, fo
     write_atomically(folder / BORROWED, str(step.entries.folder))
     common = step.entries.describe(folder, is_of_torchtitan, {REPLICA: own}, place=str)
     for rank, reader in enumerate(layout.readers()):
-        has_positions = step.loaders and step.readers is None
         positions = {
             shard: {step.batches: of_reader(step.loaders, shard * layout.dp + reader)}
-            for shard in range(shards if has_positions else 0)
+            for shard in range(shards if step.loaders else 0)
         }
         manifest = RankManifest(
             rank=rank,

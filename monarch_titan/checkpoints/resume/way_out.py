@@ -15,9 +15,10 @@ from typing import Any
 from monarch_titan import versions
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
 from monarch_titan.checkpoints.resume.data_layout import loader_states
+from monarch_titan.checkpoints.saved.plain import note_handed_over
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
-from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
+from monarch_titan.runtime.files import link_or_copy, sync_paths
 from monarch_titan.titan.changed_defaults import ROUTING, TOKENIZATION, run_defaults
 from monarch_titan.titan.checkpoint_reader import written_by
 from monarch_titan.titan.installed import option_name
@@ -32,7 +33,8 @@ def hand_over(saved: SavedRun, point: ResumePoint, checkpoint: Path, target: Pat
     first = [replica for replica, step_dir in point.step_dirs.items() if step_dir == checkpoint]
     point = dataclasses.replace(point, replicas=[*first, *(each for each in point.replicas if each not in first)])
     try:
-        loaders = loader_states(saved, point)
+        # After resharding, positions count from those of the earlier readers, which only our data manifest has.
+        loaders = {} if point.data_layout else loader_states(saved, point)
     except KeyError:
         loaders = {}
 
@@ -47,15 +49,16 @@ def hand_over(saved: SavedRun, point: ResumePoint, checkpoint: Path, target: Pat
             folder.mkdir()
 
             def link(file: Path) -> str:
-                link_or_copy(file, folder / file.name)
-                return file.name
+                name = f"linked{file.name}"  # if TorchTitan saves this step again, it must not write through the link
+                link_or_copy(file, folder / name)
+                return name
 
             entries.describe(folder, keeps, {DATALOADER: loaders} if loaders else {}, link)
             sync_paths(folder)
             folder.rename(target)
         sync_paths(target.parent)
         if target.parent == saved.folder.plain_checkpoints:
-            write_atomically(saved.folder.handed_over, str(point.step))
+            note_handed_over(saved.folder, point.step)
     except OSError as error:
         raise ConfigError(f"{checkpoint} cannot be exported to {target}: {error.strerror or error}.") from error
     notes = [*_data_notes(point, loaders), *_model_notes(point, entries.keys())]
@@ -68,10 +71,10 @@ def hand_over(saved: SavedRun, point: ResumePoint, checkpoint: Path, target: Pat
 def _data_notes(point: ResumePoint, loaders: dict[str, Any]) -> Iterator[str]:
     anew = f"set {option_name('checkpoint.exclude_from_loading')} = ['dataloader'], and the data begins anew"
     readers = world_size_in(loaders)
-    if not loaders or len(readers_in(loaders)) < readers:
-        yield f"the checkpoint lacks the position of a data shard: {anew}"
-    elif point.options.get("dataloader.dataset") == "local_text":
+    if point.options.get("dataloader.dataset") == "local_text":
         yield f"TorchTitan alone cannot read local_text: with another dataset, {anew}"
+    elif not loaders or len(readers_in(loaders)) < readers:
+        yield f"the checkpoint lacks the position of a data shard: {anew}"
     elif readers:
         yield f"the data continues with {readers} data-parallel rank{'s' if readers > 1 else ''}; with others, {anew}"
     elif point.saved_replicas > 1:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
 from monarch_titan.checkpoints.folder.files import is_model, step_folder, step_of
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime import shared_files
+from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
@@ -27,17 +30,28 @@ def or_plain(config: MonarchTrainer.Config, saved: SavedRun, own: ResumePoint, w
     newest = max(steps, default=-1)
     if own.step and (wanted is not None or newest <= own.step):
         return own
-    if own.step and shared_files.read_file(saved.folder.handed_over) != str(own.step).encode():
+    if own.step and not _continues(saved.folder, own.step, newest):
         load_step = installed.option_name("checkpoint.load_step")
         note = f"TorchTitan has saved the later {steps[newest]}: to resume from that, set {load_step} = {newest}"
         return replace(own, notes=[*own.notes, note])
     if wanted is None and not own.step and _has_unusable_steps(saved, own):
         return own
     folder = steps.get(newest if wanted is None else wanted)
-    if folder is not None and not (step_of(folder) and is_model(folder) and _names_initial_weights(config)):
+    if folder is not None and not (is_model(folder) and _names_initial_weights(config)):
         return ResumePoint(step=step_of(folder), plain=folder, ignored=own.ignored)
     initial = own if own.step else _whole_initial_state(config, own)
     return initial if wanted in (None, initial.step) else own
+
+
+def note_handed_over(run: RunFolder, step: int) -> None:
+    """Record that a step was exported to TorchTitan's folder, and the newest step that is there. Raises OSError."""
+    write_atomically(run.handed_over, f"{step} {max(steps_in(run.plain_checkpoints))}")
+
+
+def _continues(run: RunFolder, own: int, plain: int) -> bool:
+    """Return whether TorchTitan has saved its step ``plain`` since the run's step ``own`` was exported for it."""
+    match = re.fullmatch(rb"(\d+) (\d+)", shared_files.read_file(run.handed_over) or b"")
+    return match is not None and int(match[1]) == own and int(match[2]) < plain
 
 
 def _plain_steps(folder: Path) -> dict[int, Path]:

@@ -60,6 +60,7 @@ class GradientSync(PeerSync):
         frozen: Sequence[torch.Tensor] = (),
         *,
         has_user_code: bool = False,
+        seed: int = 0,
     ) -> None:
         super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
         self._device = parameters_of(model_parts)[0].device
@@ -76,7 +77,7 @@ class GradientSync(PeerSync):
         )
         self._is_only_replica = len(consumed.counts) == 1
         shared_parts = [] if self._is_only_replica else model_parts
-        self._update = SharedUpdate(shared_parts, self._device, has_user_code=has_user_code)
+        self._update = SharedUpdate(shared_parts, self._device, seed)
         self._loss: StepLoss | None = None
         """That of the step in progress, if it has data."""
         self._headroom = Headroom(self._device)

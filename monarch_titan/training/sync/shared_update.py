@@ -8,7 +8,7 @@ The synchronous mode demands weights that are equal bit for bit. So each input o
     the largest attention logits       their maximum
     small persistent float buffers     those of the first member, as in DistributedDataParallel
     sums over a replica's ranks        added in the order of the ranks; the gradient norm is one
-    torch's random numbers             seeded with the number of the step
+    torch's random numbers             seeded with the run's seed and the step
     weights, optimizer and schedule    equal before the update, by healing and by ``training.sync.comparison``
 """
 
@@ -34,26 +34,18 @@ class SharedUpdate:
     """Adds those inputs to one rank's sums, and gives them to its updates. Its methods are in the order of a step.
 
     Args:
-        has_user_code: only that draws random numbers in an update.
+        seed: that of the run.
     """
 
-    def __init__(self, model_parts: Sequence[torch.nn.Module], device: torch.device, *, has_user_code: bool) -> None:
+    def __init__(self, model_parts: Sequence[torch.nn.Module], device: torch.device, seed: int) -> None:
         self._device = device
-        self._has_user_code = has_user_code
+        self._seed = seed
         self._figures = StepFigures(model_parts)
-        shared = {id(buffer) for model in model_parts for buffer in persistent_buffers(model) if _is_small(buffer)}
-        self._buffer_names = [
-            (module, name)
-            for model in model_parts
-            for module in model.modules()
-            for name, buffer in module.named_buffers(recurse=False)
-            if id(buffer) in shared
-        ]
+        buffers = (local(buffer) for model in model_parts for buffer in persistent_buffers(model))
+        self._buffers = list(filter(_is_shared, buffers))
+        """A buffer that a model replaces is no longer shared, so the size of the sum stays the same in all members."""
         self._has_shared_buffers = False
         self._update = contextlib.ExitStack()
-
-    def _buffers(self) -> list[torch.Tensor]:
-        return [local(getattr(module, name)) for module, name in self._buffer_names]
 
     def begin_passes(self, *, healed: bool) -> None:
         """Begin a step. A peer's state may have come with the figures of that peer's passes."""
@@ -66,8 +58,8 @@ class SharedUpdate:
         terms = {}
         if counts := self._figures.counts():
             terms["counts of experts"] = self._flat(counts, is_sent=contributes)
-        if buffers := self._buffers():
-            terms["buffers"] = self._flat(buffers, is_sent=rank == 0)
+        if self._buffers:
+            terms["buffers"] = self._flat(self._buffers, is_sent=rank == 0)
         if maxima := self._figures.maxima():
             own = self._flat(maxima, is_sent=contributes)
             terms["maxima"] = torch.nn.functional.pad(own, (rank * len(own), (members - rank - 1) * len(own)))
@@ -82,15 +74,14 @@ class SharedUpdate:
         """Take the terms of a committed sum into the model, and share the rest until ``end_update``."""
         if counts := self._figures.counts():
             _fill(counts, total["counts of experts"])
-        if buffers := self._buffers():
-            _fill(buffers, total["buffers"])
+        if self._buffers:
+            _fill(self._buffers, total["buffers"])
         if maxima := self._figures.maxima():
             _fill(maxima, total["maxima"].view(-1, sum(map(len, maxima))).amax(0))
         self._has_shared_buffers = True
         if rank_count() > 2:  # two numbers have the same sum in either order
             self._update.enter_context(upstream.sums_in_rank_order())
-        if self._has_user_code:
-            self._update.enter_context(seeded(step))
+        self._update.enter_context(seeded(self._seed, step))
 
     def end_update(self) -> None:
         """End the step, with or without an update."""
@@ -101,14 +92,13 @@ class SharedUpdate:
         """Return hashes of the shared buffers, which are empty if this rank's last passes had no update."""
         if not self._has_shared_buffers:
             return BufferDigests()
-        return BufferDigests(digest(self._figures.biases()), digest(self._buffers()))
+        return BufferDigests(digest(self._figures.biases()), digest(self._buffers))
 
 
-def _is_small(buffer: torch.Tensor) -> bool:
-    """Return whether a buffer is small, and has numbers that float32 holds exactly."""
-    return (
-        buffer.dtype in (torch.float32, torch.bfloat16, torch.float16) and 0 < local(buffer).numel() <= LARGEST_BUFFER
-    )
+def _is_shared(buffer: torch.Tensor) -> bool:
+    """Return whether a buffer is small, can be written, and has numbers that float32 holds exactly."""
+    is_exact = buffer.dtype in (torch.float32, torch.bfloat16, torch.float16)
+    return is_exact and buffer.is_contiguous() and 0 < buffer.numel() <= LARGEST_BUFFER
 
 
 def _fill(tensors: list[torch.Tensor], flat: torch.Tensor) -> None:

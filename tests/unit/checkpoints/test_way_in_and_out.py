@@ -4,6 +4,7 @@ import pickle
 import shutil
 
 import pytest
+import torch.distributed.checkpoint as dcp
 
 from monarch_titan.checkpoints.folder.files import is_borrowed
 from monarch_titan.checkpoints.resume.way_in import check_step
@@ -143,7 +144,7 @@ def test_newest_step_that_torchrun_could_not_resume_is_refused_and_load_step_tak
         only_weights(plain, newest)
     else:
         shutil.copytree(plain, newest)
-        file = newest / ("__0_0.distcp" if fault == "cut" else ".metadata")
+        file = newest / ("linked__0_0.distcp" if fault == "cut" else ".metadata")
         file.write_bytes(file.read_bytes()[:-20])
     with pytest.raises(ConfigError, match=f"step-6.*{told}.*checkpoint.load_step"):
         run.train(*SAVING)
@@ -218,6 +219,8 @@ def test_run_beside_an_unrelated_later_step_goes_on_and_names_it(run, tmp_path_f
     run.train(*SAVING, SYNCHRONOUS, "training.steps=5")
     assert run.events(Resumed, "step") == [4] and "checkpoint.load_step = 6" in notes(run)
     assert export(run) == 0
+    run.train(*SAVING, SYNCHRONOUS, "training.steps=5")
+    assert run.events(Resumed, "step") == [5], "step 6 was there before the export"
     run.train(*SAVING, SYNCHRONOUS, "checkpoint.load_step=6")
     assert run.events(Resumed, "step") == [6]
 
@@ -231,7 +234,33 @@ def test_export_has_each_shards_own_position_and_nothing_of_ours(run, capsys):
     assert StepEntries(step).state("dataloader") == positions | {"world_size": 2} and positions["dp_rank_1"] < 8
     names = {key.partition(".")[0] for key in pickle.loads((step / ".metadata").read_bytes()).state_dict_metadata}
     assert names == {"embedding", "head", "gain", "usage", "optimizer", "lr_scheduler", "dataloader", "train_state"}
-    assert (step / "__0_share0.distcp").samefile(run.checkpoint(8) / "__0_share0.distcp")
+    assert (step / "linked__0_share0.distcp").samefile(run.checkpoint(8) / "__0_share0.distcp")
+
+
+def test_torchtitan_can_save_an_exported_step_again_without_changing_ours(run):
+    run.train(*SAVING, *WITHOUT_PEERS, "training.steps=4")
+    assert export(run) == 0
+    before = contents(run.checkpoint(4))
+    with pytest.warns(UserWarning):  # about the step that is there
+        dcp.save({"other": 1}, checkpoint_id=run.folder / "checkpoint/step-4", no_dist=True)
+    assert contents(run.checkpoint(4)) == before
+
+
+def test_positions_of_resharded_texts_are_not_passed_on_as_whole_ones(run, tmp_path_factory):
+    texts = tmp_path_factory.mktemp("texts") / "texts.jsonl"
+    texts.write_text("".join(f'{{"text": "document {number}"}}\n' for number in range(200)))
+    options = (
+        CHECKPOINTS,
+        "torchtitan.config=on_texts",
+        "dataloader.dataset=local_text",
+        f"dataloader.dataset_path={texts}",
+    )
+    run.train(*options, "training.steps=4")
+    run.train(*options, "monarch.num_replicas=3")
+    assert export(run) == 0
+    keep_only_plain_steps(run)
+    with pytest.raises(ConfigError, match="must have the whole data position of each rank"):
+        run.train(*options, "monarch.num_replicas=3", "training.steps=12")
 
 
 def test_export_says_what_torchtitan_cannot_continue(run, capsys):

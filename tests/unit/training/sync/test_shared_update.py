@@ -72,6 +72,21 @@ def test_counts_are_summed_logits_maximal_and_small_buffers_the_first_members(re
     assert trio.values("queue") == trio.values("memory") == [1, 2, 3]
 
 
+def test_buffer_that_is_expanded_or_grows_in_one_replica_stays_as_it_is(monkeypatch):
+    build = Model.__init__
+
+    def with_table(model):
+        build(model)
+        model.register_buffer("table", torch.arange(2.0).expand(2, 2))
+
+    monkeypatch.setattr(Model, "__init__", with_table)
+    monkeypatch.setattr(Model, "forward", lambda model, _: model.weight.sum())
+    trio = Trio()
+    trio.models[1].running_mean = torch.ones(5)
+    trio.until_update()
+    assert trio.models[1].running_mean.tolist() == [1] * 5 and trio.models[2].table.tolist() == [[0, 1]] * 2
+
+
 def test_member_without_data_adds_no_figures():
     trio = Trio()
     trio.until_update((FULL, FULL, NO_TOKENS))
@@ -110,7 +125,7 @@ def test_users_optimizer_draws_the_same_numbers_in_each_replica_and_other_ones_i
     def draws(own_seed):
         torch.manual_seed(own_seed)
         model, consumed = Model(), CommittedBatches(2, 0)
-        sync = GradientSync(Peers(1).managers[0], None, [model], shards(consumed), consumed, has_user_code=True)
+        sync = GradientSync(Peers(1).managers[0], None, [model], shards(consumed), consumed)
         in_updates = []
         for _ in range(2):
             model(1).backward()
