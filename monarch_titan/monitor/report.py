@@ -266,6 +266,8 @@ def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path) 
         console.print(Text(f"Its files are not in {run_dir}"), soft_wrap=True)
     elif summary.finished is None:
         console.print("No checkpoint is complete yet")
+    elif summary.resumed:
+        console.print(f"No checkpoint was saved after step {summary.resumed}, from which the run has resumed")
     else:
         console.print(
             "No checkpoint was saved, so the model is not kept (see checkpoint.enable and checkpoint.interval)"

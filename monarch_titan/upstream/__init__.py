@@ -25,6 +25,7 @@ from monarch_titan.upstream.devices import (
 )
 from monarch_titan.upstream.distributed import (
     CONTEXT_PARALLEL_BLOCK,
+    MOST_GATHERED,
     FsdpGroup,
     all_to_all_rows,
     changes_of,
@@ -86,6 +87,7 @@ __all__ = [
     "LOOPBACK_INTERFACE",
     "MONARCH_ENVIRONMENT",
     "MONARCH_POLL",
+    "MOST_GATHERED",
     "ORPHAN_TIMEOUT",
     "ROCM_FAULTS",
     "RUN_POLL_SECONDS",

@@ -264,7 +264,7 @@ def test_sections_are_validated_when_all_is_applied(write, order):
         ("training.dtype=fp8", 'training.dtype must be one of "bfloat16", "float32", got "fp8".'),
         (
             "monarch.scheduler=pbs",
-            'monarch.scheduler must be one of "local", "slurm", "ssh", "kubernetes", "skypilot"',
+            'monarch.scheduler must be one of "local", "slurm", "allocation", "ssh"',
         ),
         ("monarch.min_replicas=x", 'monarch.min_replicas must be an integer or "null", got "x".'),
         ("compile.enable=1", "compile.enable must be true or false, got 1."),

@@ -19,7 +19,6 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from monarch_titan import upstream
 from monarch_titan.titan.v3 import compat
-from monarch_titan.upstream.distributed import MOST_GATHERED
 
 
 def test_context_parallel_masks_come_in_blocks():
@@ -189,7 +188,7 @@ def test_sums_of_floats_are_gathered_in_this_thread_and_only_within_the_context(
 
     def results():
         norm = torch.nn.utils.get_total_norm([DTensor.from_local(torch.tensor([2.0]), mesh, [Shard(0)])])
-        tensors = [torch.tensor(1.0), torch.tensor(1.0), torch.tensor(1), torch.ones(MOST_GATHERED // 4 + 1)]
+        tensors = [torch.tensor(1.0), torch.tensor(1.0), torch.tensor(1), torch.ones(upstream.MOST_GATHERED // 4 + 1)]
         for tensor, operation in zip(tensors, ("SUM", "MAX", "SUM", "SUM"), strict=True):
             dist.all_reduce(tensor, op=getattr(dist.ReduceOp, operation), group=mesh.get_group())
         return [float(norm.full_tensor()), *(float(tensor.max()) for tensor in tensors)]
@@ -200,3 +199,29 @@ def test_sums_of_floats_are_gathered_in_this_thread_and_only_within_the_context(
             assert results() == [4, 4, 1, 1, 1]
             assert other_thread.submit(results).result() == [2, 1, 1, 1, 1]
         assert results() == [2, 1, 1, 1, 1]
+
+
+def test_changes_of_a_gradient_are_counted_but_not_under_a_public_name_or_through_its_data():
+    with compat.fake_world(0, 2, "partial_dtensor"):
+        sharded = DTensor.from_local(torch.ones(2), dist.init_device_mesh("cpu", (2,)), [Shard(0)])
+        for tensor in (torch.ones(2), sharded):
+            before = upstream.changes_of(tensor)
+            tensor.data.mul_(2)
+            assert upstream.changes_of(tensor) == before, "the checksums of training.sync.overlap can go"
+            tensor.mul_(2)
+            assert upstream.changes_of(tensor) > before and not hasattr(tensor, "version")
+
+
+def test_entries_of_a_checkpoint_get_their_nesting_back(tmp_path):
+    metadata = dcp.save({"a": {"b.c": 1, "d": [{"e": 2}]}}, checkpoint_id=tmp_path, no_dist=True)
+    assert upstream.nested({"a.b.c": 3, "a.d.0.e": 4}, metadata.planner_data) == {"a": {"b.c": 3, "d": [{"e": 4}]}}
+    assert not hasattr(dcp, "unflatten_state_dict")
+
+
+def test_lists_of_tensors_have_no_public_operators():
+    tensors = [torch.ones(2), torch.ones(1, dtype=torch.int32)]
+    upstream.copy_all(tensors, [torch.full((2,), 2.0), torch.full((1,), 3.0)])
+    assert [each.tolist() for each in tensors] == [[2, 2], [3]]
+    upstream.zero_all(tensors)
+    upstream.zero_all([])
+    assert not any(map(torch.any, tensors)) and not hasattr(torch, "foreach_copy_")
