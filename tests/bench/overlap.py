@@ -149,7 +149,7 @@ def measure(arguments: argparse.Namespace) -> None:
     tables.begin("TorchTitan's TorchFT trainer, float32", "step, s", "our step / this step")
     for name, kind in {"as it is": theirs.serial, "with a hook that does not block": theirs.overlapped}.items():
         ratio = fastest(ours.overlapped).step / fastest(kind).step
-        tables.row(name, spread([each.step for each in kind], 2), round(ratio, 2))
+        tables.row(name, spread([each.step for each in kind], 2), round(ratio, 3))
 
 
 def main() -> None:
