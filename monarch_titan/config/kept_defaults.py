@@ -52,11 +52,8 @@ def keep_defaults(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN
         default = change.new if given == change.unset else given
         if change is ROUTING and run is None:
             default = titan.first_routing(config)
-        value = (
-            run.value(change)
-            if run is not None and _applies(config, change, run)
-            else plain.get(change.option, default)
-        )
+        default_of_step = plain.get(change.option, default)
+        value = run.value(change) if run is not None and _applies(config, change, run) else default_of_step
         if value != given:
             set_value(config, change.option, value)
         if value == change.old != default:

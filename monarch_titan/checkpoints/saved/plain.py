@@ -34,7 +34,7 @@ def or_plain(config: MonarchTrainer.Config, saved: SavedRun, own: ResumePoint, w
         load_step = installed.option_name("checkpoint.load_step")
         note = f"TorchTitan has saved the later {steps[newest]}: to resume from that, set {load_step} = {newest}"
         return replace(own, notes=[*own.notes, note])
-    if wanted is None and not own.step and _has_unusable_steps(saved, own):
+    if not own.step and _has_unusable_steps(saved, own, wanted):
         return own
     folder = steps.get(newest if wanted is None else wanted)
     if folder is not None and not (is_model(folder) and _names_initial_weights(config)):
@@ -60,8 +60,10 @@ def _plain_steps(folder: Path) -> dict[int, Path]:
     return {step: path for step, path in folders.items() if shared_files.exists(path / ".metadata") or is_model(path)}
 
 
-def _has_unusable_steps(saved: SavedRun, own: ResumePoint) -> bool:
+def _has_unusable_steps(saved: SavedRun, own: ResumePoint, wanted: int | None) -> bool:
     """Return whether the start is about to be refused, because the run has saved steps and cannot load them."""
+    if wanted is not None:
+        return wanted in saved.folder.steps()  # an export of that step has the same damage, and no checksums
     try:
         saved.require_usable(own)
     except ConfigError:

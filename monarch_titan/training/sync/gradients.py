@@ -14,6 +14,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 
@@ -27,6 +28,7 @@ from monarch_titan.training.sync.base import NO_TOKENS, BufferDigests, PeerSync,
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.comparison import SharedState, StateDamaged
 from monarch_titan.training.sync.frozen import Frozen
+from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.headroom import Headroom
 from monarch_titan.training.sync.overlap import Overlap
 from monarch_titan.training.sync.quorum import ReplicaManager
@@ -41,6 +43,17 @@ class StepSuperseded(Exception):
 
 class NoGradients(Exception):
     """No replica had data for this step, or it was dropped. It is committed, and the optimizer must not take it."""
+
+
+class _Passes(NamedTuple):
+    """The result of one rank's forward and backward passes, besides the gradients."""
+
+    weight: torch.Tensor
+    contributes: bool
+    is_outdated: bool
+    checksum: int
+    """Of the weights."""
+    request: GlobalRequest
 
 
 class GradientSync(PeerSync):
@@ -126,8 +139,9 @@ class GradientSync(PeerSync):
         if fault := self._memory_fault():
             raise StateDamaged(fault)
         outer_step = self.outer_step
+        own = self._await_passes(tokens, norm, request)  # a GPU that hangs in them must not count as waiting for peers
         with self._manager.waiting():
-            while not (result := self._attempt(self._weight(tokens), norm, request)).committed:
+            while not (result := self._attempt(own)).committed:
                 yield result
                 is_outlier = self._manager.discarded
                 self.join_quorum()
@@ -135,22 +149,29 @@ class GradientSync(PeerSync):
                     tokens = NO_TOKENS  # it applies the gradients of its peers, which still wait in this step
                 elif self._manager.healed:
                     raise StepSuperseded
+                own = self._await_passes(tokens, norm, request)
 
     def _gradients(self) -> list[torch.Tensor]:
         return [each.grad for each in self._overlap.parameters if each.grad is not None]
 
-    def _attempt(self, weight: torch.Tensor, norm: torch.Tensor, request: Request) -> SyncResult:
-        begin = time.monotonic()
-        buffer = self._overlap.send_rest(weight)
+    def _await_passes(self, tokens: StepTokens, norm: torch.Tensor, request: Request) -> _Passes:
+        """Return what an attempt needs on the host, with one wait for the device. Raises FloatingPointError."""
+        weight = self._weight(tokens)
         checksum = self._weight_sums.finish(self._overlap.parameters)
         figures = fetch(torch.stack([weight, norm.to(weight), self._overlap.is_outdated(weight).to(weight)]))
-        own_request = request()  # this waits for the device, so the figures have arrived after it
+        own_request = request()  # this waits, so the figures have arrived after it
         own_weight, own_norm, is_outdated = figures().tolist()
         if not (math.isfinite(own_norm) or all(local(each).isfinite().all() for each in self._gradients())):
             raise FloatingPointError("gradients are not finite in this step")
-        state = SharedState(step=self.outer_step, checksum=checksum() + self._frozen.checksum)
-        attempt = self._begin_attempt(own_request, state, contributes=own_weight > 0)
-        self._sum(attempt, buffer, weight, is_outdated=bool(is_outdated))
+        return _Passes(weight, own_weight > 0, bool(is_outdated), checksum() + self._frozen.checksum, own_request)
+
+    def _attempt(self, own: _Passes) -> SyncResult:
+        begin = time.monotonic()
+        weight = own.weight
+        buffer = self._overlap.send_rest(weight)
+        state = SharedState(step=self.outer_step, checksum=own.checksum)
+        attempt = self._begin_attempt(own.request, state, contributes=own.contributes)
+        self._sum(attempt, buffer, weight, is_outdated=own.is_outdated)
         if self._manager.exchanged() and buffer["outdated"]:
             buffer.free()
             self._overlap.pause()

@@ -166,10 +166,12 @@ class Overlap:
         self._weight = None
         self._streams = []
         self.parameters = parameters_of(self._model_parts)
+        if not self._is_divided:
+            self._divide()
 
     def send_rest(self, weight: torch.Tensor, *, divides_again: bool = False) -> SumBuffer:
         """Send the buckets before the last that are not under way, and return their sum. A further call begins anew."""
-        if divides_again or not self._is_divided:
+        if divides_again:
             self._divide()
         buffer = self._buffer = self._buffer or self._new_buffer()
         for bucket in self.buckets[len(buffer.buckets) : -1]:
@@ -178,7 +180,7 @@ class Overlap:
         return buffer
 
     def is_outdated(self, weight: torch.Tensor) -> torch.Tensor:
-        """Return whether the sum of ``send_rest`` lacks a gradient, or has one that has changed since it was sent.
+        """Return whether the buckets lack a gradient, or have one that has changed since it was sent.
 
         The result is a boolean on the device, for which the host does not wait. Call it once for each attempt.
         """

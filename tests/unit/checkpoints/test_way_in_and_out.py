@@ -173,6 +173,9 @@ def test_damaged_steps_of_the_run_are_not_given_up_for_torchtitans(run, plain):
         flip(run.checkpoint(8, replica) / ".metadata")
     with pytest.raises(ConfigError, match="would overwrite"):
         run.train(*SAVING)
+    shutil.copytree(plain, plain.with_name("step-8"))
+    with pytest.raises(ConfigError, match="load_step must be a step with a complete checkpoint"):
+        run.train(*SAVING, "checkpoint.load_step=8")
 
 
 def test_borrowed_step_is_neither_branched_nor_uploaded_and_a_killed_start_leaves_none_behind(run, plain, bucket):

@@ -188,6 +188,20 @@ def test_a_step_has_its_quorum_first_and_its_outcome_last():
     assert 0 <= outcome.seconds < 60
 
 
+def test_wait_for_the_own_passes_is_no_wait_for_peers():
+    """Merging the ranks' requests waits for the device. If a GPU hangs there, the step must count as hung."""
+    model, manager = two_layers(), Manager()
+    set_gradients(model, 1.0)
+    manager.waiting = lambda: contextlib.nullcontext(manager.calls.append("waiting"))
+
+    def request():
+        manager.calls.append("request")
+        return GlobalRequest()
+
+    list(sync_of(manager, [model]).after_backward(FULL, request))
+    assert manager.calls == ["request", "waiting", "allreduce", "commit"]
+
+
 def test_same_gradients_are_averaged_again_when_a_peer_was_lost():
     model = two_layers()
     manager = Manager([torch.full((NUMEL,), 3.0)], refusals=2)
