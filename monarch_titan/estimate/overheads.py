@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from monarch_titan.estimate.job import Estimate
     from monarch_titan.training.trainer import MonarchTrainer
 
-OUTER_STEP_BYTES = 192
+OUTER_STEP_BYTES = 180
 """Bytes per parameter that an outer step and its checks read and write in the GPU's memory."""
 
 GRADIENT_BYTES = 48
@@ -32,7 +32,7 @@ GRADIENT_BYTES = 48
 FLOAT8_GRADIENT_BYTES = 15
 """Bytes that FP8 adds to that."""
 
-FLOAT8_BYTES = 54
+FLOAT8_BYTES = 60
 """Bytes that FP8 and its error feedback add to an outer step."""
 
 OUTER_STEP_KERNELS = 17

@@ -7,12 +7,13 @@ import ctypes
 import threading
 import time
 from datetime import timedelta
+from unittest import mock
 
 import torch
 
 from monarch_titan.gpu_check.nccl import new_store
 from monarch_titan.runtime import tasks
-from monarch_titan.training.sync import buckets
+from monarch_titan.training.sync import buckets, sum_check
 from monarch_titan.training.sync.process_groups import AbortableNCCL, QuorumPeers
 from monarch_titan.training.tensors import on_side_stream, queue_on_side_stream
 from tests.cuda.peers import OVERLAPPED, start_default_group
@@ -51,6 +52,11 @@ def _connected():
     return group, store
 
 
+def _describe_without_waiting(values, *_, **__):
+    """Unlike a GPU, the stand-in waits for a stream before it computes on it. The rehearsal counts the real waits."""
+    return values.new_zeros(sum_check.size(len(values)))
+
+
 def backward_pass_ends_before_any_sum_and_keeps_only_the_buckets():
     buckets.MIN_NUMEL = LAYER_NUMEL
     start_default_group()
@@ -61,7 +67,7 @@ def backward_pass_ends_before_any_sum_and_keeps_only_the_buckets():
     for steps, float8 in cases:
         before = _bytes_in_use()
         assert steps.sum(manager, float8, values) is not None
-        with _held(queue_on_side_stream):
+        with _held(queue_on_side_stream), mock.patch.object(sum_check, "describe", _describe_without_waiting):
             steps.backward(manager, float8, values)
             torch.cuda.current_stream().synchronize()
             grown = (_bytes_in_use() - before) / values.nbytes

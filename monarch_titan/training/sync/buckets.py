@@ -74,7 +74,7 @@ def _follows(gradient: torch.Tensor | None, size: int, first: torch.Tensor | Non
     return (
         gradient.untyped_storage() is first.untyped_storage()
         and gradient.dtype == first.dtype
-        and gradient.storage_offset() == first.storage_offset() + size
+        and bool(gradient.storage_offset() == first.storage_offset() + size)
         and gradient.is_contiguous()
         and first.is_contiguous()
     )

@@ -57,14 +57,14 @@ class BucketNotes(mt.Callback):
     def on_begin(self):
         buckets.MIN_NUMEL = 1
         overlap = self._overlap = adapter_of(self.trainer).loop.sync._overlap
-        send_rest = overlap.send_rest
+        end_passes = overlap.end_passes
 
-        def note_and_send_rest(*arguments, **keywords):
+        def note_and_end_passes():
             left = len(overlap.buckets) - len(overlap._sent)
             self._notes.append({"early": self._before_first_layer, "sent": len(overlap._sent), "left": left})
-            return send_rest(*arguments, **keywords)
+            end_passes()
 
-        overlap.send_rest = note_and_send_rest
+        overlap.end_passes = note_and_end_passes
         for layer in list(self.trainer.model_parts[0].layers.values())[:1]:
             layer.register_forward_hook(self._watch_output)
 

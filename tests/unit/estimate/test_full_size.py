@@ -230,7 +230,7 @@ def test_gloo_costs_more_and_the_start_says_so():
     assert gloo.waiting > 5 * nccl.waiting and gloo.efficiency < 0.95
     (note,) = (each for each in load_given(find(LLAMA, [option])).notes if "gloo" in each)
     assert float(re.search(r"sends 6.03 GB .* about ([\d.]+) s in every 20 steps", note)[1]) == pytest.approx(
-        gloo.waiting, rel=0.1
+        gloo.waiting - nccl.waiting, rel=0.1
     )
     assert not any("gloo" in each for each in load_given(find(LLAMA)).notes)
 
