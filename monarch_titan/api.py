@@ -16,7 +16,7 @@ from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import messages, shown
 from monarch_titan.run import run
-from monarch_titan.titan.registry import require_trainer_config
+from monarch_titan.titan.configuration.registry import require_trainer_config
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 
 

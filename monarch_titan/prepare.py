@@ -56,10 +56,10 @@ from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import LOCK_SECONDS
 from monarch_titan.titan import installed
-from monarch_titan.titan.changed_defaults import with_version
+from monarch_titan.titan.configuration.changed_defaults import with_version
 from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.export import is_exportable
-from monarch_titan.titan.tokenizer import is_stock
+from monarch_titan.titan.text.tokenizer import is_stock
 from monarch_titan.titan.user_code.calls import keeping_run_folder
 from monarch_titan.titan.user_code.packing import require_packable
 from monarch_titan.training.trainer import MonarchTrainer

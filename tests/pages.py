@@ -15,7 +15,7 @@ from typing import Any
 
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.titan.changed_defaults import CHANGED, THIRD
+from monarch_titan.titan.configuration.changed_defaults import CHANGED, THIRD
 from tests.support import ROOT, messages
 from tests.support.layers import LAYERS
 

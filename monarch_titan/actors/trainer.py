@@ -129,7 +129,7 @@ class TrainerActor(Actor):
 
     def _build(self, folder: Path) -> Any:
         import monarch_titan.host.preload  # noqa: F401
-        from monarch_titan.titan.observability import limit_structured_log, number_traces_by
+        from monarch_titan.titan.stepping.observability import limit_structured_log, number_traces_by
         from monarch_titan.titan.user_code.agreement import FileScan
         from monarch_titan.titan.user_code.calls import ELASTIC
         from monarch_titan.titan.user_code.unpacking import FolderDeleted, check_patches, unpack

@@ -55,7 +55,7 @@ def branch(options: argparse.Namespace) -> int:
 
 def _print_command(folder: RunFolder, step: int) -> None:
     from monarch_titan.monitor.report import resume_command
-    from monarch_titan.titan.stored_options import target_step
+    from monarch_titan.titan.configuration.stored_options import target_step
 
     steps = target_step(read_config(folder.config))
     command = None if steps is None else resume_command(folder, step, steps=steps, resumed=0)

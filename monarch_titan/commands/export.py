@@ -34,7 +34,7 @@ from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime import shared_files
 from monarch_titan.titan import installed
-from monarch_titan.titan.inspection import inspecting
+from monarch_titan.titan.user_code.inspection import inspecting
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -228,7 +228,7 @@ def _exportable(file: Path, checkpoint: Path | None) -> Any:
 @inspecting(FAILED)
 def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: argparse.Namespace) -> Export:
     """Describe the export of a checkpoint from its small files. Raises ConfigError if it is impossible."""
-    from monarch_titan.titan.changed_defaults import tokenization_of
+    from monarch_titan.titan.configuration.changed_defaults import tokenization_of
     from monarch_titan.titan.hf.export import INSTEAD, Export
 
     config.torchtitan.tokenization = tokenization_of(read_options(checkpoint))
@@ -243,7 +243,7 @@ def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: ar
 
 def _carry_out(model: Export, name: str) -> None:
     """Export a verified checkpoint, and report the result."""
-    from monarch_titan.titan.trained_model import RECORD
+    from monarch_titan.titan.model.trained_model import RECORD
 
     if RECORD not in read_options(model.checkpoint):
         assumed = "the model is taken from config.toml, which lacks any change that a program has made in Python"

@@ -20,7 +20,7 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.events import Step, to_json
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.gpu_check.gradients import save_gradients
-from monarch_titan.gpu_check.runs import Job
+from monarch_titan.gpu_check.runs import LocalJob
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import plain_trainer
 
@@ -74,7 +74,7 @@ def train_here(config: MonarchTrainer.Config) -> None:
 
 def main(layers: str, recipe: str, *options: str) -> None:
     titan.install_cpu_device()
-    train_here(Job(int(layers), recipe, options).config())
+    train_here(LocalJob(int(layers), recipe, options).config())
 
 
 if __name__ == "__main__":

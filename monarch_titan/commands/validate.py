@@ -25,9 +25,9 @@ from monarch_titan.options.given import (
     with_location,
 )
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.names import dialect_of
 from monarch_titan.titan.hf import hub
-from monarch_titan.titan.inspection import InspectionFailed
-from monarch_titan.titan.names import dialect_of
+from monarch_titan.titan.user_code.inspection import InspectionFailed
 
 if TYPE_CHECKING:
     from rich.console import Console

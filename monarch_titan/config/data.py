@@ -12,19 +12,19 @@ from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import DATA_FILES
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.data.chat_check import ChatCheck
-from monarch_titan.data.chats import chat_tokenizer
-from monarch_titan.data.earlier_readers import layout_of
+from monarch_titan.data.chat.chat_check import ChatCheck
+from monarch_titan.data.chat.chats import chat_tokenizer
 from monarch_titan.data.files import fingerprint
-from monarch_titan.data.inventory import Inventory, take_inventory
-from monarch_titan.data.manifest import ListedSource, read_manifest, write_manifest
-from monarch_titan.data.released_listing import released_files
+from monarch_titan.data.reading.earlier_readers import layout_of
+from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.data.selection.inventory import Inventory, take_inventory
+from monarch_titan.data.selection.manifest import ListedSource, read_manifest, write_manifest
+from monarch_titan.data.selection.released_listing import released_files
 from monarch_titan.data.sources import Configured, readable
-from monarch_titan.data.text_files import Corpus, Cursor
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Dataset
-from monarch_titan.titan.local_text import MANIFEST, saved_fingerprints, sources_of
+from monarch_titan.titan.text.local_text import MANIFEST, saved_fingerprints, sources_of
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

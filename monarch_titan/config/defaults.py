@@ -23,7 +23,7 @@ from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import DAY, SECTIONS, FaultTolerance, Monarch
 from monarch_titan.runtime import timeouts
 from monarch_titan.titan import installed
-from monarch_titan.titan.changed_defaults import MOMENTUM
+from monarch_titan.titan.configuration.changed_defaults import MOMENTUM
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -14,7 +14,7 @@ from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.config.origins import options_set, set_value
 from monarch_titan.options.given import lookup
 from monarch_titan.titan import installed
-from monarch_titan.titan.changed_defaults import (
+from monarch_titan.titan.configuration.changed_defaults import (
     CHANGED,
     MOMENTUM,
     MUON,

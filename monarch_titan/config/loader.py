@@ -41,8 +41,8 @@ from monarch_titan.options.overlay import apply
 from monarch_titan.options.records import Origins
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance
 from monarch_titan.titan import installed
-from monarch_titan.titan.changed_defaults import COMPILE, RAMP, run_defaults
-from monarch_titan.titan.registry import expect_replica
+from monarch_titan.titan.configuration.changed_defaults import COMPILE, RAMP, run_defaults
+from monarch_titan.titan.configuration.registry import expect_replica
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

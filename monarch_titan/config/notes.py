@@ -18,7 +18,8 @@ from monarch_titan.launch.schedulers import kubernetes, skypilot
 from monarch_titan.options.given import lookup
 from monarch_titan.options.schedulers import Slurm
 from monarch_titan.runtime import shared_files
-from monarch_titan.titan import installed, torchft_trainer
+from monarch_titan.titan import installed
+from monarch_titan.titan.configuration import torchft_trainer
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

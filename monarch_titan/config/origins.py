@@ -14,7 +14,7 @@ from monarch_titan.options.records import WATCHED, Origins
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.runtime.assignments import assigned, watch
 from monarch_titan.titan import installed
-from monarch_titan.titan.changed_defaults import CHANGED, COMPILE, RAMP
+from monarch_titan.titan.configuration.changed_defaults import CHANGED, COMPILE, RAMP
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

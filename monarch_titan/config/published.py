@@ -31,7 +31,8 @@ from monarch_titan.options.given import (
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base, Monarch
 from monarch_titan.runtime import timeouts
-from monarch_titan.titan import installed, names
+from monarch_titan.titan import installed
+from monarch_titan.titan.configuration import names
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.architecture import Architecture
 

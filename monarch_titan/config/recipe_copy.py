@@ -12,8 +12,9 @@ from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.sources import COMMAND_LINE, parse_override, with_new_names
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.options.given import OptionStatus, leaves, lookup, merge, nested, with_source
-from monarch_titan.titan import installed, names
-from monarch_titan.titan.registry import BYTE_TOKENIZER
+from monarch_titan.titan import installed
+from monarch_titan.titan.configuration import names
+from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

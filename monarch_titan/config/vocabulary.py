@@ -18,12 +18,12 @@ from monarch_titan.checkpoints.saved.previous import run_folder
 from monarch_titan.config.writer import named_tokenizer
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.assets import replace_lost_files, tokenizer_files
 from monarch_titan.titan.hf.hugging_face import tokenizer_settings
 from monarch_titan.titan.hf.vocabulary import Vocabulary
-from monarch_titan.titan.registry import BYTE_TOKENIZER
-from monarch_titan.titan.tokenizer import configured_template, vocabulary_source
+from monarch_titan.titan.text.tokenizer import configured_template, vocabulary_source
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -21,7 +21,7 @@ from monarch_titan.options.overlay import expressible, field_types, is_plain
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
-from monarch_titan.titan.registry import BYTE_TOKENIZER
+from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 
 NO_BASE = "Made in Python: to train this file, name the configuration function that it started from in [torchtitan]."
 

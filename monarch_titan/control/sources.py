@@ -1,4 +1,4 @@
-"""The sources from which a launched replica can get its state. ``training.recovery`` tries them in order."""
+"""The sources from which a launched replica can get its state. ``training.state.recovery`` tries them in order."""
 
 from __future__ import annotations
 

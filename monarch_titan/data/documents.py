@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from monarch_titan.data.chat_rows import (
+from monarch_titan.data.chat.chat_rows import (
     MESSAGE_LISTS,
     MESSAGES,
     Chat,
@@ -17,8 +17,8 @@ from monarch_titan.data.chat_rows import (
     other_fields,
     read_chat,
 )
-from monarch_titan.data.content import UTF_8, bom_encoding
-from monarch_titan.data.messages import NotForTraining
+from monarch_titan.data.chat.messages import NotForTraining
+from monarch_titan.data.formats.content import UTF_8, bom_encoding
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:

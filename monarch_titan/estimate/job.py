@@ -20,13 +20,13 @@ from monarch_titan.control.copies import MEMORY_SHARE
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.titan import installed
-from monarch_titan.titan.inspection import InspectionFailed, inspecting
+from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from monarch_titan.estimate.memory import Memory
-    from monarch_titan.titan.model_parts import BaseMetaModel
+    from monarch_titan.titan.model.model_parts import BaseMetaModel
     from monarch_titan.training.trainer import MonarchTrainer
 
 GIB = 2**30
@@ -237,7 +237,7 @@ def _idle_notes(config: MonarchTrainer.Config) -> list[str]:
 
 
 def _attention_notes(model: Any) -> list[str]:
-    from monarch_titan.titan.model_size import uncounted_attention
+    from monarch_titan.titan.model.model_size import uncounted_attention
 
     blocks = uncounted_attention(model)
     return (

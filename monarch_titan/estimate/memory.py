@@ -24,7 +24,7 @@ import torch
 from monarch_titan import titan
 from monarch_titan.control.copies import SLOTS
 from monarch_titan.titan import installed
-from monarch_titan.titan.model_parts import local
+from monarch_titan.titan.model.model_parts import local
 from monarch_titan.training.sync import buckets, sum_check
 
 if TYPE_CHECKING:

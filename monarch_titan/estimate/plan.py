@@ -24,7 +24,7 @@ from monarch_titan.estimate.throughput import (
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Costs
-from monarch_titan.titan.inspection import inspecting
+from monarch_titan.titan.user_code.inspection import inspecting
 from monarch_titan.titan.user_code.tree import deep_copy
 
 if TYPE_CHECKING:

@@ -44,7 +44,7 @@ RUN_MODULE = [sys.executable, "-m"]
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class LocalJob:
     """A recipe with the first ``layers`` of its model."""
 
     layers: int
@@ -65,14 +65,14 @@ class Job:
         return measure(self.config()).worst.memory.total < USABLE_MEMORY * memory
 
 
-def local_job(layers: int, recipe: str, replicas: int, ranks: int, *options: str) -> Job:
+def local_job(layers: int, recipe: str, replicas: int, ranks: int, *options: str) -> LocalJob:
     """Return a job for this host. Only CUDA and ROCm compile."""
     layout = f"monarch.num_replicas={replicas}", "monarch.hosts_per_replica=1", f"monarch.procs_per_host={ranks}"
     eager = () if upstream.accelerator() == "cuda" else ("compile.enable=false",)
-    return Job(layers, recipe, (*HERE, *layout, *eager, *options))
+    return LocalJob(layers, recipe, (*HERE, *layout, *eager, *options))
 
 
-def llama(gpus: int, memory: int) -> Job:
+def llama(gpus: int, memory: int) -> LocalJob:
     """Return Llama 3 8B on two replicas with as many layers as fit, or else the debug model."""
     replicas = min(2, gpus)
     large = (local_job(layers, "llama3_8b_diloco", replicas, gpus // replicas) for layers in (32, 16, 8, 4, 2))
@@ -107,7 +107,7 @@ class Runner:
         self.fallbacks: dict[str, str] = {}
         """Subject -> reason of each fallback that a run has used."""
 
-    def run(self, name: str, job: Job, *options: str, torchrun: int = 0) -> Result:
+    def run(self, name: str, job: LocalJob, *options: str, torchrun: int = 0) -> Result:
         """Run a job, with ``torchrun`` ranks of TorchTitan's trainer if that is given. Raises ProbeFailed."""
         folder = self._folder / name
         log = self._folder / f"{name}.log"

@@ -35,7 +35,7 @@ from monarch_titan.gpu_check import gradients
 from monarch_titan.gpu_check.devices import Measurement
 from monarch_titan.gpu_check.probe_process import ProbeFailed
 from monarch_titan.gpu_check.report import Finding, Row, guarded
-from monarch_titan.gpu_check.runs import Job, Result, Runner, llama, local_job
+from monarch_titan.gpu_check.runs import LocalJob, Result, Runner, llama, local_job
 from monarch_titan.monitor.summary import RunSummary
 
 LOSS_DIFFERENCE = 0.02
@@ -79,10 +79,10 @@ class Trainings:
         """Steps of a window in which a killed replica has the time to return."""
 
     @functools.cached_property
-    def _job(self) -> Job:
+    def _job(self) -> LocalJob:
         return llama(self._count, self._gpu.memory)
 
-    def _plan(self, job: Job, *options: str) -> Plan:
+    def _plan(self, job: LocalJob, *options: str) -> Plan:
         """Predict a run. For an unknown GPU, the measured rates replace all those of the MI325X that matter here."""
         assumed = Assumptions(network=self._rates.link, rates=self._rates)
         return plan(
@@ -103,7 +103,7 @@ class Trainings:
         job = self._deepseek_job(2, f"float8={float8}", "float8_comm=off", "debug.moe_force_load_balance=true")
         return self._gradients("deepseek", job, gradients.FLOAT8_LIMIT if float8 == "on" else gradients.LIMIT)
 
-    def _gradients(self, name: str, job: Job, limit: float) -> Finding:
+    def _gradients(self, name: str, job: LocalJob, limit: float) -> Finding:
         def first_step(kind: str, *options: str) -> dict[str, torch.Tensor]:
             run = self._runner.run(f"{name}_{kind}", job, *ALONE, *FIRST_STEP, *options, torchrun=self._ranks)
             return gradients.take_gradients(run.folder)
@@ -237,7 +237,7 @@ class Trainings:
             return "off"
         return "on" if self._has_float8 else "emulated"
 
-    def _deepseek_job(self, layers: int, *options: str, has_room: bool = True) -> Job:
+    def _deepseek_job(self, layers: int, *options: str, has_room: bool = True) -> LocalJob:
         """Return the 671B recipe with the first layers of the 16B model, or of the debug model if those do not fit."""
         options += (f"parallelism.expert_parallel_degree={math.gcd(8, self._ranks)}",)
         make = functools.partial(

@@ -15,7 +15,7 @@ from socket import AF_INET, AF_INET6
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.monitor.event_file import EventFile
-from monarch_titan.monitor.history import History
+from monarch_titan.monitor.history import PageData
 
 POLL_SECONDS = 0.25
 
@@ -75,7 +75,7 @@ class Dashboard(ThreadingHTTPServer):
             return self._state, self._version
 
     def _follow(self) -> None:
-        history = History()
+        history = PageData()
         was_alive = None
         path = RunFolder(self.run_dir).events
         file = EventFile(path)
@@ -97,7 +97,7 @@ class Dashboard(ThreadingHTTPServer):
                     published_at = time.monotonic()
             time.sleep(POLL_SECONDS)
 
-    def _publish(self, history: History, lives: bool, read: float = 1.0) -> None:
+    def _publish(self, history: PageData, lives: bool, read: float = 1.0) -> None:
         state = as_json(history, self.run_dir, lives=lives, live=True, read=read)
         with self._changed:
             self._state = state
@@ -170,7 +170,7 @@ def page(state: str) -> str:
     return f"{before}{STATE_ELEMENT.replace('{}', state.replace('<', chr(92) + 'u003c'))}{after}"
 
 
-def as_json(history: History, run_dir: Path, *, lives: bool = False, live: bool = False, read: float = 1.0) -> str:
+def as_json(history: PageData, run_dir: Path, *, lives: bool = False, live: bool = False, read: float = 1.0) -> str:
     """Serialize the state of a run for the page.
 
     Args:
@@ -183,7 +183,7 @@ def as_json(history: History, run_dir: Path, *, lives: bool = False, live: bool 
 
 def static_page(run_dir: Path, *, lives: bool) -> str:
     """Return a static page of the last run in a folder. Raises OSError if there is none."""
-    history = History()
+    history = PageData()
     with contextlib.closing(EventFile(RunFolder(run_dir).events)) as file:
         for event in file.rest():
             history(event)

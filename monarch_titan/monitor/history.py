@@ -49,7 +49,7 @@ PHASE_PRIORITY = ("away", "healing", "starting", "training", "ready", "finished"
 """Phases by descending priority, for merging them in a full timeline."""
 
 
-class History:
+class PageData:
     """Folds events into the page's data. A resumed run keeps the earlier curves up to its checkpoint."""
 
     def __init__(self) -> None:

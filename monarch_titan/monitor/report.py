@@ -23,8 +23,8 @@ from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
 from monarch_titan.runtime.shared_files import Unreadable
-from monarch_titan.titan.changed_defaults import without_version
-from monarch_titan.titan.stored_options import overrides_to_resume
+from monarch_titan.titan.configuration.changed_defaults import without_version
+from monarch_titan.titan.configuration.stored_options import overrides_to_resume
 
 FILES = {
     "config.toml": "the configuration it ran with",

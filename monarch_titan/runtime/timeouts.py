@@ -359,7 +359,7 @@ LAST_VALUES_SECONDS = 150.0
 """Time for which metrics stay available after a run, if the process lives: over two default Prometheus scrapes."""
 
 
-class Order(NamedTuple):
+class TimeoutOrder(NamedTuple):
     """Two timeouts, each named by its constant or option, of which the first must be shorter."""
 
     shorter: str
@@ -368,60 +368,62 @@ class Order(NamedTuple):
 
 
 ORDERS = (
-    Order("DEAD_NODE_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit before Kubernetes replaces their controller"),
-    Order("POLL_SECONDS", "RECONNECT_SECONDS", "a cancelled job is replaced late"),
-    Order("MAX_POLL_SECONDS", "REPLACEMENT_SECONDS", "excluded hosts are tried before a failed job is noticed"),
-    Order("HEARTBEAT_SECONDS", "PROBE_AFTER_SECONDS", "healthy hosts are probed"),
-    Order("PROBE_AFTER_SECONDS", "SILENCE_SECONDS", "a dead host is noticed late"),
-    Order("SILENCE_SECONDS", "RECONNECT_SECONDS", "a job is cancelled before its hosts try to reconnect"),
-    Order("CONNECT_SECONDS", "SSH_RECONNECT_SECONDS", "a host is started twice"),
-    Order("RECONNECT_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit while the controller waits for them"),
-    Order("LASTING_FAULT_SECONDS", "RETEST_SECONDS", "an allocation waits for a second retest of a faulty host"),
-    Order("LINK_SECONDS", "LINK_ANSWER_SECONDS", "a broken link is taken for a silent host"),
-    Order("SILENCE_SECONDS", "REJOIN_SECONDS", "hosts are given up after a cut before they try to reconnect"),
-    Order("SILENCE_SECONDS", "monarch.controller_timeout_seconds", "hosts cannot reconnect after a cut"),
-    Order("SILENCE_SECONDS", "ORPHAN_PEER_SECONDS", "replicas save alone before their peers are asked to save"),
-    Order("LEASE_RENEWAL_SECONDS", "LEASE_SECONDS", "hosts are stopped while they save"),
-    Order("SILENCE_SECONDS", "LEASE_SECONDS", "a new controller does not wait for the previous hosts"),
-    Order("POD_REPLACEMENT_SECONDS", "CONTROLLER_WAIT_SECONDS", "a replaced controller finds no hosts"),
-    Order("HEARTBEAT_SECONDS", "FROZEN_SECONDS", "healthy replica actors are killed"),
-    Order("REPORT_SECONDS", "REMOTE_CAUSE_SECONDS", "a failure is blamed on the wrong rank"),
-    Order(
+    TimeoutOrder(
+        "DEAD_NODE_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit before Kubernetes replaces their controller"
+    ),
+    TimeoutOrder("POLL_SECONDS", "RECONNECT_SECONDS", "a cancelled job is replaced late"),
+    TimeoutOrder("MAX_POLL_SECONDS", "REPLACEMENT_SECONDS", "excluded hosts are tried before a failed job is noticed"),
+    TimeoutOrder("HEARTBEAT_SECONDS", "PROBE_AFTER_SECONDS", "healthy hosts are probed"),
+    TimeoutOrder("PROBE_AFTER_SECONDS", "SILENCE_SECONDS", "a dead host is noticed late"),
+    TimeoutOrder("SILENCE_SECONDS", "RECONNECT_SECONDS", "a job is cancelled before its hosts try to reconnect"),
+    TimeoutOrder("CONNECT_SECONDS", "SSH_RECONNECT_SECONDS", "a host is started twice"),
+    TimeoutOrder("RECONNECT_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit while the controller waits for them"),
+    TimeoutOrder("LASTING_FAULT_SECONDS", "RETEST_SECONDS", "an allocation waits for a second retest of a faulty host"),
+    TimeoutOrder("LINK_SECONDS", "LINK_ANSWER_SECONDS", "a broken link is taken for a silent host"),
+    TimeoutOrder("SILENCE_SECONDS", "REJOIN_SECONDS", "hosts are given up after a cut before they try to reconnect"),
+    TimeoutOrder("SILENCE_SECONDS", "monarch.controller_timeout_seconds", "hosts cannot reconnect after a cut"),
+    TimeoutOrder("SILENCE_SECONDS", "ORPHAN_PEER_SECONDS", "replicas save alone before their peers are asked to save"),
+    TimeoutOrder("LEASE_RENEWAL_SECONDS", "LEASE_SECONDS", "hosts are stopped while they save"),
+    TimeoutOrder("SILENCE_SECONDS", "LEASE_SECONDS", "a new controller does not wait for the previous hosts"),
+    TimeoutOrder("POD_REPLACEMENT_SECONDS", "CONTROLLER_WAIT_SECONDS", "a replaced controller finds no hosts"),
+    TimeoutOrder("HEARTBEAT_SECONDS", "FROZEN_SECONDS", "healthy replica actors are killed"),
+    TimeoutOrder("REPORT_SECONDS", "REMOTE_CAUSE_SECONDS", "a failure is blamed on the wrong rank"),
+    TimeoutOrder(
         "monarch.recovery.stall_timeout_seconds",
         "comm.train_timeout_seconds",
         "one rank that is late with a batch or a checkpoint fails its replica",
     ),
-    Order(
+    TimeoutOrder(
         "monarch.recovery.stall_timeout_seconds",
         "comm.init_timeout_seconds",
         "one rank that starts slowly fails its replica",
     ),
-    Order(
+    TimeoutOrder(
         "fault_tolerance.process_group_timeout_ms",
         "comm.train_timeout_seconds",
         "a rank that waits for a lost peer fails its own replica",
     ),
-    Order(
+    TimeoutOrder(
         "monarch.lighthouse.quorum_tick_ms",
         "monarch.lighthouse.heartbeat_timeout_ms",
         "quorums form late after a failure",
     ),
-    Order(
+    TimeoutOrder(
         "monarch.lighthouse.heartbeat_timeout_ms",
         "fault_tolerance.process_group_timeout_ms",
         "the retry of an exchange still waits for the failed replica",
     ),
-    Order(
+    TimeoutOrder(
         "monarch.lighthouse.max_join_wait_ms",
         "monarch.max_quorum_wait_seconds",
         "replicas fail while their quorum waits for a slow peer",
     ),
-    Order(
+    TimeoutOrder(
         "monarch.recovery.stall_timeout_seconds",
         "monarch.max_quorum_wait_seconds",
         "a stalled replica fails its peers before it is restarted",
     ),
-    Order(
+    TimeoutOrder(
         "comm.init_timeout_seconds",
         "monarch.max_quorum_wait_seconds",
         "a replica that hangs in its first steps fails its peers before it is restarted",

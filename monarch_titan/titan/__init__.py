@@ -26,7 +26,7 @@ if TYPE_CHECKING:
         model_notes,
     )
     from monarch_titan.titan.compat import install_cpu_device, main
-    from monarch_titan.titan.effects import options_without_effect, unmet_choices
+    from monarch_titan.titan.configuration.effects import options_without_effect, unmet_choices
     from monarch_titan.titan.hf.assets import replace_lost_files, use_own_folder
     from monarch_titan.titan.hf.published_weights import (
         check_published,
@@ -34,13 +34,13 @@ if TYPE_CHECKING:
         published_notes,
         use_published_weights,
     )
-    from monarch_titan.titan.lora import check_lora, lora_warnings
-    from monarch_titan.titan.model_parts import RankModel
-    from monarch_titan.titan.model_size import costs, parameter_counts
-    from monarch_titan.titan.muon import allocate_state, check_muon
-    from monarch_titan.titan.optimizers import rewind_schedules, scale_learning_rate
-    from monarch_titan.titan.routing import first_routing, has_known_routers, record_routing
-    from monarch_titan.titan.trained_model import own_parts
+    from monarch_titan.titan.model.lora import check_lora, lora_warnings
+    from monarch_titan.titan.model.model_parts import RankModel
+    from monarch_titan.titan.model.model_size import costs, parameter_counts
+    from monarch_titan.titan.model.routing import first_routing, has_known_routers, record_routing
+    from monarch_titan.titan.model.trained_model import own_parts
+    from monarch_titan.titan.stepping.muon import allocate_state, check_muon
+    from monarch_titan.titan.stepping.optimizers import rewind_schedules, scale_learning_rate
 
 HOMES = {
     "{version}.text_loader": "LocalTextDataLoader",
@@ -49,16 +49,16 @@ HOMES = {
     "checks.common_rules": "build_tokenizer check_ids check_test_data separator_notes",
     "checks.weight_checks": "check_plain check_resumed check_weights first_weights initial_weights model_notes",
     "compat": "install_cpu_device main",
-    "effects": "options_without_effect unmet_choices",
+    "configuration.effects": "options_without_effect unmet_choices",
     "hf.assets": "replace_lost_files use_own_folder",
     "hf.published_weights": "check_published fetch_published published_notes use_published_weights",
-    "lora": "check_lora lora_warnings",
-    "model_parts": "RankModel",
-    "model_size": "costs parameter_counts",
-    "muon": "allocate_state check_muon",
-    "optimizers": "rewind_schedules scale_learning_rate",
-    "routing": "first_routing has_known_routers record_routing",
-    "trained_model": "own_parts",
+    "model.lora": "check_lora lora_warnings",
+    "model.model_parts": "RankModel",
+    "model.model_size": "costs parameter_counts",
+    "model.routing": "first_routing has_known_routers record_routing",
+    "model.trained_model": "own_parts",
+    "stepping.muon": "allocate_state check_muon",
+    "stepping.optimizers": "rewind_schedules scale_learning_rate",
 }
 """The modules of this folder, and the names that each provides."""
 

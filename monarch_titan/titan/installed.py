@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from monarch_titan import versions
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.stock import releases
-from monarch_titan.titan.names import name_in_0_4
+from monarch_titan.titan.configuration.names import name_in_0_4
 
 if TYPE_CHECKING:
     import torch
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from monarch_titan.options.given import OptionStatus, SourcedValue
     from monarch_titan.options.sections import Base
     from monarch_titan.titan.contract import TitanOptions, TrainerConfig
-    from monarch_titan.titan.model_parts import BaseMetaModel, RankModel
+    from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel
 
 
 @functools.cache
@@ -272,7 +272,7 @@ def float8_dispatch() -> Float8Dispatch:
 
 
 class Routers(Protocol):
-    """The configurations of routers, for ``titan/routing.py``, and of token dispatchers."""
+    """The configurations of routers, for ``titan/model/routing.py``, and of token dispatchers."""
 
     def with_loss(self, router: Any, weight: float, step_tokens: int) -> Any:
         """Return the router's configuration with an auxiliary loss that balances the experts' load."""
@@ -372,7 +372,7 @@ def checkpoint_format(config: TrainerConfig) -> CheckpointFormat:
 def checkpoint_reader(folder: Path | str, model_parts: Iterable[torch.nn.Module]) -> Any:
     """Return a reader that presents a checkpoint in this version's names and shapes."""
     if version() == "v3":
-        from monarch_titan.titan.checkpoint_reader import Reader
+        from monarch_titan.titan.saving.checkpoint_reader import Reader
 
         return Reader(folder)
     from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of

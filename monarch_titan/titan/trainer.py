@@ -17,12 +17,13 @@ from torchtitan.components.loss import CrossEntropyLoss
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
 from monarch_titan.stock import users_methods
-from monarch_titan.titan import compat, cpu, installed
+from monarch_titan.titan import compat, installed
+from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import BuildShard, ModelExport
 from monarch_titan.titan.hf.export import Export
-from monarch_titan.titan.model_parts import local
-from monarch_titan.titan.optimizers import follow_schedules
-from monarch_titan.titan.registry import LOCAL_TEXT
+from monarch_titan.titan.model.model_parts import local
+from monarch_titan.titan.stepping import cpu
+from monarch_titan.titan.stepping.optimizers import follow_schedules
 
 TITAN_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state")
 """The keys of the states that TorchTitan itself gives its checkpointer, besides ``other_tensor_states``."""

@@ -11,24 +11,24 @@ import torch
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Exporter, TrainerConfig
-from monarch_titan.titan.local_text import FINGERPRINTS
-from monarch_titan.training.checkpoints.background import Saved
+from monarch_titan.titan.text.local_text import FINGERPRINTS
+from monarch_titan.training.batches.data_position import CommittedBatches, patience
+from monarch_titan.training.batches.data_shards import Loaders
+from monarch_titan.training.batches.finite_data import FiniteData
+from monarch_titan.training.batches.replica_data import ReplicaData, SharedData
+from monarch_titan.training.checkpoints.background import CheckpointContents
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.data_position import CommittedBatches, patience
-from monarch_titan.training.data_shards import Loaders
-from monarch_titan.training.finite_data import FiniteData
 from monarch_titan.training.loop import Loop
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.guard import OutlierGuard
 from monarch_titan.training.outliers.meter import Meter
-from monarch_titan.training.parts import Part, StateTable, Use
-from monarch_titan.training.recovery import Recovery
-from monarch_titan.training.replica_data import ReplicaData, SharedData
 from monarch_titan.training.state.contents import Contents
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.state.healing import frozen_parameters
+from monarch_titan.training.state.parts import Part, StateTable, Use
+from monarch_titan.training.state.recovery import Recovery
 from monarch_titan.training.state.rejoin import Rejoin
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import Sync
@@ -85,7 +85,7 @@ def build_loop(
     contents = Contents(table, sync, built.model_parts)
     copies = Copies(context, monarch, clock, sync, writer, contents, built.device, has_user_code=built.has_user_code)
     if built.checkpoints is not None:
-        saved = Saved(
+        saved = CheckpointContents(
             sync=sync,
             data=data,
             copies=copies,

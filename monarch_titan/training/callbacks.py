@@ -10,9 +10,9 @@ from monarch_titan.errors import one_line
 from monarch_titan.runtime.import_path import imported, path_of
 from monarch_titan.titan.trainer import ADAPTER
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.parts import Part, Use
 from monarch_titan.training.progress import Progress, TimeCategory
 from monarch_titan.training.state import pickles
+from monarch_titan.training.state.parts import Part, Use
 
 if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed

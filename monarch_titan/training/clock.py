@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from monarch_titan import titan
 from monarch_titan.titan.contract import TitanOptions
-from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.sync.global_request import GlobalRequest
 
 
@@ -127,7 +127,7 @@ class Clock:
         return self.step >= self.last_step
 
     def hide_stops(self) -> None:
-        """Let ``training.steps`` keep its value at an interruption, as under torchrun."""
+        """Let ``training.user_loop.steps`` keep its value at an interruption, as under torchrun."""
         self.hides_stop = True
 
     def end_at(self, step: int, *, interrupted: bool) -> None:

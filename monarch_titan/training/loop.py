@@ -18,14 +18,14 @@ from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState
 from monarch_titan.control.reports import AtStep, BatchesLoaded, TrainerFinished
 from monarch_titan.options.sections import Monarch
 from monarch_titan.snapshots.host_memory import return_free_memory
+from monarch_titan.training.batches.replica_data import ReplicaData, TrainStep
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.metrics import significant
 from monarch_titan.training.outliers.meter import StepLoss
-from monarch_titan.training.recovery import Recovery
-from monarch_titan.training.replica_data import ReplicaData, TrainStep
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.state.healing import optimizer_tensors
+from monarch_titan.training.state.recovery import Recovery
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import StepTokens, Sync, SyncResult
 from monarch_titan.training.sync.global_request import GlobalRequest

@@ -1,7 +1,7 @@
 """All that this package adds to one trainer. Its methods appear in call order.
 
-It builds the objects that own the step (``training.clock``), the state (``training.parts``) and the loop
-(``training.loop``). ``training.steps`` passes the calls of the trainer's loop to it.
+It builds the objects that own the step (``training.clock``), the state (``training.state.parts``) and the loop
+(``training.loop``). ``training.user_loop.steps`` passes the calls of the trainer's loop to it.
 """
 
 from __future__ import annotations
@@ -24,16 +24,37 @@ from monarch_titan.errors import one_line
 from monarch_titan.stock import is_stock, users_methods
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import BuildShard, TitanOptions, TrainerConfig
-from monarch_titan.titan.precision import keep_precision
+from monarch_titan.titan.model.precision import keep_precision
 from monarch_titan.titan.trainer import TITAN_STATES
 from monarch_titan.training.assembly import Components, build_loop
-from monarch_titan.training.batch_feed import BatchFeed
+from monarch_titan.training.batches.batch_feed import BatchFeed
+from monarch_titan.training.batches.data_shards import (
+    Loaders,
+    LockstepBatches,
+    first_batch,
+)
+from monarch_titan.training.batches.replica_data import TrainStep
+from monarch_titan.training.batches.validation import divide_validation
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.checkpoints.rank_layout import RankLayout
 from monarch_titan.training.checkpoints.save import REPLICA
 from monarch_titan.training.checkpoints.user_classes import for_replica, unused_methods
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.code_checks import (
+from monarch_titan.training.context import Assignment, ReplicaContext
+from monarch_titan.training.loop import Loop
+from monarch_titan.training.metrics import StepReporter, wandb_names
+from monarch_titan.training.outliers.meter import StepLoss
+from monarch_titan.training.progress import Phase, Progress
+from monarch_titan.training.state.healing import trainer_parts
+from monarch_titan.training.state.parts import Part, StateTable, Use
+from monarch_titan.training.state.randomness import Randomness, random_state, set_random_state
+from monarch_titan.training.state.registered import Registered
+from monarch_titan.training.step_vote import StepVote
+from monarch_titan.training.sync.base import NO_TOKENS, StepTokens
+from monarch_titan.training.sync.quorum import ReplicaManager, StateIsWrong
+from monarch_titan.training.tensors import host_copies, on_all_ranks
+from monarch_titan.training.user_loop.code_checks import (
     BEYOND_END,
     LATE_WEIGHTS,
     MISSED_STEPS,
@@ -42,27 +63,6 @@ from monarch_titan.training.code_checks import (
     OTHER_CHECKPOINTER,
     CodeChecks,
 )
-from monarch_titan.training.context import Assignment, ReplicaContext
-from monarch_titan.training.data_shards import (
-    Loaders,
-    LockstepBatches,
-    first_batch,
-)
-from monarch_titan.training.loop import Loop
-from monarch_titan.training.metrics import StepReporter, wandb_names
-from monarch_titan.training.outliers.meter import StepLoss
-from monarch_titan.training.parts import Part, StateTable, Use
-from monarch_titan.training.progress import Phase, Progress
-from monarch_titan.training.randomness import Randomness, random_state, set_random_state
-from monarch_titan.training.rank_layout import RankLayout
-from monarch_titan.training.replica_data import TrainStep
-from monarch_titan.training.state.healing import trainer_parts
-from monarch_titan.training.state.registered import Registered
-from monarch_titan.training.step_vote import StepVote
-from monarch_titan.training.sync.base import NO_TOKENS, StepTokens
-from monarch_titan.training.sync.quorum import ReplicaManager, StateIsWrong
-from monarch_titan.training.tensors import host_copies, on_all_ranks
-from monarch_titan.training.validation import divide_validation
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ STEP_METHODS = {"train", "train_step", "forward_backward_step", "forward_backwar
 
 
 class StepHooks(Protocol):
-    """What a rank needs of ``training.steps.Steps``, which calls it."""
+    """What a rank needs of ``training.user_loop.steps.Steps``, which calls it."""
 
     feed: BatchFeed
 

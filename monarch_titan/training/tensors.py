@@ -17,7 +17,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from monarch_titan import upstream
-from monarch_titan.titan.model_parts import local
+from monarch_titan.titan.model.model_parts import local
 
 T = TypeVar("T")
 

@@ -22,12 +22,13 @@ from monarch_titan.checkpoints.bucket.run_bucket import require_no_run
 from monarch_titan.control.copies import StateFault
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.stock import is_stock_module
-from monarch_titan.titan import compat, installed, torchft_trainer
+from monarch_titan.titan import compat, installed
+from monarch_titan.titan.configuration import torchft_trainer
 from monarch_titan.titan.trainer import ADAPTER, adapter_of, forwarded
-from monarch_titan.training.code_checks import NOT_BUILT, CodeChecks
 from monarch_titan.training.context import Assignment
 from monarch_titan.training.rank import Rank
-from monarch_titan.training.steps import Steps
+from monarch_titan.training.user_loop.code_checks import NOT_BUILT, CodeChecks
+from monarch_titan.training.user_loop.steps import Steps
 
 ONE_REPLICA = (
     "monarch-titan: monarch.num_replicas = {} is ignored under torchrun, which trains one replica without fault "

@@ -132,7 +132,7 @@ def overhead(folder: Path, tables: Tables) -> None:
 # The peers -----------------------------------------------------------------------------------------------------------
 
 
-class Job(NamedTuple):
+class ComparedJob(NamedTuple):
     process: psutil.Popen
     log: Path
 
@@ -161,12 +161,12 @@ def steps_in(log: Path, after: float = 0.0, line: str = "") -> list[tuple[float,
 
 
 @contextlib.contextmanager
-def started(command: Sequence[str], log: Path, **variables: str) -> Generator[Job]:
+def started(command: Sequence[str], log: Path, **variables: str) -> Generator[ComparedJob]:
     """Run a command until the context ends."""
     with log.open("wb") as file:
         process = psutil.Popen(command, env=ENVIRONMENT | variables, stdout=file, stderr=file, stdin=subprocess.DEVNULL)
     try:
-        yield Job(process, log)
+        yield ComparedJob(process, log)
     finally:
         if process.poll() is None:
             process.terminate()
@@ -174,7 +174,9 @@ def started(command: Sequence[str], log: Path, **variables: str) -> Generator[Jo
 
 
 @contextlib.contextmanager
-def peers(folder: Path, count: int, ranks: int, options: Sequence[str], *, torchft: bool) -> Generator[list[Job]]:
+def peers(
+    folder: Path, count: int, ranks: int, options: Sequence[str], *, torchft: bool
+) -> Generator[list[ComparedJob]]:
     """Run ``count`` torchruns until the context ends: replicas of TorchFT, or unrelated jobs."""
     command = [*torchrun(ranks), "--max-restarts", "1", "--monitor-interval", "0.1", "-m", "monarch_titan.train"]
     command += ["--module", "tests.bench.compare_peers", "--config", "with_torchft" if torchft else "plain"]

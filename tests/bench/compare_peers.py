@@ -11,7 +11,7 @@ from dataclasses import fields
 from typing import Any
 
 from monarch_titan import load, titan
-from monarch_titan.titan.cpu import use_sum_reductions
+from monarch_titan.titan.stepping.cpu import use_sum_reductions
 
 
 def _values(config: Any, kind: type) -> dict[str, Any]:

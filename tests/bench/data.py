@@ -21,8 +21,8 @@ from pathlib import Path
 
 import psutil
 
-from monarch_titan.data.text_dataset import LocalTextDataset
-from monarch_titan.data.text_files import Corpus
+from monarch_titan.data.reading.text_dataset import LocalTextDataset
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.bench.common import Tables
 from tests.support.data_files import check_files

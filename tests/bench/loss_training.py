@@ -11,7 +11,7 @@ import dataclasses
 import torch
 
 from monarch_titan.options.sections import FaultTolerance, Float8Comm, OuterOptimizer
-from monarch_titan.titan.muon import ARGUMENTS
+from monarch_titan.titan.stepping.muon import ARGUMENTS
 from tests.bench.loss_muon import Muon, matrices
 from tests.bench.loss_tasks import SEQUENCE, TASKS
 from tests.support.float8_exchange import Peers

@@ -80,8 +80,8 @@ def _watch():
     """Note the longest call of each kind, and the longest gap of another thread while it is the innermost one."""
     from monarch_titan import titan
     from monarch_titan.training.checkpoints.background import BackgroundSaves
-    from monarch_titan.training.recovery import Recovery
     from monarch_titan.training.state.copies import Copies
+    from monarch_titan.training.state.recovery import Recovery
     from monarch_titan.training.state.server import StateServer
     from monarch_titan.training.state.writer import SnapshotWriter
     from monarch_titan.training.sync.diloco import OuterSync

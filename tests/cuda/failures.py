@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from monarch_titan.gpu_check.nccl import new_store
 from monarch_titan.training.sync.process_groups import member_name
-from tests.cuda.peers import CONNECTING, FIRST_SUM, KINDS, LATER_SUM, MOMENTS, OVERLAPPED, Outcome, Peer
+from tests.cuda.peers import CONNECTING, FIRST_SUM, KINDS, LATER_SUM, MOMENTS, OVERLAPPED, Peer, PeerResult
 from tests.cuda.rocm_faults import BEHAVIOURS
 
 LIMIT_SECONDS = 5.0
@@ -70,7 +70,7 @@ def play(failure: Failure, peers: list[Peer], store: str) -> tuple[list[Peer], f
     known = time.monotonic()
     for victim, peer in itertools.product(victims, survivors if failure.report is not None else ()):
         peer.report(victim.name)
-    outcomes = [peer.expect(Outcome) for peer in survivors]
+    outcomes = [peer.expect(PeerResult) for peer in survivors]
     for victim in victims:
         victim.kill()
     check(outcomes)
@@ -79,7 +79,7 @@ def play(failure: Failure, peers: list[Peer], store: str) -> tuple[list[Peer], f
     return survivors, waited, sum(len(outcome.sums) for outcome in outcomes)
 
 
-def check(outcomes: list[Outcome]) -> None:
+def check(outcomes: list[PeerResult]) -> None:
     assert not any(outcome.wrong for outcome in outcomes), "a wrong sum would have committed"
     assert all(len(set(filter(None, sums))) == 1 for sums in itertools.zip_longest(*(each.sums for each in outcomes)))
     assert max(outcome.memory for outcome in outcomes) < 2**16, f"a failed sum still holds its buffers: {outcomes}"

@@ -49,7 +49,7 @@ CHUNK = 2**14
 
 
 @dataclass(kw_only=True)
-class Outcome:
+class PeerResult:
     """What a peer has seen of one quorum."""
 
     sums: list[str] = field(default_factory=list)
@@ -92,7 +92,7 @@ class Peer:
         other.close()
 
     def join(self, store: str, names: list[str], kind: str, sums: int, *, aborts: bool = False) -> None:
-        """Connect and sum. It sends each of ``MOMENTS``, and its ``Outcome`` after an error or the last sum.
+        """Connect and sum. It sends each of ``MOMENTS``, and its ``PeerResult`` after an error or the last sum.
 
         With ``aborts``, it aborts when its kernels have ended, as if they had ended because of that.
         """
@@ -101,14 +101,14 @@ class Peer:
     def report(self, name: str) -> None:
         self._pipe.send(name)
 
-    def expect(self, wanted: type[Outcome] | str, seconds: float = 60):
-        """Wait for one of ``MOMENTS``, or return its ``Outcome``."""
+    def expect(self, wanted: type[PeerResult] | str, seconds: float = 60):
+        """Wait for one of ``MOMENTS``, or return its ``PeerResult``."""
         deadline = time.monotonic() + seconds
         try:
             while self._pipe.poll(max(0, deadline - time.monotonic())):
                 if wanted in (message := self._pipe.recv(), type(message)):
                     return message
-                assert not isinstance(message, Outcome), f"{self.name} has ended early: {message.error}"
+                assert not isinstance(message, PeerResult), f"{self.name} has ended early: {message.error}"
         except (EOFError, ConnectionError):
             self.process.join(5)
             raise AssertionError(f"{self.name} has crashed with {self.process.exitcode}") from None
@@ -154,7 +154,7 @@ def _serve(pipe, timeout: float, gpu: int, faults: Sequence[str]) -> None:
         store, names, rank, kind, sums, aborts = quorums.get()
         manager = Manager(group, len(names), aborts=aborts)
         take_sum = functools.partial(steps.sum if kind in OVERLAPPED else outer_sum, manager)
-        outcome = Outcome()
+        outcome = PeerResult()
         members.enter(names)
         pipe.send(CONNECTING)
         try:
@@ -184,7 +184,7 @@ def start_default_group() -> None:
     dist.all_reduce(torch.empty(1, device="cuda"))
 
 
-def _sum(take_sum, outcome: Outcome, kind: str, rank: int, size: int) -> bool:
+def _sum(take_sum, outcome: PeerResult, kind: str, rank: int, size: int) -> bool:
     """Take one sum, and return whether it would commit. Inputs change with each, so that stale bytes are wrong."""
     float8 = KINDS[kind]
     numel = MODEL_NUMEL if kind in OVERLAPPED else NUMEL

@@ -15,7 +15,7 @@ from monarch_titan.gpu_check.nccl import new_store
 from monarch_titan.training.sync.process_groups import member_name
 from tests.cuda import failures, in_one_process, side_streams
 from tests.cuda.failures import LIMIT_SECONDS, Failure
-from tests.cuda.peers import KINDS, LATER_SUM, OVERLAPPED, Outcome, Peer, in_process
+from tests.cuda.peers import KINDS, LATER_SUM, OVERLAPPED, Peer, PeerResult, in_process
 from tests.cuda.rocm_faults import BEHAVIOURS
 
 pytestmark = pytest.mark.integration
@@ -58,7 +58,7 @@ def start(faults):
 def sum_in(peers, store, kind="float32"):
     for peer in peers:
         peer.join(store, [each.name for each in peers], kind, sums=2)
-    outcomes = [peer.expect(Outcome) for peer in peers]
+    outcomes = [peer.expect(PeerResult) for peer in peers]
     assert [(outcome.error, len(outcome.sums)) for outcome in outcomes] == [("", 2)] * len(peers)
     failures.check(outcomes)
 
@@ -116,10 +116,10 @@ def test_peer_that_joins_no_sum_is_given_up_when_it_is_reported(start, store):
     (ours, idle), address = start(2), store()
     ours.join(address, [ours.name, idle.name], "float8", sums=1)
     idle.join(address, [ours.name, idle.name], "float8", sums=0)
-    idle.expect(Outcome)
+    idle.expect(PeerResult)
     time.sleep(1)
     ours.report(idle.name)
-    reported, outcome = time.monotonic(), ours.expect(Outcome)
+    reported, outcome = time.monotonic(), ours.expect(PeerResult)
     assert outcome.error == "a replica of the quorum failed" and outcome.ended < reported + LIMIT_SECONDS
     sum_in([ours], store(), "float8")
 
@@ -137,11 +137,11 @@ def test_without_revoke_a_peer_that_opens_no_connections_is_abandoned(store, rep
             sum_in([peer], store())
         for peer in (ours, idle):
             peer.join(address, [ours.name, idle.name], "float8", sums=0)
-        connected = idle.expect(Outcome).ended
+        connected = idle.expect(PeerResult).ended
         if reported:
             time.sleep(0.5)
             ours.report(idle.name)
-        outcome = ours.expect(Outcome)
+        outcome = ours.expect(PeerResult)
         assert outcome.error and outcome.ended - connected < (3 if reported else 4 + LIMIT_SECONDS)
         while time.monotonic() < connected + 10:  # until torch's timeout has ended that call
             sum_in([ours], store(), "float8")
@@ -153,7 +153,7 @@ def test_sum_that_a_peer_has_aborted_does_not_commit_although_all_bytes_have_com
     (ours, other), address = start(2), store()
     for peer in (ours, other):
         peer.join(address, [ours.name, other.name], kind, sums=1, aborts=peer is other)
-    assert [peer.expect(Outcome).sums for peer in (ours, other)] == [[], []]
+    assert [peer.expect(PeerResult).sums for peer in (ours, other)] == [[], []]
     sum_in([ours, other], store(), kind)
 
 
@@ -161,7 +161,7 @@ def test_sum_with_a_silent_peer_ends_after_the_timeout(start, store):
     (ours, idle), address = start(2, timeout=5), store()
     ours.join(address, [ours.name, idle.name], "float32", sums=1)
     idle.join(address, [ours.name, idle.name], "float32", sums=0)
-    connected, outcome = idle.expect(Outcome).ended, ours.expect(Outcome)
+    connected, outcome = idle.expect(PeerResult).ended, ours.expect(PeerResult)
     assert outcome.error == "no result within fault_tolerance.process_group_timeout_ms (5000)"
     assert 4 < outcome.ended - connected < 5 + LIMIT_SECONDS
     sum_in([ours, idle], store())
@@ -175,7 +175,7 @@ def test_connecting_ends_when_a_member_that_never_came_is_reported(start, store,
     ours.join(store() if has_store else "127.0.0.1:1/quorum", [ours.name, absent], "float32", sums=1)
     time.sleep(0.5)
     ours.report(absent)
-    reported, outcome = time.monotonic(), ours.expect(Outcome)
+    reported, outcome = time.monotonic(), ours.expect(PeerResult)
     assert outcome.error == "a replica of the quorum failed" and outcome.ended < reported + LIMIT_SECONDS
     sum_in([ours, *start(1)], store())
 
@@ -184,7 +184,7 @@ def test_connecting_ends_when_a_member_that_never_came_is_reported(start, store,
 def test_connecting_ends_after_the_timeout(start, store):
     (ours,) = start(1, timeout=3)
     ours.join(store(), [ours.name, member_name(9, 0)], "float32", sums=1)
-    assert ours.expect(Outcome, seconds=30).error
+    assert ours.expect(PeerResult, seconds=30).error
     sum_in([ours], store())
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.checkpoints.folder.choice import newest
 from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaStarted, ReplicaState, Resumed, Step
-from monarch_titan.training.data_position import patience
+from monarch_titan.training.batches.data_position import patience
 from tests.support.in_trainers.cues import cues
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
 

@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted, Step
 from monarch_titan.control.slow.replacement import SLOW_WINDOWS
-from monarch_titan.monitor.history import History
+from monarch_titan.monitor.history import PageData
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
 from tests.support.runs.harness import TrainingRun
@@ -46,7 +46,7 @@ def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
     assert cut[1].training_seconds > 4 and all(step.steps_cut >= 8 for step in cut[2:]), "only two have a grace"
     logged = [step for step in run.events(Step) if step.replica == 1 and step.time < cut[-1].time]
     assert sum(step.tokens for step in logged) == 32 * cut[-1].seen_batches[1]
-    history = History()
+    history = PageData()
     for event in run.events():
         history(event)
     curve = dict(history.page(run.folder)["curves"]["run_loss"])

@@ -3,7 +3,7 @@
 python -m tests.simulation --minutes 10          from a random seed on
 python -m tests.simulation --planted --count 500 with a cause that the run has to find
 python -m tests.simulation 17 --trace            all that happens in one history
-python -m tests.simulation --history "History(faults=[Fault('kill', 22)])" --trace
+python -m tests.simulation --history "FaultHistory(faults=[Fault('kill', 22)])" --trace
 """
 
 import argparse

@@ -8,7 +8,7 @@ has a victim, so that its faults can hit that replica again and again, or all ot
 import random
 from dataclasses import replace
 
-from tests.simulation.history import ALL, Fault, History, Timing
+from tests.simulation.history import ALL, Fault, FaultHistory, Timing
 
 TRAINING = ("forward",) * 4 + ("quorum", "connect", "sum", "confirm", "vote", "OuterStep", "store", "CopyKept")
 SAVING = ("SaveStarted", "disk", "disk", "disk", "CheckpointSaved")
@@ -64,7 +64,7 @@ def draw(seed):
         options["training.steps"] *= 6  # the data ends the run
     if rng.random() < 0.2:
         options["torchtitan.config"] = "plain_job"
-    return History(options=options, faults=faults, timing=timing, is_local=is_local, seed=seed)
+    return FaultHistory(options=options, faults=faults, timing=timing, is_local=is_local, seed=seed)
 
 
 def _is_synchronous(options):

@@ -1,6 +1,6 @@
 """A history: a run's options, the durations on its cluster, and its faults. Its ``repr`` is the code of a test. ::
 
-History(options={"training.steps": 44}, faults=[Fault("kill", 22, of=1), Fault("stop", 23)])
+FaultHistory(options={"training.steps": 44}, faults=[Fault("kill", 22, of=1), Fault("stop", 23)])
 """
 
 import dataclasses
@@ -95,7 +95,7 @@ class Timing(_Brief):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
-class History(_Brief):
+class FaultHistory(_Brief):
     options: dict = field(default_factory=dict)
     faults: list[Fault] = field(default_factory=list)
     plant: Plant | None = None

@@ -7,7 +7,7 @@ import string
 
 from monarch_titan.control.decision import HOST_LEAD, Blame
 from monarch_titan.control.events import ReplicaLost
-from tests.simulation.history import Fault, History, Plant, Timing
+from tests.simulation.history import Fault, FaultHistory, Plant, Timing
 
 MOMENTS = {
     "batch": [("forward",)],
@@ -65,7 +65,7 @@ def draw(seed):
         for _ in range(rng.randint(1, 3))
     ]
     timing = Timing(step=4.0, start=rng.choice([2.0, 10.0]), copy=rng.choice([0.02, 0.1, 1.0]))
-    return History(options=options, faults=faults, timing=timing, is_local=is_local, seed=seed, plant=plant)
+    return FaultHistory(options=options, faults=faults, timing=timing, is_local=is_local, seed=seed, plant=plant)
 
 
 class Planted:

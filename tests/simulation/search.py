@@ -12,7 +12,7 @@ from dataclasses import replace
 import torch.distributed as dist
 
 from monarch_titan.host.processes import end_with_parent
-from tests.simulation.history import Fault, History
+from tests.simulation.history import Fault, FaultHistory
 from tests.simulation.play import play
 from tests.simulation.shrink import shrink
 
@@ -22,7 +22,7 @@ DEADLOCK_SECONDS = 30
 HISTORIES_PER_WORKER = 100
 """A worker is then replaced. Each history leaves about 5 MB behind, in cycles through PyTorch's C++ objects."""
 
-WARM_UP = History(options={"training.steps": 3}, faults=[Fault("kill", 2), Fault("stop", 2)])
+WARM_UP = FaultHistory(options={"training.steps": 3}, faults=[Fault("kill", 2), Fault("stop", 2)])
 """It imports all that a history needs."""
 
 

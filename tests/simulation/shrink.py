@@ -3,7 +3,7 @@
 import dataclasses
 from dataclasses import replace
 
-from tests.simulation.history import Fault, History, Timing
+from tests.simulation.history import Fault, FaultHistory, Timing
 
 
 def shrink(history, kind, play):
@@ -59,7 +59,7 @@ def _fewer_options(history):
 def _plainer(history):
     yield "timing", replace(history, timing=Timing())
     yield "seed", replace(history, seed=0)
-    yield "hosts", replace(history, is_local=History().is_local)
+    yield "hosts", replace(history, is_local=FaultHistory().is_local)
     for each in dataclasses.fields(Timing):
         yield each.name, replace(history, timing=replace(history.timing, **{each.name: each.default}))
     for index, fault in enumerate(history.faults):

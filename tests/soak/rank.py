@@ -27,14 +27,13 @@ from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.control.contracts import Failure, Launch, Leave, WindowLimit
 from monarch_titan.control.events import SpareReady
 from monarch_titan.snapshots.memory import Memory
-from monarch_titan.training import recovery
+from monarch_titan.training.batches.finite_data import FiniteData
+from monarch_titan.training.batches.replica_data import SharedData
 from monarch_titan.training.callbacks import Callbacks
 from monarch_titan.training.checkpoints import checkpointer, files
-from monarch_titan.training.finite_data import FiniteData
 from monarch_titan.training.loop import Loop
-from monarch_titan.training.parts import StateTable, Use
-from monarch_titan.training.replica_data import SharedData
-from monarch_titan.training.state import peer_status, rejoin
+from monarch_titan.training.state import peer_status, recovery, rejoin
+from monarch_titan.training.state.parts import StateTable, Use
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync import buckets
 from monarch_titan.training.sync.buffer import SumBuffer

@@ -4,7 +4,7 @@ import json
 
 from monarch_titan.config.data import list_data
 from monarch_titan.config.loader import find, load_given
-from monarch_titan.titan.tokenizer import TransformersTokenizer
+from monarch_titan.titan.text.tokenizer import TransformersTokenizer
 
 PROMPT = "{% if add_generation_prompt %}<turn>assistant:{% endif %}"
 PLAIN = "{% for m in messages %}<turn>{{ m.role }}:{{ m.content }}<end> {% endfor %}" + PROMPT

@@ -393,7 +393,7 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-class Saved:
+class SavedSteps:
     """The checkpoints of a run: one, of which these replicas have a part."""
 
     def __init__(self, step: int = 20, replicas: tuple[int, ...] = (0, 1, 2), **fields: Any) -> None:

@@ -6,8 +6,8 @@ from torchtitan.components.optimizer.lr_scheduler import LRSchedulersContainer
 from torchtitan.components.optimizer.optimizer import ParamGroupConfig
 from torchtitan.trainer import Trainer
 
-from monarch_titan.training.parts import StateTable, Use
 from monarch_titan.training.state.healing import trainer_parts
+from monarch_titan.training.state.parts import StateTable, Use
 
 
 class Model(torch.nn.Module):

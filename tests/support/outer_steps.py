@@ -11,8 +11,8 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed import ReduceOp
 
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.training.data_position import CommittedBatches
-from monarch_titan.training.parts import Part, StateTable, Use
+from monarch_titan.training.batches.data_position import CommittedBatches
+from monarch_titan.training.state.parts import Part, StateTable, Use
 from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.sync.global_request import GlobalRequest
 from tests.support.numbers import shards

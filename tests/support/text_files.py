@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from monarch_titan.data.documents import Unusable
-from monarch_titan.data.text_files import Corpus, Cursor
+from monarch_titan.data.reading.text_files import Corpus, Cursor
 from tests.support.data_files import check_files
 
 

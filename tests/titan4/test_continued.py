@@ -18,9 +18,9 @@ from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Resumed, Step
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.checkpoint_reader import VERSION
 from monarch_titan.titan.checks.checkpoint_checks import recorded
-from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
+from monarch_titan.titan.saving.checkpoint_reader import VERSION
+from monarch_titan.titan.stepping.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 from tests.support import ROOT
 from tests.support.runs.harness import TrainingRun

@@ -23,8 +23,8 @@ from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.names import CONTEXT, MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
 from monarch_titan.titan.contract import TitanOptions
-from monarch_titan.titan.names import CONTEXT, MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
 from monarch_titan.titan.v4 import models
 
 TESTS = Path(__file__).parents[1]

@@ -12,12 +12,12 @@ import torch
 from torchtitan.models.common.attention import FlexInnerAttention, SlidingWindowFlexInnerAttention, VarlenInnerAttention
 
 from monarch_titan import ConfigError, MonarchTrainer, titan
-from monarch_titan.data.text_dataset import LocalTextDataset
-from monarch_titan.data.text_files import Corpus
+from monarch_titan.data.reading.text_dataset import LocalTextDataset
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v4.cpu import grouped_product
-from monarch_titan.training.data_position import Batches
+from monarch_titan.training.batches.data_position import Batches
 from monarch_titan.training.trainer import monarch_trainer
 from tests.titan4 import small
 

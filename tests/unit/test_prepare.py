@@ -12,7 +12,7 @@ from monarch_titan.control.folder import requests
 from monarch_titan.errors import ConfigError
 from monarch_titan.prepare import prepare
 from monarch_titan.released import VERSION
-from monarch_titan.titan.changed_defaults import last_start
+from monarch_titan.titan.configuration.changed_defaults import last_start
 
 
 def on_a_cluster(folder, *options):

@@ -1,6 +1,6 @@
 """The process that moves one host's share of a checkpoint between the run's folder and its bucket.
 
-Its argument is the file of a ``Share``. It prints an empty line for each block, and at its end an ``Outcome``.
+Its argument is the file of a ``Share``. It prints an empty line for each block, and at its end an ``TransferResult``.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Share:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Outcome:
+class TransferResult:
     """The hashes of the contents that have arrived, those of the damaged ones, and why the others have not."""
 
     arrived: list[str] = field(default_factory=list)
@@ -75,34 +75,34 @@ class Outcome:
     error: str = ""
 
 
-async def run_mover(path: Path) -> Outcome:
+async def run_mover(path: Path) -> TransferResult:
     """Move the share in a file with a new process on this host. Cancelling kills it."""
     pipe = asyncio.subprocess.PIPE
     try:  # in a session of its own, so that Ctrl-C reaches only the controller
         process = await asyncio.create_subprocess_exec(*COMMAND, path, stdin=pipe, stdout=pipe, start_new_session=True)
     except OSError as error:
-        return Outcome(error=reason_of(error))
+        return TransferResult(error=reason_of(error))
     assert process.stdout is not None
     try:
         while line := await asyncio.wait_for(process.stdout.readline(), MOVER_SILENCE_SECONDS):
             with contextlib.suppress(ValueError, TypeError):  # a block has moved, or a library has printed it
-                outcome = Outcome(**json.loads(line))
+                outcome = TransferResult(**json.loads(line))
                 await process.wait()
                 return outcome
-        return Outcome(error=f"the transfer has ended with code {await process.wait()}")
+        return TransferResult(error=f"the transfer has ended with code {await process.wait()}")
     except TimeoutError:
-        return Outcome(error=f"the transfer has moved nothing for {MOVER_SILENCE_SECONDS:g} s")
+        return TransferResult(error=f"the transfer has moved nothing for {MOVER_SILENCE_SECONDS:g} s")
     except ValueError as error:  # a line is too long
-        return Outcome(error=reason_of(error))
+        return TransferResult(error=reason_of(error))
     finally:
         with contextlib.suppress(ProcessLookupError, TimeoutError):  # a hung disk can delay its exit
             process.kill()
             await asyncio.wait_for(process.wait(), EXIT_CODE_SECONDS)
 
 
-def move_share(path: Path, on_block: Callable[[], object] = lambda: None) -> Outcome:
+def move_share(path: Path, on_block: Callable[[], object] = lambda: None) -> TransferResult:
     """Move the share in a file in this process, and compare each content with its hash on the way."""
-    outcome = Outcome()
+    outcome = TransferResult()
 
     def move(file: File) -> bool:
         paths = list(map(Path, files[file]))

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from monarch_titan.checkpoints.bucket.layout import read_history
-from monarch_titan.checkpoints.bucket.mover import Content, Outcome, Share, run_mover
+from monarch_titan.checkpoints.bucket.mover import Content, Share, TransferResult, run_mover
 from monarch_titan.checkpoints.bucket.objects import TRANSFERS, BucketError
 from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
 from monarch_titan.control.events import Event, FallbackUsed
@@ -42,7 +42,7 @@ class Mover(Protocol):
 
     name: str
 
-    async def move(self, share: Path) -> Outcome:
+    async def move(self, share: Path) -> TransferResult:
         """Move the share in a file. The outcome of a lost host is empty."""
 
 
@@ -80,7 +80,7 @@ class Transfers:
         self._ending = True
 
     async def move(
-        self, step_name: str, contents: Iterable[Content], done: Callable[[Outcome], None], *, upload: bool
+        self, step_name: str, contents: Iterable[Content], done: Callable[[TransferResult], None], *, upload: bool
     ) -> None:
         """Move objects of a step, and give each share's outcome to ``done``. Raises OSError."""
         left = {content.sha256: content for content in contents}
@@ -134,14 +134,14 @@ class Transfers:
             share.write(path)
         return paths
 
-    async def _move_here(self, share: Path) -> Outcome:
+    async def _move_here(self, share: Path) -> TransferResult:
         self.without_hosts = True
         try:
             return await run_mover(share)
         finally:
             self.without_hosts = False
 
-    async def _note_outcomes(self, outcomes: dict[Mover, Outcome]) -> None:
+    async def _note_outcomes(self, outcomes: dict[Mover, TransferResult]) -> None:
         """Pause the hosts that have failed without moving a file. Raises OSError if the bucket fails for us too."""
         bucket = self._remote.bucket
         if any(outcome.error for outcome in outcomes.values()):

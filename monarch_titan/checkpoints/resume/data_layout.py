@@ -1,6 +1,6 @@
 """A run that resumes with other replicas, ranks, readers or dataloader workers reshards its data.
 
-The position of each process that has read goes into the data manifest, for ``data.earlier_readers``.
+The position of each process that has read goes into the data manifest, for ``data.reading.earlier_readers``.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.config.data import local_sources
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.titan import installed
-from monarch_titan.titan.checkpoint_reader import Reader, load_alone
-from monarch_titan.titan.local_text import DATA_RANKS
-from monarch_titan.titan.reader_keys import RANK, readers_in, world_size_in
-from monarch_titan.titan.stored_options import degree
+from monarch_titan.titan.configuration.stored_options import degree
+from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
+from monarch_titan.titan.saving.reader_keys import RANK, readers_in, world_size_in
+from monarch_titan.titan.text.local_text import DATA_RANKS
+from monarch_titan.training.checkpoints.rank_layout import RankLayout
 from monarch_titan.training.checkpoints.save import COMMITTED, LOADER, TRAINED
-from monarch_titan.training.rank_layout import RankLayout
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

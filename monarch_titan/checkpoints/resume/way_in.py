@@ -34,12 +34,12 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_folder, write_atomically
 from monarch_titan.titan import installed
 from monarch_titan.titan.installed import option_name
-from monarch_titan.titan.plain_step import StepEntries
-from monarch_titan.titan.reader_keys import of_reader, readers_in, world_size_in
+from monarch_titan.titan.saving.plain_step import StepEntries
+from monarch_titan.titan.saving.reader_keys import of_reader, readers_in, world_size_in
+from monarch_titan.training.batches.data_position import CommittedBatches
+from monarch_titan.training.checkpoints.rank_layout import RankLayout
 from monarch_titan.training.checkpoints.rank_values import DATALOADER
 from monarch_titan.training.checkpoints.save import REPLICA, is_of_torchtitan
-from monarch_titan.training.data_position import CommittedBatches
-from monarch_titan.training.rank_layout import RankLayout
 from monarch_titan.training.state.server import MANAGER
 
 if TYPE_CHECKING:

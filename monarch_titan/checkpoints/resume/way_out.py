@@ -19,11 +19,11 @@ from monarch_titan.checkpoints.saved.plain import note_handed_over
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.files import link_or_copy, sync_paths
-from monarch_titan.titan.changed_defaults import ROUTING, TOKENIZATION, run_defaults
-from monarch_titan.titan.checkpoint_reader import written_by
+from monarch_titan.titan.configuration.changed_defaults import ROUTING, TOKENIZATION, run_defaults
 from monarch_titan.titan.installed import option_name
-from monarch_titan.titan.plain_step import StepEntries
-from monarch_titan.titan.reader_keys import readers_in, world_size_in
+from monarch_titan.titan.saving.checkpoint_reader import written_by
+from monarch_titan.titan.saving.plain_step import StepEntries
+from monarch_titan.titan.saving.reader_keys import readers_in, world_size_in
 from monarch_titan.training.checkpoints.rank_values import DATALOADER
 from monarch_titan.training.checkpoints.save import LOADER, is_of_torchtitan
 

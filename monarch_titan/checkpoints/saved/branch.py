@@ -25,7 +25,7 @@ from monarch_titan.checkpoints.saved.look import find_run, own_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
-from monarch_titan.titan import stored_options
+from monarch_titan.titan.configuration import stored_options
 
 
 def branch(source: Path | str, step: int | None, target: Path, say: Callable[[str], None]) -> int:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from monarch_titan.checkpoints.bucket.mover import Outcome
+from monarch_titan.checkpoints.bucket.mover import TransferResult
 from monarch_titan.checkpoints.bucket.transfers import Transfers
 from monarch_titan.checkpoints.saved.files import SavedFiles
 from monarch_titan.control.events import CheckpointDownloaded, DownloadFailed, DownloadStarted, Event
@@ -25,7 +25,7 @@ async def download_missing(files: SavedFiles, step: int, transfers: Transfers, l
     began = last_progress = time.monotonic()
     pause = RETRY_SECONDS
 
-    def note(outcome: Outcome) -> None:
+    def note(outcome: TransferResult) -> None:
         nonlocal last_progress
         if ended := [left.pop(sha256) for sha256 in (*outcome.arrived, *outcome.damaged)]:
             files.note_downloaded(step, ended, outcome)

@@ -17,10 +17,11 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.released import moved_names
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
-from monarch_titan.titan import installed, stored_options
+from monarch_titan.titan import installed
+from monarch_titan.titan.configuration import stored_options
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.safetensors_folder import digest
-from monarch_titan.titan.local_text import SPECIAL_INPUTS
+from monarch_titan.titan.text.local_text import SPECIAL_INPUTS
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from monarch_titan.checkpoints.bucket.download import StoredStep
-from monarch_titan.checkpoints.bucket.mover import Content, Outcome
+from monarch_titan.checkpoints.bucket.mover import Content, TransferResult
 from monarch_titan.checkpoints.bucket.objects import File
 from monarch_titan.checkpoints.folder.files import (
     CheckpointCorrupt,
@@ -133,7 +133,7 @@ class SavedFiles:
                     self.damaged.pop(step_dir / name, None)
                 else:
                     content = Content(size=size, sha256=sha256, paths=[str(step_dir / name)])
-                    self.note_downloaded(step, [content], Outcome(damaged=[sha256]))
+                    self.note_downloaded(step, [content], TransferResult(damaged=[sha256]))
 
     # Downloads -------------------------------------------------------------------------------------------------------
 
@@ -157,7 +157,7 @@ class SavedFiles:
                         content.paths.append(str(step_dir / name))
         return list(contents.values())
 
-    def note_downloaded(self, step: int, contents: Iterable[Content], outcome: Outcome) -> None:
+    def note_downloaded(self, step: int, contents: Iterable[Content], outcome: TransferResult) -> None:
         """Record the outcome for some of the ``contents`` that ``missing`` has returned."""
         stored = self.stored[step]
         stored.intact -= set(outcome.damaged)

@@ -15,7 +15,7 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.timeouts import BUCKET_PROBE_SECONDS
-from monarch_titan.titan import stored_options
+from monarch_titan.titan.configuration import stored_options
 
 
 def find_run(path: Path) -> RunFolder:

@@ -78,7 +78,7 @@ def _names_initial_weights(config: MonarchTrainer.Config) -> bool:
 
 def _whole_initial_state(config: MonarchTrainer.Config, new_run: ResumePoint) -> ResumePoint:
     """Return the step in ``checkpoint.initial_load_path``, if more than its weights are loaded."""
-    from monarch_titan.titan.plain_step import StepEntries  # it imports torch
+    from monarch_titan.titan.saving.plain_step import StepEntries  # it imports torch
 
     options = installed.checkpoint_format(config).options
     path = options.initial_load_path

@@ -15,7 +15,8 @@ from monarch_titan.checkpoints.saved.look import find_run, look
 from monarch_titan.checkpoints.saved.plain import or_plain
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.options.given import SourcedValue, leaves
-from monarch_titan.titan import installed, names
+from monarch_titan.titan import installed
+from monarch_titan.titan.configuration import names
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

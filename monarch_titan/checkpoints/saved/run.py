@@ -34,7 +34,7 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.checkpoints.saved.files import SavedFiles
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.runtime import shared_files
-from monarch_titan.titan import stored_options
+from monarch_titan.titan.configuration import stored_options
 
 
 class SavedRun:

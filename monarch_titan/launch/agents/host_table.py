@@ -31,7 +31,7 @@ def now() -> float:
 
 
 @dataclass(eq=False, slots=True)
-class Job:
+class SubmittedJob:
     """One submission to the scheduler."""
 
     name: str
@@ -63,7 +63,7 @@ class Slot:
     """One host of a job, through all connections of its agent. Several slots can be on one machine."""
 
     name: str
-    job: Job
+    job: SubmittedJob
     index: int
     owner: str
     """The replica or spare that uses the host or used it last; at first, the one for which the job was submitted."""
@@ -144,8 +144,8 @@ class HostTable:
         self.changes = ConditionSignal()
         self.deadlines = ConditionSignal()
         """Notified when the limit of a job becomes known."""
-        self.jobs: dict[str, Job] = {}
-        self.joined = Job(JOINED, "", size=0, started=0.0)
+        self.jobs: dict[str, SubmittedJob] = {}
+        self.joined = SubmittedJob(JOINED, "", size=0, started=0.0)
         self.health: defaultdict[str, Health] = defaultdict(Health, {name: Health() for name in own})
         self.has_passed = False
         """Whether any host has passed its check."""
@@ -164,7 +164,7 @@ class HostTable:
 
     # Agents ----------------------------------------------------------------------------------------------------------
 
-    def connect(self, job: Job, index: int | None, name: str, connection: AgentConnection) -> Slot:
+    def connect(self, job: SubmittedJob, index: int | None, name: str, connection: AgentConnection) -> Slot:
         """Record an agent that begins its check. One without an index gets its earlier slot, or a new one."""
         if index is None:
             earlier = (each.index for each in job.slots.values() if each.name == name and each.connection is None)

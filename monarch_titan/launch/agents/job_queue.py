@@ -22,7 +22,7 @@ from monarch_titan.control.events import (
     JobsAwaited,
 )
 from monarch_titan.errors import reason_of
-from monarch_titan.launch.agents.host_table import HostTable, Job, now
+from monarch_titan.launch.agents.host_table import HostTable, SubmittedJob, now
 from monarch_titan.launch.contracts import (
     CommandFailed,
     HostUnreachable,
@@ -146,7 +146,7 @@ class JobQueue:
         self._reasons: dict[str, set[str]] = {}
         """Owner -> the reasons for its present wait that were logged."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._cancellations: dict[asyncio.Task[None], Job] = {}
+        self._cancellations: dict[asyncio.Task[None], SubmittedJob] = {}
         self._closing = False
         self._keeps_jobs = False
 
@@ -171,7 +171,7 @@ class JobQueue:
             except (LaunchError, JobEnded) as error:
                 self._note_wait(order.owner, number, str(error))
 
-        job = self._table.jobs[name] = Job(name, number, self._largest)
+        job = self._table.jobs[name] = SubmittedJob(name, number, self._largest)
         order = Order(job_owner(name), job.size, reports_errors=False)
         self._begin(order, wait())
 
@@ -261,7 +261,7 @@ class JobQueue:
         known = self._table.excluded(suspects=False)
         await self._wait_for_hosts(order, await self._submit(order, exclude), known)
 
-    async def _submit(self, order: Order, exclude: Sequence[str]) -> Job:
+    async def _submit(self, order: Order, exclude: Sequence[str]) -> SubmittedJob:
         """Submit a job, and retry for as long as the scheduler's refusal is temporary."""
         waits = growing_waits(RETRY_SECONDS)
         while True:
@@ -277,7 +277,7 @@ class JobQueue:
                 self._note_wait(order.owner, "", str(refusal))
             await asyncio.sleep(next(waits))
 
-    async def _submit_once(self, order: Order, exclude: Sequence[str]) -> Job:
+    async def _submit_once(self, order: Order, exclude: Sequence[str]) -> SubmittedJob:
         # A submission that fails may still start hosts. Their job's name is then unknown, so they are released.
         name = f"{order.owner}-{secrets.token_hex(3)}"
         command = agent_command(self._folder, name)
@@ -288,12 +288,12 @@ class JobQueue:
             number = await _bounded(self._scheduler.submit(name, order.size, command, exclude))
         finally:
             self.submitting.remove(name)
-        job = self._table.jobs[name] = Job(name, number, order.size)
+        job = self._table.jobs[name] = SubmittedJob(name, number, order.size)
         self._save()
         return job
 
     async def _wait_for_hosts(
-        self, order: Order, job: Job, known_faults: Sequence[str] = (), *, is_adopted: bool = False
+        self, order: Order, job: SubmittedJob, known_faults: Sequence[str] = (), *, is_adopted: bool = False
     ) -> None:
         """Wait until all hosts of a job have been checked, and let the table lend them. Cancels a job that fails."""
         changes = self._table.changes
@@ -337,11 +337,11 @@ class JobQueue:
         self._in_background(self._read_deadline(job))
         changes.notify()
 
-    def _can_start(self, job: Job) -> bool:
+    def _can_start(self, job: SubmittedJob) -> bool:
         """Return whether a job is of use despite the hosts that have failed their check."""
         return sum(bool(slot.bad) for slot in job.slots.values()) < (max(1, job.size) if self.mixes_jobs else 1)
 
-    async def _poll(self, job: Job) -> None:
+    async def _poll(self, job: SubmittedJob) -> None:
         """Keep logging why a job has no hosts yet. Never returns; raises if the job has ended or can never start."""
         began = now()
         await self._pending_reason(job)
@@ -349,7 +349,7 @@ class JobQueue:
             await asyncio.sleep(poll_interval(now() - began))
             self._note_wait(job_owner(job.name), job.number, await self._pending_reason(job))
 
-    async def _pending_reason(self, job: Job) -> str:
+    async def _pending_reason(self, job: SubmittedJob) -> str:
         try:
             return await _bounded(self._scheduler.pending_reason(job.number)) or "its hosts are starting"
         except CommandFailed as failure:
@@ -361,7 +361,7 @@ class JobQueue:
                 raise
             raise JobEnded(f"{ended}, log: {job_log(job.name)}") from ended
 
-    async def _faulty_host_error(self, job: Job, known_faults: Sequence[str]) -> Exception:
+    async def _faulty_host_error(self, job: SubmittedJob, known_faults: Sequence[str]) -> Exception:
         """Return the error of a job with a faulty host.
 
         If two hosts fail in the same way and none has passed, the run asks for too much, and the error is permanent.
@@ -385,7 +385,7 @@ class JobQueue:
 
     # Running jobs ----------------------------------------------------------------------------------------------------
 
-    async def _read_deadline(self, job: Job) -> None:
+    async def _read_deadline(self, job: SubmittedJob) -> None:
         for wait in growing_waits(RETRY_SECONDS):
             with contextlib.suppress(CommandFailed):
                 if job.name in self._table.jobs and (left := await _bounded(self._scheduler.seconds_left(job.number))):
@@ -395,7 +395,7 @@ class JobQueue:
                 return
             await asyncio.sleep(wait)
 
-    def ask_about(self, job: Job) -> None:
+    def ask_about(self, job: SubmittedJob) -> None:
         """Wait no longer for the lost hosts of a job once the scheduler says that they have ended."""
 
         async def ask() -> None:
@@ -415,7 +415,7 @@ class JobQueue:
 
     # Cancellation ----------------------------------------------------------------------------------------------------
 
-    def cancel(self, job: Job) -> None:
+    def cancel(self, job: SubmittedJob) -> None:
         """Release a job's hosts, and cancel it in the background."""
         if self._keeps_jobs or self._table.jobs.pop(job.name, None) is None:
             return
@@ -444,7 +444,7 @@ class JobQueue:
         finally:
             await cancel(*self._cancellations)
 
-    async def _cancel_at_scheduler(self, job: Job) -> None:
+    async def _cancel_at_scheduler(self, job: SubmittedJob) -> None:
         """Repeat a cancellation while its errors are temporary. Report a job that may remain, also if interrupted."""
         reason = "the scheduler has not answered"
         try:

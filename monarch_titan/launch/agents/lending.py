@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from monarch_titan.launch.agents.host_table import HostTable, Job, Slot, now
+from monarch_titan.launch.agents.host_table import HostTable, Slot, SubmittedJob, now
 from monarch_titan.launch.agents.job_queue import JobQueue, Order
 from monarch_titan.runtime.tasks import cancel
 from monarch_titan.runtime.timeouts import COPY_HOLD_SECONDS, GATHER_SECONDS, NEXT_REQUEST_SECONDS, SETTLE_SECONDS
@@ -250,15 +250,15 @@ class Lending:
         for slot in bad + free[: max(0, surplus)]:
             self._table.dismiss(slot)
 
-    def _failures_in(self, job: Job) -> int:
+    def _failures_in(self, job: SubmittedJob) -> int:
         return sum(self._table.health[slot.name].failures for slot in job.slots.values())
 
 
-def _is_used(job: Job) -> bool:
+def _is_used(job: SubmittedJob) -> bool:
     return any(slot.is_lent for slot in job.slots.values())
 
 
-def _free_in(job: Job) -> int:
+def _free_in(job: SubmittedJob) -> int:
     return sum(slot.is_free for slot in job.slots.values())
 
 

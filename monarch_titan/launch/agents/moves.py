@@ -7,7 +7,7 @@ import math
 import statistics
 from collections.abc import Sequence
 
-from monarch_titan.launch.agents.host_table import HostTable, Job, Slot, now
+from monarch_titan.launch.agents.host_table import HostTable, Slot, SubmittedJob, now
 from monarch_titan.launch.agents.lending import OLD, Lending
 from monarch_titan.runtime.timeouts import LAST_MOVE_SECONDS, MOVE_SECONDS
 
@@ -46,7 +46,7 @@ async def until_move(slots: list[Slot], table: HostTable, lending: Lending, wait
 
 def _last_moment(name: str, table: HostTable) -> float:
     """Return when a replica must leave. Replicas whose jobs end together take turns: each heals from the others."""
-    first_to_end: dict[str, Job] = {}
+    first_to_end: dict[str, SubmittedJob] = {}
     for slot in table.slots():
         if slot.is_lent and slot.job.deadline < first_to_end.get(slot.owner, table.joined).deadline:
             first_to_end[slot.owner] = slot.job

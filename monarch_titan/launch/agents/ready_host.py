@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.checkpoints.bucket.mover import Outcome
+from monarch_titan.checkpoints.bucket.mover import TransferResult
 from monarch_titan.launch.agents.session import Session
 from monarch_titan.launch.network.probe import Probe
 from monarch_titan.runtime.timeouts import (
@@ -47,7 +47,7 @@ class Host:
     """Set when its agent has had SIGTERM and stays for a checkpoint."""
     exits: dict[int, asyncio.Future[int | None]] = field(default_factory=dict)
     """Process id -> exit code, set when the agent reports the exit."""
-    moves: dict[str, asyncio.Future[Outcome]] = field(default_factory=dict)
+    moves: dict[str, asyncio.Future[TransferResult]] = field(default_factory=dict)
     """File of a share -> its outcome, set when the agent reports it."""
     checked: asyncio.Future[str] | None = None
 
@@ -64,15 +64,15 @@ class Host:
         if self.checked is not None and not self.checked.done():
             self.checked.set_result(checked)
 
-    async def move(self, share: Path) -> Outcome:
+    async def move(self, share: Path) -> TransferResult:
         """Let the agent upload or download a share of a checkpoint; implements ``transfers.Mover``."""
         moved = self.moves[str(share)] = asyncio.get_running_loop().create_future()
         self.connection.send(move=str(share))
         await asyncio.wait([moved, self.lost], return_when=asyncio.FIRST_COMPLETED)
-        return moved.result() if moved.done() else Outcome()
+        return moved.result() if moved.done() else TransferResult()
 
     def record_move(self, moved: str, outcome: dict[str, Any]) -> None:
-        self.moves.pop(moved).set_result(Outcome(**outcome))
+        self.moves.pop(moved).set_result(TransferResult(**outcome))
 
     def watch(self, pid: int) -> asyncio.Future[int | None]:
         """Ask the agent to report the exit of a process. The result is None unless the fork server started it."""

@@ -25,11 +25,11 @@ from monarch_titan.options.given import lookup
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan import installed
-from monarch_titan.titan.changed_defaults import RunDefaults, last_start
-from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version
+from monarch_titan.titan.configuration.changed_defaults import RunDefaults, last_start
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.installed import option_name
-from monarch_titan.titan.local_text import keep_document_order
+from monarch_titan.titan.saving.checkpoint_reader import CONFIG_OF_0_3, require_version
+from monarch_titan.titan.text.local_text import keep_document_order
 
 if TYPE_CHECKING:
     from monarch_titan.checkpoints.folder.choice import ResumePoint

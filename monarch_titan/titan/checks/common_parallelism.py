@@ -8,8 +8,8 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TitanOptions, blocks_of
-from monarch_titan.titan.inspection import builds_stock
-from monarch_titan.titan.trained_model import own_parts
+from monarch_titan.titan.model.trained_model import own_parts
+from monarch_titan.titan.user_code.inspection import builds_stock
 
 
 def check_degrees(options: TitanOptions) -> None:

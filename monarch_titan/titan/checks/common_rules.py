@@ -20,10 +20,10 @@ from monarch_titan.options.given import at_least, lookup, positive, require
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
+from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
 from monarch_titan.titan.hf.transformers_config import class_name
-from monarch_titan.titan.inspection import builds_stock, inspecting
-from monarch_titan.titan.registry import BYTE_TOKENIZER
+from monarch_titan.titan.user_code.inspection import builds_stock, inspecting
 
 FLOAT8_BLOCK = 128
 """Elements per FP8 scale."""
@@ -133,7 +133,7 @@ def check_dispatch(options: TitanOptions, kinds: ModuleType) -> None:
 
 def check_vocabulary(options: TitanOptions) -> None:
     """Check that the tokenizer exists and fits the model's vocabulary. A project's own classes only get a note."""
-    from monarch_titan.titan.tokenizer import configured_template
+    from monarch_titan.titan.text.tokenizer import configured_template
 
     if not options.config.torchtitan.start.tokenizer_copy:
         configured_template(options.config)
@@ -160,7 +160,7 @@ def _require_fitting_tokenizer(options: TitanOptions) -> None:
 
 def check_ids(config: TrainerConfig) -> None:
     """Raise ConfigError if a new run's token ids may differ from those that ``transformers`` gives."""
-    from monarch_titan.titan.tokenizer import require_known_ids
+    from monarch_titan.titan.text.tokenizer import require_known_ids
 
     if builds_stock(config.tokenizer):
         require_known_ids(build_tokenizer(config))
@@ -180,7 +180,7 @@ def build_tokenizer(config: TrainerConfig) -> Any:
     """Build the Hugging Face tokenizer. Returns None for other kinds, such as the byte tokenizer."""
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-    from monarch_titan.titan.tokenizer import tokenizer_config
+    from monarch_titan.titan.text.tokenizer import tokenizer_config
 
     if not isinstance(config.tokenizer, HuggingFaceTokenizer.Config):
         return None
@@ -262,7 +262,7 @@ def _delimiter_notes(config: TrainerConfig) -> list[str]:
     """Return a note if documents lack a BOS token that the settings ask for, or have no EOS token."""
     from monarch_titan.titan.byte_tokenizer import ByteTokenizer
     from monarch_titan.titan.hf.hugging_face import document_delimiters, read_json
-    from monarch_titan.titan.tokenizer import begin_notes
+    from monarch_titan.titan.text.tokenizer import begin_notes
 
     file = Path(config.hf_assets_path or "") / "tokenizer_config.json"
     if isinstance(config.tokenizer, ByteTokenizer.Config) and file.with_name("tokenizer.json").is_file():

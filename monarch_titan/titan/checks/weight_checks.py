@@ -13,17 +13,17 @@ from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
-from monarch_titan.titan.checkpoint_reader import Reader, written_by
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.contract import TrainerConfig, blocks_of
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import read_json
 from monarch_titan.titan.hf.safetensors_folder import SINGLE, Stored, indexed_names, stored_tensors
-from monarch_titan.titan.inspection import InspectionFailed, inspecting
 from monarch_titan.titan.installed import option_name
-from monarch_titan.titan.lora import model_to_train
-from monarch_titan.titan.routing import check_routing
-from monarch_titan.titan.trained_model import RECORD, changed_fields, model_record
+from monarch_titan.titan.model.lora import model_to_train
+from monarch_titan.titan.model.routing import check_routing
+from monarch_titan.titan.model.trained_model import RECORD, changed_fields, model_record
+from monarch_titan.titan.saving.checkpoint_reader import Reader, written_by
+from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 
 FLOATS = ("F16", "BF16", "F32", "F64")
 

@@ -14,7 +14,7 @@ from monarch_titan.data.documents import CHAT_TEMPLATE
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.hf import hub
-from monarch_titan.titan.tokenizer import configured_template, is_stock, reads_bytes
+from monarch_titan.titan.text.tokenizer import configured_template, is_stock, reads_bytes
 
 VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "tokenizer.model")
 

@@ -34,9 +34,8 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
-from monarch_titan.titan.changed_defaults import ROUTING
-from monarch_titan.titan.checkpoint_reader import Reader, load_alone, written_by
 from monarch_titan.titan.compat import transformers_unpatched
+from monarch_titan.titan.configuration.changed_defaults import ROUTING
 from monarch_titan.titan.contract import blocks_of
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS, is_backend
 from monarch_titan.titan.hf.hub import INDEX
@@ -44,12 +43,9 @@ from monarch_titan.titan.hf.hugging_face import complete, for_transformers, writ
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
 from monarch_titan.titan.hf.safetensors_writer import write_safetensors
 from monarch_titan.titan.hf.transformers_config import try_describe
-from monarch_titan.titan.inspection import InspectionFailed, inspecting
-from monarch_titan.titan.local_text import SPECIAL_INPUTS
-from monarch_titan.titan.precision import Precision
-from monarch_titan.titan.routing import record_routing, routing_matters
-from monarch_titan.titan.tokenizer import tokenizer_config
-from monarch_titan.titan.trained_model import (
+from monarch_titan.titan.model.precision import Precision
+from monarch_titan.titan.model.routing import record_routing, routing_matters
+from monarch_titan.titan.model.trained_model import (
     RECORD,
     built_adapters,
     changed_fields,
@@ -57,6 +53,10 @@ from monarch_titan.titan.trained_model import (
     model_record,
     own_parts,
 )
+from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone, written_by
+from monarch_titan.titan.text.local_text import SPECIAL_INPUTS
+from monarch_titan.titan.text.tokenizer import tokenizer_config
+from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 
 logger = logging.getLogger(__name__)
 

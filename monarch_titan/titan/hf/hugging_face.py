@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.data.chats import answer_ends
+from monarch_titan.data.chat.chats import answer_ends
 from monarch_titan.options.given import lookup
 from monarch_titan.titan.byte_tokenizer import NUM_BYTES, ByteTokenizer
 from monarch_titan.titan.hf.hub import GENERATION_CONFIG, TEMPLATE_FILE, TOKENIZER_CONFIG, TOKENIZER_FILES, copy_files

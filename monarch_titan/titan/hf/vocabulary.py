@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.titan.hf.hugging_face import byte_library
-from monarch_titan.titan.tokenizer import PROBE, TransformersTokenizer
+from monarch_titan.titan.text.tokenizer import PROBE, TransformersTokenizer
 
 PLACEHOLDER = re.compile(r"[<\[].*(unused|reserved|place.?holder).*\d.*[>\]]", re.IGNORECASE)
 """A token that only keeps an id free, such as Llama's ``<|reserved_special_token_3|>``."""

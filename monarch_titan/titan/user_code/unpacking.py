@@ -17,8 +17,9 @@ from typing import Any
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.titan import installed, single_rank
-from monarch_titan.titan.registry import LOCAL_TEXT
+from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.registry import LOCAL_TEXT
+from monarch_titan.titan.stepping import single_rank
 from monarch_titan.titan.user_code import live_folder, tree
 from monarch_titan.titan.user_code.agreement import OwnValues, Value, Values, listed
 from monarch_titan.titan.user_code.calls import RANKS, SIZES, Variables, belongs_to_run, objects_of, reading_variables

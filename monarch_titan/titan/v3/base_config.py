@@ -16,10 +16,8 @@ from typing import Any
 from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.options.given import is_within
 from monarch_titan.options.sections import Base
-from monarch_titan.titan import torchft_trainer
-from monarch_titan.titan.hf.architecture import Architecture
-from monarch_titan.titan.hf.hub import model_folder
-from monarch_titan.titan.registry import (
+from monarch_titan.titan.configuration import torchft_trainer
+from monarch_titan.titan.configuration.registry import (
     BYTE_TOKENIZER,
     call_function,
     extended,
@@ -31,6 +29,8 @@ from monarch_titan.titan.registry import (
     require_trainer_config,
     with_current_module,
 )
+from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.hub import model_folder
 from monarch_titan.titan.v3 import compat
 
 DEFAULT_SECTIONS = (
@@ -68,7 +68,7 @@ def _choices(base: Base) -> dict[str, str]:
 
 def _call_with_choices(registry: ModuleType, base: Base) -> Any:
     """Call the configuration function, and give the file's choices to each flavor that it builds."""
-    from monarch_titan.titan.effects import backend_class
+    from monarch_titan.titan.configuration.effects import backend_class
 
     choices = {}
     for name, value in _choices(base).items():

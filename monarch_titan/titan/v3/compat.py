@@ -123,7 +123,7 @@ def keep_expert_load(schedule: Any) -> None:
 
     At each change, torch 2.13 finds the stages' shapes with an extra pass, whose tokens the experts count.
     """
-    from monarch_titan.titan.model_parts import local
+    from monarch_titan.titan.model.model_parts import local
 
     if (initialize := getattr(schedule, "_initialize_pp_stages", None)) is None:
         return

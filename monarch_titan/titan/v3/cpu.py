@@ -17,7 +17,7 @@ from torchtitan.models.common.attention import FlexAttention, VarlenAttention, V
 from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
 
 from monarch_titan import upstream
-from monarch_titan.titan.cpu import OutTransform, attend, block_mask, dense_mask
+from monarch_titan.titan.stepping.cpu import OutTransform, attend, block_mask, dense_mask
 from monarch_titan.titan.v3 import compat
 
 if TYPE_CHECKING:

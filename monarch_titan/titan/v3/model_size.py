@@ -1,4 +1,4 @@
-"""Count the memory that depends on options of TorchTitan 0.3; ``titan/model_size.py`` counts the model.
+"""Count the memory that depends on options of TorchTitan 0.3; ``titan/model/model_size.py`` counts the model.
 
 TorchTitan's selective checkpointing saves the block's input, every second matrix product and the outputs of attention
 and all-to-all. Full checkpointing saves only the input. Both recompute one block at a time and then hold all of its
@@ -14,15 +14,15 @@ import torch
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.model_parts import RankModel, local
-from monarch_titan.titan.model_size import (
+from monarch_titan.titan.model.model_parts import RankModel, local
+from monarch_titan.titan.model.model_size import (
     OPTIMIZER_STATES,
     Block,
     block,
     loss_bytes,
     peak_elements,
 )
-from monarch_titan.titan.muon import is_matrix
+from monarch_titan.titan.stepping.muon import is_matrix
 from monarch_titan.titan.v3.titan_options import titan_options
 
 

@@ -17,8 +17,8 @@ from monarch_titan.options.given import OptionStatus, SourcedValue, lookup
 from monarch_titan.options.overlay import apply, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.released import STALE_OVERRIDES
-from monarch_titan.titan.names import refuse_names_of_0_4
-from monarch_titan.titan.registry import BYTE_TOKENIZER, LOCAL_TEXT, has_replicas
+from monarch_titan.titan.configuration.names import refuse_names_of_0_4
+from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER, LOCAL_TEXT, has_replicas
 from monarch_titan.titan.v3.base_config import base_config
 from monarch_titan.titan.v3.quantization import check_converters
 

@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor
 from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.models.common.moe import MoE
 
-from monarch_titan.titan.model_parts import local
+from monarch_titan.titan.model.model_parts import local
 
 MASK = "routing_padding"
 """The name of the mask, among a model's arguments and as an attribute of its routers."""

@@ -23,8 +23,8 @@ from monarch_titan.titan.checks.common_parallelism import (
     require_whole_backward,
 )
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.inspection import InspectionFailed
-from monarch_titan.titan.model_parts import as_config_errors
+from monarch_titan.titan.model.model_parts import as_config_errors
+from monarch_titan.titan.user_code.inspection import InspectionFailed
 from monarch_titan.titan.user_code.tree import deep_copy
 from monarch_titan.titan.v3 import compat
 from monarch_titan.titan.v3.titan_options import titan_options

@@ -1,4 +1,4 @@
-"""The converters of TorchTitan 0.3 that ``[torchtitan.converters]`` selects; see ``titan/converters.py``."""
+"""The converters of TorchTitan 0.3 that ``[torchtitan.converters]`` selects; see ``titan/model/converters.py``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 from monarch_titan.options.given import SourcedValue
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
+from monarch_titan.titan.model.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
 from monarch_titan.titan.v3 import compat
 
 CONVERTERS = {

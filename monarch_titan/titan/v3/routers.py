@@ -1,4 +1,4 @@
-"""The routers of ``titan/routing.py``, and the token dispatchers, in TorchTitan 0.3, which has no auxiliary loss."""
+"""The routers of ``titan.model.routing``, and the token dispatchers, in TorchTitan 0.3, which has no auxiliary loss."""
 
 # ruff: noqa: N803 (TorchTitan's sharding finds the arguments by these names)
 

@@ -24,7 +24,7 @@ from monarch_titan.titan.checks.common_rules import (
     tokenizer_notes,
 )
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.inspection import builds_stock, has_own_overrides
+from monarch_titan.titan.user_code.inspection import builds_stock, has_own_overrides
 from monarch_titan.titan.v3.quantization import enabled_converters, unmatched_filter_notes
 from monarch_titan.titan.v3.titan_options import titan_options
 

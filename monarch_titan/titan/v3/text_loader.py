@@ -9,10 +9,10 @@ from typing import Any
 from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.tokenizer import BaseTokenizer
 
-from monarch_titan.data.content import UTF_8
+from monarch_titan.data.formats.content import UTF_8
 from monarch_titan.options.data import DType, Source
-from monarch_titan.titan.local_text import WithManifest, open_texts, reopened
-from monarch_titan.titan.reader_keys import require_readers
+from monarch_titan.titan.saving.reader_keys import require_readers
+from monarch_titan.titan.text.local_text import WithManifest, open_texts, reopened
 
 
 class LocalTextDataLoader(ParallelAwareDataloader):

@@ -8,9 +8,9 @@ from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC,
 from torchtitan.models.common.token_dispatcher import DeepEPTokenDispatcher, HybridEPTokenDispatcher
 
 from monarch_titan.stock import is_stock
-from monarch_titan.titan.common_options import CommonOptions, dataset_of, derived, option
+from monarch_titan.titan.configuration.common_options import CommonOptions, dataset_of, derived, option
 from monarch_titan.titan.contract import Dataset, TitanOptions
-from monarch_titan.titan.inspection import builds_stock
+from monarch_titan.titan.user_code.inspection import builds_stock
 from monarch_titan.titan.v3.quantization import compiles_model, enabled_converters
 
 

@@ -33,12 +33,13 @@ from monarch_titan.titan.contract import blocks_of
 from monarch_titan.titan.hf.hugging_face import find_experts
 from monarch_titan.titan.hf.published_weights import use_published_weights
 from monarch_titan.titan.hf.safetensors_folder import for_loading
-from monarch_titan.titan.local_text import data_record, input_record
-from monarch_titan.titan.lora import freeze_routing_biases, model_to_train
-from monarch_titan.titan.optimizers import ChangedOptions
-from monarch_titan.titan.single_rank import fsdp_if_needed
-from monarch_titan.titan.tokenizer import tokenizer_config
-from monarch_titan.titan.trained_model import model_record
+from monarch_titan.titan.model.lora import freeze_routing_biases, model_to_train
+from monarch_titan.titan.model.trained_model import model_record
+from monarch_titan.titan.stepping.optimizers import ChangedOptions
+from monarch_titan.titan.stepping.single_rank import fsdp_if_needed
+from monarch_titan.titan.stepping.warm_up import replaced, run_pass
+from monarch_titan.titan.text.local_text import data_record, input_record
+from monarch_titan.titan.text.tokenizer import tokenizer_config
 from monarch_titan.titan.trainer import (
     BaseAdapter,
     adapt_float8_comm,
@@ -54,7 +55,6 @@ from monarch_titan.titan.v3.old_flags import accept_old_flags
 from monarch_titan.titan.v3.quantization import convert_model
 from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v3.titan_options import titan_options
-from monarch_titan.titan.warm_up import replaced, run_pass
 
 __all__ = ["Adapter", "Checkpointer", "Trainer", "add_lora", "canonical_fqn", "init_optim_state", "prepare"]
 

@@ -26,12 +26,9 @@ from torchtitan.trainer import Trainer
 
 from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.options.sections import Base
-from monarch_titan.titan import torchft_trainer
 from monarch_titan.titan.compat import FlavorParts
-from monarch_titan.titan.hf.architecture import Architecture
-from monarch_titan.titan.hf.hub import model_folder
-from monarch_titan.titan.hf.published_model import Builder, resized
-from monarch_titan.titan.registry import (
+from monarch_titan.titan.configuration import torchft_trainer
+from monarch_titan.titan.configuration.registry import (
     call_function,
     extended,
     find_module,
@@ -41,6 +38,9 @@ from monarch_titan.titan.registry import (
     require_trainer_config,
     with_current_module,
 )
+from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.hub import model_folder
+from monarch_titan.titan.hf.published_model import Builder, resized
 from monarch_titan.titan.v4 import compat, datasets, models
 from monarch_titan.titan.v4.components import BALANCERS, REMAT
 from monarch_titan.titan.v4.from_v3.migration import as_in_0_3

@@ -12,8 +12,8 @@ from torchtitan.components.data import GrainDataLoader
 from torchtitan.components.optim import LRSchedulersContainer
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, VERSION, written_by
 from monarch_titan.titan.hf.safetensors_folder import for_loading
+from monarch_titan.titan.saving.checkpoint_reader import CONFIG_OF_0_3, VERSION, written_by
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.from_v3.migration import LOST_POSITION, new_in_0_4
 from monarch_titan.titan.v4.titan_options import titan_options

@@ -14,7 +14,7 @@ from torchtitan.components.data import GrainDataLoader
 
 from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.checkpoint_reader import written_by
+from monarch_titan.titan.saving.checkpoint_reader import written_by
 from monarch_titan.titan.v4.from_v3.migration import LOST_POSITION, MigratingReader, changes_of
 
 logger = logging.getLogger(__name__)

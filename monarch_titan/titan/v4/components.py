@@ -23,7 +23,7 @@ from monarch_titan.options.given import require
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.settings import Settings
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.registry import BYTE_TOKENIZER, LOCAL_TEXT
+from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER, LOCAL_TEXT
 from monarch_titan.titan.v4 import datasets
 from monarch_titan.titan.v4.from_v3.presets import defaults_of_0_3
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader

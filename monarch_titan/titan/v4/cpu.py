@@ -14,7 +14,7 @@ from torch.nn.attention.flex_attention import AuxOutput, AuxRequest, BlockMask
 
 from monarch_titan import upstream
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.cpu import OutTransform, attend, block_mask, dense_mask
+from monarch_titan.titan.stepping.cpu import OutTransform, attend, block_mask, dense_mask
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.base_config import disable_cuda_graphs
 

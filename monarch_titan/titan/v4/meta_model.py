@@ -1,4 +1,4 @@
-"""The model of TorchTitan 0.4 on the meta device; see ``titan/model_parts.py``."""
+"""The model of TorchTitan 0.4 on the meta device; see ``titan/model/model_parts.py``."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from torchtitan.distributed.parallelism_context import DistributedTopology, Para
 from torchtitan.tools.utils import set_default_dtype
 
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.lora import model_to_train
-from monarch_titan.titan.model_parts import BaseMetaModel, RankModel, as_config_errors, import_overrides
+from monarch_titan.titan.model.lora import model_to_train
+from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel, as_config_errors, import_overrides
 from monarch_titan.titan.v4 import compat
 
 AXES = {axis: axis for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")} | {"efsdp": "edp_shard", "ep": "ep"}

@@ -1,4 +1,4 @@
-"""Count the memory that depends on options of TorchTitan 0.4; ``titan/model_size.py`` counts the model."""
+"""Count the memory that depends on options of TorchTitan 0.4; ``titan/model/model_size.py`` counts the model."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import torch
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.model_parts import RankModel, local
-from monarch_titan.titan.model_size import OPTIMIZER_STATES, loss_bytes, peak_elements
-from monarch_titan.titan.muon import is_matrix
+from monarch_titan.titan.model.model_parts import RankModel, local
+from monarch_titan.titan.model.model_size import OPTIMIZER_STATES, loss_bytes, peak_elements
+from monarch_titan.titan.stepping.muon import is_matrix
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 

@@ -20,8 +20,8 @@ from torchtitan.models.common.moe.moe import MoE, RoundRobinTokenChoiceTopKRoute
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import require
+from monarch_titan.titan.configuration.names import ASYNC_TP, BALANCED
 from monarch_titan.titan.contract import blocks_of
-from monarch_titan.titan.names import ASYNC_TP, BALANCED
 
 DISPATCHERS = {
     "standard": token_dispatcher.AllToAllTokenDispatcher,

@@ -1,4 +1,4 @@
-"""Muon in the optimizers' configuration of TorchTitan 0.4; see ``titan/muon.py``."""
+"""Muon in the optimizers' configuration of TorchTitan 0.4; see ``titan/stepping/muon.py``."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torchtitan.components.optim import DistMuon
 
-from monarch_titan.titan import muon
 from monarch_titan.titan.contract import TrainerConfig
+from monarch_titan.titan.stepping import muon
 
 
 def optimizer_groups(config: TrainerConfig) -> list[Any]:

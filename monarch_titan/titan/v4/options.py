@@ -31,8 +31,8 @@ from monarch_titan.options.overlay import apply, changed_fields, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.options.settings import Settings
 from monarch_titan.released import STALE_OVERRIDES
-from monarch_titan.titan import names
-from monarch_titan.titan.names import ASYNC_TP, BALANCED, CONTEXT, MICROBATCH, OPTIMIZERS, REGIONS
+from monarch_titan.titan.configuration import names
+from monarch_titan.titan.configuration.names import ASYNC_TP, BALANCED, CONTEXT, MICROBATCH, OPTIMIZERS, REGIONS
 from monarch_titan.titan.user_code.tree import deep_copy
 from monarch_titan.titan.v4 import components, datasets, models
 from monarch_titan.titan.v4.base_config import base_config, disable_cuda_graphs

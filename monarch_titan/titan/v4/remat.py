@@ -26,8 +26,8 @@ from torchtitan.models.common.linear.hi_mid_lo_linear import HiMidLoLinear
 from torchtitan.models.common.moe import MoE
 
 from monarch_titan.titan.contract import blocks_of
-from monarch_titan.titan.model_parts import sharded_dim
-from monarch_titan.titan.model_size import block, hidden_size, is_attention, output_size, tp_degree
+from monarch_titan.titan.model.model_parts import sharded_dim
+from monarch_titan.titan.model.model_size import block, hidden_size, is_attention, output_size, tp_degree
 
 ELEMENTWISE = 0.01
 """The share of a block's operations that are outside of all regions, and recomputed under every policy."""

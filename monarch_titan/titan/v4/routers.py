@@ -1,4 +1,4 @@
-"""The routers of ``titan/routing.py``, and the token dispatchers, in TorchTitan 0.4."""
+"""The routers of ``titan/model/routing.py``, and the token dispatchers, in TorchTitan 0.4."""
 
 from __future__ import annotations
 

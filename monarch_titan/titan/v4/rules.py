@@ -8,10 +8,10 @@ from torchtitan.models.common.moe import token_dispatcher
 
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan.checks import common_rules
+from monarch_titan.titan.configuration.names import MICROBATCHES, OPTIMIZERS, REGIONS
+from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.inspection import builds_stock, has_own_overrides
-from monarch_titan.titan.names import MICROBATCHES, OPTIMIZERS, REGIONS
-from monarch_titan.titan.registry import LOCAL_TEXT
+from monarch_titan.titan.user_code.inspection import builds_stock, has_own_overrides
 from monarch_titan.titan.v4 import compat, datasets
 from monarch_titan.titan.v4.float8.quantization import check_convertible, enabled_converters, unmatched_filter_notes
 from monarch_titan.titan.v4.from_v3 import param_groups

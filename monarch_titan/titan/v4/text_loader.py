@@ -15,13 +15,13 @@ from torchtitan.components.data.loader import BaseDataLoader
 from torchtitan.components.data.types import TokenizedTrainingMicrobatch
 from torchtitan.models.deepseek_v3.mtp import get_mtp_token_counts
 
-from monarch_titan.data.chats import IGNORED
-from monarch_titan.data.content import UTF_8
-from monarch_titan.data.packing import Sample, Tokenizer, padding_of
+from monarch_titan.data.chat.chats import IGNORED
+from monarch_titan.data.formats.content import UTF_8
+from monarch_titan.data.reading.packing import Sample, Tokenizer, padding_of
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import DType, Source
-from monarch_titan.titan.local_text import WithManifest, open_texts, reopened
-from monarch_titan.titan.reader_keys import require_readers
+from monarch_titan.titan.saving.reader_keys import require_readers
+from monarch_titan.titan.text.local_text import WithManifest, open_texts, reopened
 
 
 class LocalTextDataLoader(BaseDataLoader):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.titan.common_options import CommonOptions, dataset_of, derived, option
+from monarch_titan.titan.configuration.common_options import CommonOptions, dataset_of, derived, option
 from monarch_titan.titan.contract import Dataset, TitanOptions
-from monarch_titan.titan.inspection import builds_stock
+from monarch_titan.titan.user_code.inspection import builds_stock
 from monarch_titan.titan.v4 import datasets, models
 from monarch_titan.titan.v4.float8.quantization import compiles_model, enabled_converters
 from monarch_titan.titan.v4.remat import recomputed_share

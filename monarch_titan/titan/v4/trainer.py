@@ -38,12 +38,13 @@ from monarch_titan.titan.compat import read_whole_mxfp4_tensors
 from monarch_titan.titan.contract import BuildShard
 from monarch_titan.titan.hf.published_weights import use_published_weights
 from monarch_titan.titan.hf.safetensors_folder import for_loading
-from monarch_titan.titan.local_text import data_record, input_record
-from monarch_titan.titan.lora import model_to_train
-from monarch_titan.titan.optimizers import ChangedOptions
-from monarch_titan.titan.single_rank import fsdp_if_needed
-from monarch_titan.titan.tokenizer import tokenizer_config
-from monarch_titan.titan.trained_model import model_record
+from monarch_titan.titan.model.lora import model_to_train
+from monarch_titan.titan.model.trained_model import model_record
+from monarch_titan.titan.stepping.optimizers import ChangedOptions
+from monarch_titan.titan.stepping.single_rank import fsdp_if_needed
+from monarch_titan.titan.stepping.warm_up import run_pass
+from monarch_titan.titan.text.local_text import data_record, input_record
+from monarch_titan.titan.text.tokenizer import tokenizer_config
 from monarch_titan.titan.trainer import (
     ADAPTER,
     BaseAdapter,
@@ -61,7 +62,6 @@ from monarch_titan.titan.v4.float8.quantization import convert_model, enabled_co
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 from monarch_titan.titan.v4.muon_config import use_muon
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
-from monarch_titan.titan.warm_up import run_pass
 
 __all__ = ["Adapter", "Checkpointer", "Trainer", "add_lora", "canonical_fqn", "init_optim_state", "prepare"]
 

@@ -34,13 +34,13 @@ from monarch_titan.options.sections import DAY, Monarch
 from monarch_titan.runtime import shared_files, tasks
 from monarch_titan.snapshots.slots import Written
 from monarch_titan.snapshots.snapshot import Snapshot, identity, is_plain
+from monarch_titan.training.batches.replica_data import ReplicaData
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.checkpoints.files import Activity, Saver, Shares, discard
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 from monarch_titan.training.checkpoints.save import REPLICA, CapturedState, Sharing, Tensors
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
-from monarch_titan.training.replica_data import ReplicaData
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.sync.base import Sync
 from monarch_titan.training.sync.diloco import SYNC
@@ -54,7 +54,7 @@ POLL_SECONDS = 0.5
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Saved:
+class CheckpointContents:
     """The objects whose state a checkpoint has, or describes in its manifest."""
 
     sync: Sync
@@ -78,7 +78,7 @@ class BackgroundSaves:
     def __init__(
         self,
         context: ReplicaContext,
-        saved: Saved,
+        saved: CheckpointContents,
         retire: Callable[[int], None],
         capture: Callable[[Tensors], CapturedState],
     ) -> None:

@@ -46,24 +46,25 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.stock import users_methods
-from monarch_titan.titan import installed, stored_options
-from monarch_titan.titan.checkpoint_reader import load_alone
+from monarch_titan.titan import installed
 from monarch_titan.titan.compat import forget_model_state, full_state, save_model
+from monarch_titan.titan.configuration import stored_options
 from monarch_titan.titan.contract import Exporter
-from monarch_titan.titan.local_text import data_layout
-from monarch_titan.titan.optimizers import ChangedOptions
+from monarch_titan.titan.saving.checkpoint_reader import load_alone
+from monarch_titan.titan.stepping.optimizers import ChangedOptions
+from monarch_titan.titan.text.local_text import data_layout
 from monarch_titan.training.callbacks import CALLBACKS
-from monarch_titan.training.checkpoints.background import BackgroundSaves, Saved, failure_reason
+from monarch_titan.training.checkpoints.background import BackgroundSaves, CheckpointContents, failure_reason
 from monarch_titan.training.checkpoints.files import discard
 from monarch_titan.training.checkpoints.final_model import save_once
+from monarch_titan.training.checkpoints.rank_layout import ONE_RANK, RankLayout
 from monarch_titan.training.checkpoints.rank_values import DATALOADER, RankValues
 from monarch_titan.training.checkpoints.save import REPLICA, CapturedState, Tensors
 from monarch_titan.training.checkpoints.verification import verify_checkpoint
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.parts import StateTable, Use
 from monarch_titan.training.progress import Phase, TimeCategory
-from monarch_titan.training.rank_layout import ONE_RANK, RankLayout
+from monarch_titan.training.state.parts import StateTable, Use
 from monarch_titan.training.tensors import on_all_ranks
 
 logger = logging.getLogger(__name__)
@@ -133,7 +134,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if self.__has_loaded_in_constructor and context.sources.load_step:
             context.report(CodeWarning(reason=EARLY_LOAD))
 
-    def join_loop(self, table: StateTable, saved: Saved, exporter: Exporter) -> None:
+    def join_loop(self, table: StateTable, saved: CheckpointContents, exporter: Exporter) -> None:
         """Load our parts of the state after TorchTitan has loaded its own, and include them in later checkpoints."""
         self.__saved = saved
         self.__limits: dict[int, int] = {}

@@ -22,7 +22,7 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths, write_atomically
-from monarch_titan.titan.local_text import MANIFEST
+from monarch_titan.titan.text.local_text import MANIFEST
 from monarch_titan.training.checkpoints.files import File
 
 LoaderStates: TypeAlias = dict[int, dict[int, Any]]

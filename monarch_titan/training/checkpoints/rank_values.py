@@ -22,7 +22,7 @@ import xxhash
 from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex
 
 from monarch_titan.snapshots.snapshot import as_bytes, is_plain
-from monarch_titan.training.rank_layout import RankLayout
+from monarch_titan.training.checkpoints.rank_layout import RankLayout
 
 DATALOADER = "dataloader"
 """TorchTitan's key of the position in the replica's own shard."""

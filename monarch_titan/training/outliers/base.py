@@ -6,9 +6,9 @@ import math
 
 import torch
 
-from monarch_titan.training.data_position import CommittedBatches, Position
+from monarch_titan.training.batches.data_position import CommittedBatches, Position
 from monarch_titan.training.outliers.meter import Drift, StepLoss
-from monarch_titan.training.parts import Part
+from monarch_titan.training.state.parts import Part
 from monarch_titan.training.sync.global_request import GlobalRequest
 
 

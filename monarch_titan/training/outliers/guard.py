@@ -23,8 +23,8 @@ import torch
 from monarch_titan.control.events import HAS_OUTLIER, BatchesCleared, Event, OutlierFound, SpikePersisted
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.options.sections import FaultTolerance
+from monarch_titan.training.batches.data_position import CommittedBatches, Position
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.data_position import CommittedBatches, Position
 from monarch_titan.training.metrics import significant
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.difference import LastingDifference
@@ -44,7 +44,7 @@ from monarch_titan.training.outliers.rule import (
 )
 from monarch_titan.training.outliers.spikes import Spikes
 from monarch_titan.training.outliers.suspects import Suspect, Suspects
-from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.sync.comparison import StateDamaged
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.quorum import ReplicaManager, StateIsWrong

@@ -11,7 +11,7 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.outliers.rows import Role, Row
 from monarch_titan.training.outliers.rule import Baseline, Window, limits
 

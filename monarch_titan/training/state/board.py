@@ -28,7 +28,7 @@ PAST_QUORUMS = 16
 
 
 @dataclass(eq=False)
-class Order:
+class SnapshotOrder:
     """A snapshot that peers wait for or read. It is released when the last of them has left."""
 
     number: int
@@ -60,8 +60,8 @@ class Board:
         self._release = release
         self._lock = threading.RLock()
         self._status: PeerStatus | None = None
-        self._in_window: Order | None = None
-        self._in_quorums: dict[int, Order] = {}
+        self._in_window: SnapshotOrder | None = None
+        self._in_quorums: dict[int, SnapshotOrder] = {}
         self._past: deque[int] = deque(maxlen=PAST_QUORUMS)
         self._step_started: float | None = None
         self._durations: deque[float] = deque(maxlen=TIMED_STEPS + 1)
@@ -82,12 +82,12 @@ class Board:
             )
 
     @contextlib.contextmanager
-    def before_step(self, step: int) -> Generator[Order]:
+    def before_step(self, step: int) -> Generator[SnapshotOrder]:
         """Order the snapshot before an inner step. Raises Refused if that has begun, or another step is ordered."""
         with self._lock:
             status = self.status()
             if self._in_window is None and status and status.activity is Activity.TRAINING and status.step < step:
-                self._in_window = Order(step)
+                self._in_window = SnapshotOrder(step)
             if (order := self._in_window) is None or order.number != step:
                 raise Refused(f"the peer takes no snapshot before step {step}")
             order.users += 1
@@ -97,12 +97,12 @@ class Board:
             self._leave(order)
 
     @contextlib.contextmanager
-    def in_quorum(self, quorum: int) -> Generator[Order]:
+    def in_quorum(self, quorum: int) -> Generator[SnapshotOrder]:
         """Order the snapshot of a quorum, which this rank may not know of yet. Raises Refused if it is gone."""
         with self._lock:
             if quorum in self._past and quorum not in self._in_quorums:
                 raise Refused("the peer has continued training")
-            order = self._in_quorums.setdefault(quorum, Order(quorum))
+            order = self._in_quorums.setdefault(quorum, SnapshotOrder(quorum))
             order.users += 1
         try:
             yield order
@@ -110,14 +110,14 @@ class Board:
             self._count_healers(order, 1)
             self._leave(order)
 
-    def _count_healers(self, order: Order, done: int) -> None:
+    def _count_healers(self, order: SnapshotOrder, done: int) -> None:
         with self._lock:
             last = 0 < order.healers <= done
             order.healers = max(0, order.healers - done)
         if last:
             self._leave(order)
 
-    def _leave(self, order: Order) -> None:
+    def _leave(self, order: SnapshotOrder) -> None:
         with self._lock:
             order.users -= 1
             if order.users:
@@ -139,7 +139,7 @@ class Board:
             if self._status is not None:
                 self._status = replace(self._status, **fields)
 
-    def begin_step(self, step: int) -> Order | None:
+    def begin_step(self, step: int) -> SnapshotOrder | None:
         """Publish the start of an inner step, and return the order to fulfil before it, if any."""
         with self._lock:
             now = time.monotonic()
@@ -153,11 +153,11 @@ class Board:
             return order
 
     @contextlib.contextmanager
-    def serving(self, quorum: int, healers: int) -> Generator[Order]:
+    def serving(self, quorum: int, healers: int) -> Generator[SnapshotOrder]:
         """Yield the order to fulfil for a quorum. A quorum that forms again with the same id gets a new snapshot."""
         with self._lock:
             if (order := self._in_quorums.get(quorum)) is None or order.started:
-                order = self._in_quorums[quorum] = Order(quorum)
+                order = self._in_quorums[quorum] = SnapshotOrder(quorum)
             order.started = True
             order.users += 1
             order.healers = healers

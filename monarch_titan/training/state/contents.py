@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.training.parts import StateTable, Use
+from monarch_titan.training.state.parts import StateTable, Use
 from monarch_titan.training.sync.base import Sync
 from monarch_titan.training.tensors import has_finite_norm, local, sharded
 

@@ -14,7 +14,7 @@ from torch.distributed.checkpoint.stateful import Stateful
 
 from monarch_titan import titan
 from monarch_titan.stock import users_methods
-from monarch_titan.training.parts import Part, Use, pickled
+from monarch_titan.training.state.parts import Part, Use, pickled
 from monarch_titan.training.tensors import live, local, persistent_buffers, sharded
 
 State = dict[str, Any]

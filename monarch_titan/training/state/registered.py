@@ -16,7 +16,7 @@ import torch
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor
 
-from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.tensors import live, local
 
 logger = logging.getLogger(__name__)

@@ -21,10 +21,10 @@ from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.connection import Refused
 from monarch_titan.snapshots.snapshot import Parts, Snapshot
+from monarch_titan.training.batches.data_position import CommittedBatches, Shards
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.data_position import CommittedBatches, Shards
-from monarch_titan.training.parts import StateTable, Use
 from monarch_titan.training.progress import TimeCategory
+from monarch_titan.training.state.parts import StateTable, Use
 from monarch_titan.training.state.peer_status import (
     MIN_REMAINING_SECONDS,
     Activity,

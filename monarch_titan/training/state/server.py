@@ -29,7 +29,7 @@ from monarch_titan.snapshots.connection import Connection, Refused, Server, conn
 from monarch_titan.snapshots.slots import Place, Received
 from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.snapshots.store import Label
-from monarch_titan.training.state.board import Board, Order
+from monarch_titan.training.state.board import Board, SnapshotOrder
 from monarch_titan.training.state.peer_status import Activity, PeerStatus
 from monarch_titan.training.state.writer import SnapshotWriter
 
@@ -91,7 +91,7 @@ class StateServer(CheckpointTransport[Any]):
         with self.board.in_quorum(number) as order:
             self._hand_over(connection, order, lambda: False)
 
-    def _hand_over(self, connection: Connection, order: Order, hopeless: Callable[[], bool]) -> None:
+    def _hand_over(self, connection: Connection, order: SnapshotOrder, hopeless: Callable[[], bool]) -> None:
         """Send the place of a snapshot once it is written, and keep it until the peer closes the connection."""
         closed = select.poll()
         closed.register(connection.stream, select.POLLIN)

@@ -16,7 +16,7 @@ from enum import Enum, auto
 import torch
 
 from monarch_titan.control.events import OTHER_STEPS
-from monarch_titan.training.data_position import CommittedBatches, Position
+from monarch_titan.training.batches.data_position import CommittedBatches, Position
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import Drift
 from monarch_titan.training.sync.buffer import SumBuffer
@@ -36,7 +36,7 @@ class Outcome(Enum):
     """It counts as an outer step, but no member applies the sum, and all give up their window."""
 
 
-class Attempt:
+class SumAttempt:
     """The rows that a rank sends with its values, and the decision on their sum. All ranks build it together.
 
     Args:

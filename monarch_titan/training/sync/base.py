@@ -10,13 +10,13 @@ from typing import NamedTuple, TypeAlias
 import torch
 
 from monarch_titan.options.sections import Float8Comm
+from monarch_titan.training.batches.data_position import CommittedBatches, Position, Shards
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.data_position import CommittedBatches, Position, Shards
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import Drift, StepLoss
-from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.state.server import MANAGER
-from monarch_titan.training.sync.attempt import Attempt, Outcome
+from monarch_titan.training.sync.attempt import Outcome, SumAttempt
 from monarch_titan.training.sync.comparison import SharedState, StateDamaged
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.frozen import HAVE_CHANGED, Frozen
@@ -323,9 +323,9 @@ class PeerSync(Sync):
         """Return the weights with their global values, if these exist."""
         return None
 
-    def _begin_attempt(self, request: GlobalRequest, state: SharedState, *, contributes: bool) -> Attempt:
+    def _begin_attempt(self, request: GlobalRequest, state: SharedState, *, contributes: bool) -> SumAttempt:
         self._in_quorum = False
-        return Attempt(
+        return SumAttempt(
             self._manager,
             self._consumed,
             self._guard,
@@ -337,7 +337,7 @@ class PeerSync(Sync):
             same_step=bool(self.window) and self._clock.passes_all_steps,
         )
 
-    def _decide(self, attempt: Attempt, window_steps: int) -> SyncResult:
+    def _decide(self, attempt: SumAttempt, window_steps: int) -> SyncResult:
         """Decide an attempt whose buffer is summed. The caller applies the outcome to the weights, and adds the time.
 
         Args:

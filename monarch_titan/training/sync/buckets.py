@@ -19,7 +19,7 @@ MIN_NUMEL = 2**18
 """Layers are joined until a bucket has this many elements. A smaller sum would take less time than its launch."""
 
 
-class Bucket:
+class GradientBucket:
     """Parameters whose gradients are summed as one flat float32 tensor."""
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
@@ -71,16 +71,16 @@ def _follows(gradient: torch.Tensor | None, size: int, first: torch.Tensor | Non
     """Return whether a gradient lies right after the ``size`` elements that begin with ``first``."""
     if type(gradient) is not torch.Tensor or type(first) is not torch.Tensor:
         return False
-    return (
+    return bool(
         gradient.untyped_storage() is first.untyped_storage()
         and gradient.dtype == first.dtype
-        and bool(gradient.storage_offset() == first.storage_offset() + size)
+        and gradient.storage_offset() == first.storage_offset() + size
         and gradient.is_contiguous()
         and first.is_contiguous()
     )
 
 
-def divide(model_parts: Sequence[torch.nn.Module], parameters: Sequence[torch.Tensor]) -> list[Bucket]:
+def divide(model_parts: Sequence[torch.nn.Module], parameters: Sequence[torch.Tensor]) -> list[GradientBucket]:
     """Return the buckets of these of the model's parameters, from its last layer to its first.
 
     The last bucket holds only a remainder that is too small to be sent ahead, and may be empty. So the embedding is
@@ -94,7 +94,7 @@ def divide(model_parts: Sequence[torch.nn.Module], parameters: Sequence[torch.Te
         if numel >= MIN_NUMEL:
             buckets.append([])
             numel = 0
-    return [Bucket([parameters[index] for index in sorted(indices)]) for indices in buckets]
+    return [GradientBucket([parameters[index] for index in sorted(indices)]) for indices in buckets]
 
 
 def _layers(model_parts: Sequence[torch.nn.Module], parameters: Sequence[torch.Tensor]) -> list[list[int]]:

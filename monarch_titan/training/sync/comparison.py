@@ -15,7 +15,7 @@ import xxhash
 from monarch_titan.control.fingerprint import Fingerprint, difference
 
 if TYPE_CHECKING:
-    from monarch_titan.training.data_position import CommittedBatches
+    from monarch_titan.training.batches.data_position import CommittedBatches
     from monarch_titan.training.sync.quorum import ReplicaManager
 
 BASE = 2**24

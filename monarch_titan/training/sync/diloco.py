@@ -50,12 +50,12 @@ from monarch_titan.options.sections import FaultTolerance, Float8Comm
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.snapshot import identity
 from monarch_titan.titan import installed
+from monarch_titan.training.batches.data_position import CommittedBatches, Shards
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.data_position import CommittedBatches, Shards
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import Drift
-from monarch_titan.training.parts import Part, Use
-from monarch_titan.training.sync.attempt import Attempt, Outcome
+from monarch_titan.training.state.parts import Part, Use
+from monarch_titan.training.sync.attempt import Outcome, SumAttempt
 from monarch_titan.training.sync.base import PeerSync, Request, StepTokens, SyncResult
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.comparison import HAS_CHANGED, SharedState, StateDamaged
@@ -78,7 +78,7 @@ class _Pending:
     """An attempt whose exchange is under way."""
 
     fragment: Fragment
-    attempt: Attempt
+    attempt: SumAttempt
     share: float
     """Share of the window's steps that this replica has trained."""
     norm: torch.Tensor
@@ -360,7 +360,7 @@ class OuterSync(PeerSync):
         seconds = pending.seconds + time.monotonic() - begin
         return replace(result, weight=pending.share, update_norm=pending.norm, seconds=seconds)
 
-    def _apply(self, fragment: Fragment, attempt: Attempt, agreed: GlobalRequest) -> None:
+    def _apply(self, fragment: Fragment, attempt: SumAttempt, agreed: GlobalRequest) -> None:
         """Take the outer optimizer's step. Raises StateDamaged if its result is wrong."""
         total = attempt.buffer
         (weight,) = total["weight"]

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 
 from monarch_titan.training.outliers.rule import USER_CHANGE
-from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.tensors import largest_magnitude, quick_checksum
 
 HAVE_CHANGED = "frozen parameters have changed in memory"

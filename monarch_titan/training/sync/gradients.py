@@ -19,11 +19,11 @@ from typing import NamedTuple
 import torch
 
 from monarch_titan.options.sections import Float8Comm
+from monarch_titan.training.batches.data_position import CommittedBatches, Shards
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.data_position import CommittedBatches, Shards
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import StepLoss
-from monarch_titan.training.sync.attempt import Attempt, Outcome
+from monarch_titan.training.sync.attempt import Outcome, SumAttempt
 from monarch_titan.training.sync.base import NO_TOKENS, BufferDigests, PeerSync, Request, StepTokens, SyncResult
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.comparison import SharedState, StateDamaged
@@ -191,7 +191,7 @@ class GradientSync(PeerSync):
             raise NoGradients
         return self._committed
 
-    def _sum(self, attempt: Attempt, buffer: SumBuffer, weight: torch.Tensor, *, is_outdated: bool) -> None:
+    def _sum(self, attempt: SumAttempt, buffer: SumBuffer, weight: torch.Tensor, *, is_outdated: bool) -> None:
         """Complete a sum with its last bucket."""
         last = self._overlap.buckets[-1]
         terms = self._update.terms(*self._manager.rank_and_size, contributes=attempt.contributes)

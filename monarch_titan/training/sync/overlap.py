@@ -20,7 +20,7 @@ from typing import NamedTuple
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.training.sync.buckets import Bucket, divide
+from monarch_titan.training.sync.buckets import GradientBucket, divide
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.tensors import parameters_of, signature
 
@@ -60,7 +60,7 @@ class Overlap:
         device: torch.device,
         *,
         has_user_code: bool,
-        on_sent: Callable[[Bucket], None] = lambda _: None,
+        on_sent: Callable[[GradientBucket], None] = lambda _: None,
     ) -> None:
         self._has_user_code = has_user_code
         self._on_sent = on_sent
@@ -142,7 +142,7 @@ class Overlap:
             }
             self._expected = Counter()
 
-    def _send(self, bucket: Bucket, weight: torch.Tensor) -> None:
+    def _send(self, bucket: GradientBucket, weight: torch.Tensor) -> None:
         # Only the stream of the activations can reuse their memory.
         with self._streams[0] if self._streams else contextlib.nullcontext():
             flat = torch.empty(bucket.numel, dtype=torch.float32, device=self._device)

@@ -26,7 +26,7 @@ from monarch_titan.runtime import tasks
 from monarch_titan.runtime.addresses import bracketed
 from monarch_titan.runtime.timeouts import FAILURE_REPORT_SECONDS
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.state.server import StandIns, StateServer
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.step_vote import StepVote

@@ -20,8 +20,8 @@ from collections.abc import Sequence
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.titan.step_figures import StepFigures
-from monarch_titan.training.randomness import seeded
+from monarch_titan.titan.model.step_figures import StepFigures
+from monarch_titan.training.state.randomness import seeded
 from monarch_titan.training.sync.base import BufferDigests
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.tensors import digest, local, persistent_buffers, rank_count

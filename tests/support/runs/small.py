@@ -18,7 +18,7 @@ from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_
 from torchtitan.trainer import Trainer
 
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.registry import BYTE_TOKENIZER
+from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 from tests.integration.tiny import shrink
 from tests.support.in_trainers.faulty import FaultyDataLoader

@@ -10,7 +10,7 @@ from torchtitan.protocols.model import BaseModel
 from torchtitan.protocols.model_spec import ModelSpec
 
 from monarch_titan import titan
-from monarch_titan.titan.registry import for_debugging
+from monarch_titan.titan.configuration.registry import for_debugging
 from monarch_titan.training.trainer import MonarchTrainer
 
 VOCABULARY = 260

@@ -42,16 +42,16 @@ from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.memory import Mapping
 from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.training.batches.replica_data import ReplicaData
 from monarch_titan.training.checkpoints import background, files
 from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
-from monarch_titan.training.checkpoints.background import Saved, failure_reason
+from monarch_titan.training.checkpoints.background import CheckpointContents, failure_reason
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.parts import StateTable
 from monarch_titan.training.progress import Phase
-from monarch_titan.training.randomness import random_state, set_random_state
-from monarch_titan.training.replica_data import ReplicaData
 from monarch_titan.training.state.copies import Copies
+from monarch_titan.training.state.parts import StateTable
+from monarch_titan.training.state.randomness import random_state, set_random_state
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import Sync
 from tests.support.checkpoints import save
@@ -362,7 +362,9 @@ class Saving:
         copies = Copies(context, monarch, clock, sync, self.writer, contents, device, has_user_code=False)
         parts = {"sync": sync, "data": ReplicaData({}, None), "copies": copies, "model_parts": [self.model]}
         self.checkpoints.attach_to_replica(context, clock, None)
-        self.checkpoints.join_loop(StateTable([]), Saved(**parts, device=device, monarch=monarch, options={}), None)
+        self.checkpoints.join_loop(
+            StateTable([]), CheckpointContents(**parts, device=device, monarch=monarch, options={}), None
+        )
 
     def save(self, step, last_step=False):
         self._clock.move_to(step)

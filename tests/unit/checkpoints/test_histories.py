@@ -37,11 +37,11 @@ URLS = ("s3://runs/a", "s3://runs/a", "s3://runs/a", "s3://runs/a/trial", None)
 
 
 @dataclass(frozen=True)
-class Saved:
+class SavedStep:
     """A step that was saved."""
 
     step: int
-    parent: "Saved | None"
+    parent: "SavedStep | None"
     path: str
     """The folder that has trained it."""
     number: int
@@ -220,7 +220,7 @@ class Users:
     def train(self, place):
         for _ in range(self.dice.randint(1, 3) if place.trains else 0):
             step = (place.head.step if place.head else 0) + self.dice.randint(1, 2)
-            place.head = Saved(step, place.head, str(place.path), len(self.saved), place.lr)
+            place.head = SavedStep(step, place.head, str(place.path), len(self.saved), place.lr)
             self.saved.append(place.head)
             options = {"number": place.head.number, "lr": place.lr}
             with self.hosts.named("ranks"):

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from monarch_titan.checkpoints.bucket import mover, transfers
-from monarch_titan.checkpoints.bucket.mover import Content, Outcome, run_mover
+from monarch_titan.checkpoints.bucket.mover import Content, TransferResult, run_mover
 from monarch_titan.checkpoints.bucket.transfers import SHARE_BYTES, SHARE_FILES, Transfers, divide
 from monarch_titan.checkpoints.folder.files import verified
 from monarch_titan.checkpoints.saved import download
@@ -25,7 +25,7 @@ class Failing(Host):
 
     async def move(self, share):
         self.shares += 1
-        return Outcome(error=self.error)
+        return TransferResult(error=self.error)
 
 
 def controller_bytes():
@@ -140,9 +140,9 @@ def test_download_outlasts_a_short_outage_but_not_a_long_one(here, store, monkey
 @pytest.mark.parametrize(
     ("script", "outcome"),
     [
-        ("""echo a warning; echo; echo '{"arrived": ["a"]}'""", Outcome(arrived=["a"])),
-        ("exit 9", Outcome(error="the transfer has ended with code 9")),
-        ("read never", Outcome(error="the transfer has moved nothing for 1 s")),
+        ("""echo a warning; echo; echo '{"arrived": ["a"]}'""", TransferResult(arrived=["a"])),
+        ("exit 9", TransferResult(error="the transfer has ended with code 9")),
+        ("read never", TransferResult(error="the transfer has moved nothing for 1 s")),
     ],
 )
 def test_lines_and_exit_code_of_the_process_tell_the_outcome(tmp_path, monkeypatch, script, outcome):

@@ -13,7 +13,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.control.events import Restarted, Resumed
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.contract import TitanOptions
-from monarch_titan.titan.plain_step import StepEntries
+from monarch_titan.titan.saving.plain_step import StepEntries
 from tests.support.buckets import steps_in
 from tests.support.checkpoints import flip
 from tests.support.threads.actions import kill, kill_for

@@ -13,8 +13,8 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
-from monarch_titan.titan.changed_defaults import with_version
 from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
+from monarch_titan.titan.configuration.changed_defaults import with_version
 from tests.support.checkpoints import resume_point, save, seal
 
 ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"

@@ -24,7 +24,7 @@ from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import Base, FaultTolerance
 from monarch_titan.prepare import prepare
 from monarch_titan.titan import installed
-from monarch_titan.titan.changed_defaults import MOMENTUM, RAMP
+from monarch_titan.titan.configuration.changed_defaults import MOMENTUM, RAMP
 from tests.support.published import save_model
 
 pytestmark = pytest.mark.both_versions

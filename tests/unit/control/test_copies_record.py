@@ -6,7 +6,7 @@ from monarch_titan.control.copies import RESTORES, CopyLocation, StateFault
 from monarch_titan.control.data_positions import KEPT, PINNED, DataLedger
 from monarch_titan.control.events import CopiesOff
 from monarch_titan.control.reports import CopyKept
-from tests.support.controller import Saved, fail, needs_copy, own_copy, policy, settle, state, train
+from tests.support.controller import SavedSteps, fail, needs_copy, own_copy, policy, settle, state, train
 
 HERE = CopyLocation(writer="a", stores=())
 MIRRORED = CopyLocation(writer="a", stores=(), copies=1)
@@ -25,7 +25,7 @@ def test_copy_is_dropped_unless_restarts_get_past_the_failure(progress, last):
             copy(run[0], 30 + progress * attempt)
             await fail(run, 0)
 
-    run = train(scenario, checkpoints=Saved(), **ALONE)
+    run = train(scenario, checkpoints=SavedSteps(), **ALONE)
     assert [(own_copy(each.launch), each.launch.sources.load_step) for each in run.replicas[1:]] == [
         (HERE, None)
     ] * RESTORES + [last]
@@ -53,7 +53,7 @@ def test_after_a_lost_host_the_checkpoint_is_the_fallback(location, copies):
             run[0].fail(state_fault=StateFault.COPY_LOST)
             await settle()
 
-    launches = [each.launch for each in train(scenario, checkpoints=Saved(), **ALONE).replicas[1:]]
+    launches = [each.launch for each in train(scenario, checkpoints=SavedSteps(), **ALONE).replicas[1:]]
     assert [(own_copy(each), each.sources.load_step) for each in launches] == [
         *((each, None) for each in copies),
         (None, 20),

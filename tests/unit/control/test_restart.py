@@ -12,7 +12,7 @@ from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.reports import CopyKept, QuorumFormed, ShardOpened, TrainerFinished
 from monarch_titan.control.restart import Checkpoint
 from monarch_titan.control.sources import OwnCopy, PeerCopy
-from tests.support.controller import RESPAWN, Saved, fail, needs_copy, own_copy, policy, settle, train
+from tests.support.controller import RESPAWN, SavedSteps, fail, needs_copy, own_copy, policy, settle, train
 
 HERE = CopyLocation(writer="a", stores=())
 MAJORITY = {"replicas_needed": lambda replicas: replicas // 2 + 1}
@@ -53,7 +53,7 @@ def test_all_restart_from_the_newest_state_whichever_failed_last(copies, saved, 
             copy(run[replica], copied)
         await fail_all(run)
 
-    checkpoints = Saved(saved, replicas=(0, 1))
+    checkpoints = SavedSteps(saved, replicas=(0, 1))
     run = train(scenario, checkpoints=checkpoints)
     assert run.reason is None and sources(run) == expected
     assert [(each.step, each.stopped) for each in run.events(Restarted)] == [(step, [0, 1])]
@@ -81,13 +81,13 @@ def test_replica_that_missed_an_outer_step_does_not_take_the_run_behind_a_checkp
         await fail(run, 0)
         await fail(run, 1)
 
-    run = train(scenario, checkpoints=Saved(saved, replicas=(0, 1)), **MAJORITY)
+    run = train(scenario, checkpoints=SavedSteps(saved, replicas=(0, 1)), **MAJORITY)
     assert [each.step for each in run.events(Restarted)] == [40] * restarts
     assert not restarts or (run.reason is None and sources(run) == [40, 40, "heals"])
 
 
 def test_second_loss_of_the_same_outer_step_finds_the_checkpoint_that_the_first_did_not_have():
-    saved = Saved(20, replicas=(0, 1, 2))
+    saved = SavedSteps(20, replicas=(0, 1, 2))
 
     async def scenario(run):
         for replica in range(3):
@@ -124,7 +124,7 @@ def test_all_queue_again_and_continue_from_the_checkpoint_when_their_hosts_are_l
             await settle()
 
     ledger = DataLedger.restored({1: {0: {1: {20: "saved"}}}})
-    run = train(scenario, checkpoints=Saved(ledger=ledger))
+    run = train(scenario, checkpoints=SavedSteps(ledger=ledger))
     assert run.reason is None and sources(run) == [20] * 3 and len(run.hosts) == 12
     assert run[1].launch.positions[1][0][20] == "saved"
 
@@ -135,7 +135,7 @@ def test_run_that_may_not_return_to_its_checkpoint_does_not_return_to_an_older_c
         await fail(run, 0)
         run[1].fail("NaN", state_fault=StateFault.DIVERGED)
 
-    run = train(scenario, checkpoints=Saved(), **TWO)
+    run = train(scenario, checkpoints=SavedSteps(), **TWO)
     assert run.reason.endswith("left to heal from: NaN") and not run.events(Restarted)
 
 
@@ -147,7 +147,9 @@ def test_outer_steps_that_are_repeated_after_a_return_reset_the_failure_count():
         run[1].commit(2)
         await fail(run, 1)
 
-    assert train(scenario, checkpoints=Saved(), policy=policy(max_failures=2), **TWO).actions(1).count(RESPAWN) == 2
+    assert (
+        train(scenario, checkpoints=SavedSteps(), policy=policy(max_failures=2), **TWO).actions(1).count(RESPAWN) == 2
+    )
 
 
 def test_error_that_all_repeat_ends_the_run_after_one_return_to_the_checkpoint():
@@ -158,7 +160,7 @@ def test_error_that_all_repeat_ends_the_run_after_one_return_to_the_checkpoint()
                 run[replica].commit(2)
             await fail_all(run)
 
-    run = train(scenario, checkpoints=Saved(), **TWO)
+    run = train(scenario, checkpoints=SavedSteps(), **TWO)
     assert run.reason.startswith("the code fails each time at step 41: it broke.") and len(run.events(Restarted)) == 1
 
 
@@ -170,7 +172,7 @@ def test_one_lost_host_allows_one_more_return_to_the_checkpoint():
         await settle()
         await fail_all(run)
 
-    run = train(scenario, checkpoints=Saved(), **TWO)
+    run = train(scenario, checkpoints=SavedSteps(), **TWO)
     assert len(run.events(Restarted)) == 1
     assert "left to heal from" in run.reason
 
@@ -192,7 +194,7 @@ def test_copy_after_an_outer_step_is_newer_than_one_with_more_inner_steps():
         run[1].report(CopyKept, 0, step=21, location=HERE, outer_step=0)
         await fail_all(run)
 
-    assert sources(train(scenario, checkpoints=Saved(20), **TWO), 2) == ["copy", "heals"]
+    assert sources(train(scenario, checkpoints=SavedSteps(20), **TWO), 2) == ["copy", "heals"]
 
 
 def test_nan_in_all_replicas_ends_the_run_after_one_failure_of_each():
@@ -201,7 +203,7 @@ def test_nan_in_all_replicas_ends_the_run_after_one_failure_of_each():
             copy(run[replica], 25)
         await fail_all(run, cause="NaN", state_fault=StateFault.DIVERGED)
 
-    run = train(scenario, checkpoints=Saved(), **TWO)
+    run = train(scenario, checkpoints=SavedSteps(), **TWO)
     assert run.reason.endswith("left to heal from: NaN") and len(run.events(ReplicaFailed)) == 2
 
 
@@ -222,7 +224,7 @@ def test_stop_during_a_back_off_restarts_at_once_to_save_the_copy():
         await settle()
         assert needs_copy(run[0].launch) and run[0].launch.attempt == 2
 
-    train(scenario, num_replicas=1, min_replicas=1, policy=policy(backoff_seconds=600), checkpoints=Saved())
+    train(scenario, num_replicas=1, min_replicas=1, policy=policy(backoff_seconds=600), checkpoints=SavedSteps())
 
 
 def test_scaling_never_drops_the_only_state():
@@ -281,7 +283,7 @@ def test_min_replicas_of_the_user_holds_until_the_run_saves_and_fails():
         await fail(run, 1)
         assert run.lighthouses[-1].replicas_needed == 1 and run[0].ends
 
-    run = train(scenario, num_replicas=2, min_replicas=2, policy=policy(max_failures=2), checkpoints=Saved())
+    run = train(scenario, num_replicas=2, min_replicas=2, policy=policy(max_failures=2), checkpoints=SavedSteps())
     assert run.reason.startswith("1 of 2 replicas left, monarch.min_replicas is 2")
     assert run.reason.endswith("the others have saved step 60") and len(run.events(RunEnding)) == 1
 
@@ -303,7 +305,7 @@ def test_interrupted_run_fails_unless_the_controller_has_asked_for_the_end(asked
 @pytest.mark.parametrize("turns", range(12))
 def test_replica_that_is_launched_while_the_others_are_recalled_is_recalled_too(turns):
     """The survivor has missed the saved outer step. The checkpoint is found around the next launch of its peer."""
-    saved, found = Saved(40, replicas=(1,)), asyncio.Event()
+    saved, found = SavedSteps(40, replicas=(1,)), asyncio.Event()
 
     async def newest_unread():
         await found.wait()

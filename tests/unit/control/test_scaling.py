@@ -18,7 +18,7 @@ from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.recovery import Action
 from monarch_titan.control.reports import SaveStarted
 from monarch_titan.options.sections import Monarch
-from tests.support.controller import Run, Saved, fail, policy, settle, train
+from tests.support.controller import Run, SavedSteps, fail, policy, settle, train
 
 
 def majority(replicas: int) -> int:
@@ -328,7 +328,7 @@ def test_only_replica_left_of_two_is_not_taken_for_one_that_restarts_alone():
         await fail(run, 0)
         assert run[0].launch.sources.heals
 
-    assert train(scenario, num_replicas=1, min_replicas=1, max_replicas=2, checkpoints=Saved()).reason is None
+    assert train(scenario, num_replicas=1, min_replicas=1, max_replicas=2, checkpoints=SavedSteps()).reason is None
 
 
 def test_replica_that_is_scaled_away_before_its_launch_is_no_peer_to_heal_from():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from monarch_titan.control.events import ReplicaBehind, ReplicaFailed, RunEnding, Step
-from tests.support.controller import RESPAWN, START, Run, Saved, fail, policy, settle, train
+from tests.support.controller import RESPAWN, START, Run, SavedSteps, fail, policy, settle, train
 
 
 def test_replicas_are_told_to_end_early_once_any_has_trained():
@@ -95,7 +95,7 @@ def test_only_replica_is_not_relaunched_without_a_checkpoint():
 
 
 def test_only_replica_restarts_from_its_checkpoint():
-    saved = Saved()
+    saved = SavedSteps()
     run = train(lambda run: fail(run, 0, times=2), num_replicas=1, min_replicas=1, checkpoints=saved)
     assert run.actions(0) == [START, RESPAWN, RESPAWN]
     assert saved.verified == 2, "for the newest, each time"
@@ -109,7 +109,7 @@ def test_only_replica_without_outer_steps_is_not_given_up_as_long_as_it_gets_on(
             run[0].step(step)
             await fail(run, 0)
 
-    alone = {"num_replicas": 1, "min_replicas": 1, "checkpoints": Saved(), "policy": policy(max_failures=2)}
+    alone = {"num_replicas": 1, "min_replicas": 1, "checkpoints": SavedSteps(), "policy": policy(max_failures=2)}
     run = train(scenario, outer_steps=False, **alone)
     assert run.reason.startswith("0 of 1 replicas left"), "the last one had not got on"
     assert len(run.actions(0)) == 4
@@ -123,12 +123,12 @@ def test_only_replica_whose_steps_are_not_new_is_given_up():
             run[0].begin(step)
             await fail(run, 0)
 
-    alone = {"num_replicas": 1, "min_replicas": 1, "checkpoints": Saved(), "policy": policy(max_failures=3)}
+    alone = {"num_replicas": 1, "min_replicas": 1, "checkpoints": SavedSteps(), "policy": policy(max_failures=3)}
     run = train(scenario, **alone)
     assert run.reason.startswith("0 of 1 replicas left") and len(run.actions(0)) == 3
 
 
 def test_only_replica_is_given_up_after_max_failures():
-    options = {"num_replicas": 1, "min_replicas": 1, "checkpoints": Saved(), "policy": policy(max_failures=2)}
+    options = {"num_replicas": 1, "min_replicas": 1, "checkpoints": SavedSteps(), "policy": policy(max_failures=2)}
     run = train(lambda run: fail(run, 0, times=2), **options)
     assert run.reason.startswith("0 of 1 replicas left")

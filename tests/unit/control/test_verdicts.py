@@ -14,7 +14,7 @@ from monarch_titan.control.reports import CopyKept
 from monarch_titan.control.verdict import SavedBatches, Verdict
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE
-from tests.support.controller import Saved, fail, needs_copy, settle, train
+from tests.support.controller import SavedSteps, fail, needs_copy, settle, train
 
 CLUSTER = {"hosted_lighthouse": True, "min_replicas": 1}
 
@@ -46,7 +46,7 @@ def test_bad_batch_is_tried_by_a_peer_and_ends_the_run_with_the_option_that_skip
         assert run[2].ends and not any(hosts.bad for hosts in run.hosts)
         save(run, 2, 145)
 
-    run = train(scenario, checkpoints=Saved(), **CLUSTER)
+    run = train(scenario, checkpoints=SavedSteps(), **CLUSTER)
     assert run.reason == (
         "the data fails each time at batch 28 of shard 1: it broke. Repair it and repeat the command, which resumes "
         "from step 145, or add 'monarch.skip_data=[145,4]' to skip that data"
@@ -71,7 +71,7 @@ def test_replica_that_waits_for_a_peer_restarts(event):
         await settle()
         assert run[1] is not waiting
 
-    train(scenario, checkpoints=Saved(), **CLUSTER)
+    train(scenario, checkpoints=SavedSteps(), **CLUSTER)
 
 
 @pytest.mark.parametrize(("times", "is_trained", "fails"), [(2, False, True), (2, True, False), (1, False, False)])
@@ -126,7 +126,7 @@ def test_code_verdict_restarts_the_last_replica_alone_to_save_its_copy(end):
             await settle()
             assert run.task.done()
 
-    run = train(scenario, num_replicas=2, min_replicas=1, checkpoints=Saved(), load_step=20)
+    run = train(scenario, num_replicas=2, min_replicas=1, checkpoints=SavedSteps(), load_step=20)
     assert run.reason == (
         "the code fails each time at step 45: it broke. "
         f"Repair it and repeat the command, which resumes from step {44 if end == 'saves' else 20}"

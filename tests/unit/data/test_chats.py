@@ -16,19 +16,19 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli import main
 from monarch_titan.config.data import CHANGED_CHATS, list_data, local_sources
 from monarch_titan.config.vocabulary import template_notes
-from monarch_titan.data.chats import IGNORED, answer_ends, label_chat
+from monarch_titan.data.chat.chats import IGNORED, answer_ends, label_chat
 from monarch_titan.data.documents import Chat, ReadOptions, Unusable, parse_json_line
-from monarch_titan.data.inventory import take_inventory
-from monarch_titan.data.manifest import write_manifest
-from monarch_titan.data.packing import padding_of
-from monarch_titan.data.text_dataset import LocalTextDataset
-from monarch_titan.data.text_files import Corpus, Cursor
+from monarch_titan.data.reading.packing import padding_of
+from monarch_titan.data.reading.text_dataset import LocalTextDataset
+from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.data.selection.inventory import take_inventory
+from monarch_titan.data.selection.manifest import write_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.hugging_face import complete
-from monarch_titan.titan.local_text import MANIFEST
-from monarch_titan.titan.tokenizer import TransformersTokenizer
+from monarch_titan.titan.text.local_text import MANIFEST
+from monarch_titan.titan.text.tokenizer import TransformersTokenizer
 from tests.support.chats import LAST_TURN, PLAIN, PROMPT, configured, listed, tokenizer, write_rows
 from tests.support.published import save_model, turns
 from tests.support.text_loaders import lists

@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data import content, text_formats, token_formats
-from monarch_titan.data.text_files import Corpus, Cursor
+from monarch_titan.data.formats import content, text_formats, token_formats
+from monarch_titan.data.reading.text_files import Corpus, Cursor
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from tests.support.data_files import check_files, write_megatron

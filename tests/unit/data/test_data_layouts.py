@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from monarch_titan.data.documents import Unusable
-from monarch_titan.data.text_files import Corpus, Cursor
+from monarch_titan.data.reading.text_files import Corpus, Cursor
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
@@ -331,7 +331,8 @@ def test_sources_are_limited_and_keep_no_file_open(tmp_path):
         {f"{n}.jsonl.gz": gzip.compress(os.urandom(2**17).hex().encode().join([b"", b"\n"])) for n in range(9)},
     )
     code = (
-        "import os, sys; from monarch_titan.data.text_files import *; before = len(os.listdir('/proc/self/fd'));"
+        "import os, sys; from monarch_titan.data.reading.text_files import *;"
+        "before = len(os.listdir('/proc/self/fd'));"
         "readers = [Corpus(path).read(Cursor()) for path in sys.argv[1:]]; [next(each) for each in readers];"
         "print(len(os.listdir('/proc/self/fd')) - before)"
     )

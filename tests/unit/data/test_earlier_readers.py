@@ -6,10 +6,10 @@ from collections import Counter
 
 import pytest
 
-from monarch_titan.data.earlier_readers import layout_of
-from monarch_titan.data.indexed_corpus import IndexedCorpus
-from monarch_titan.data.text_dataset import LocalTextDataset
-from monarch_titan.data.text_files import Corpus
+from monarch_titan.data.reading.earlier_readers import layout_of
+from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
+from monarch_titan.data.reading.text_dataset import LocalTextDataset
+from monarch_titan.data.reading.text_files import Corpus
 from tests.support.text_files import write_jsonl
 
 SEQ_LEN, EPOCH = 7, 10**7

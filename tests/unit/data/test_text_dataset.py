@@ -9,9 +9,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data.packing import MAX_EMPTY_EPOCHS
-from monarch_titan.data.text_dataset import LocalTextDataset
-from monarch_titan.data.text_files import Corpus
+from monarch_titan.data.reading.packing import MAX_EMPTY_EPOCHS
+from monarch_titan.data.reading.text_dataset import LocalTextDataset
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data.text_files import Corpus, Cursor
+from monarch_titan.data.reading.text_files import Corpus, Cursor
 from tests.support.text_files import check_dataset_path, defects, find_files, read, texts, write_jsonl, write_parquet
 
 
@@ -172,7 +172,7 @@ def test_later_epochs_have_the_same_documents_in_another_order(mixed):
 
 
 def test_order_of_an_epoch_is_the_same_in_every_process(mixed):
-    code = "from monarch_titan.data.text_files import *; print(list(Corpus(sys.argv[1]).read(Cursor(epoch=7))))"
+    code = "from monarch_titan.data.reading.text_files import *; print(list(Corpus(sys.argv[1]).read(Cursor(epoch=7))))"
     command = [sys.executable, "-c", f"import sys; {code}", str(mixed)]
     outputs = [
         subprocess.run(command, check=True, capture_output=True, text=True, env={**os.environ, "PYTHONHASHSEED": seed})

@@ -34,7 +34,7 @@ def test_manual_has_these_figures():
     ("method", "replicas", "has_cost", "warns"),
     [("diloco", 1, False, False), ("diloco", 4, True, False), ("diloco", 5, True, True), ("none", 8, True, False)],
 )
-def test_plan_gives_the_cost_of_diloco_for_several_replicas_and_warns_if_it_is_used(capsys, method, replicas, has_cost, warns):
+def test_plan_gives_the_cost_of_diloco_and_warns_if_it_is_used(capsys, method, replicas, has_cost, warns):
     job = ["llama3_8b_diloco", f"fault_tolerance.semi_sync_method={method}"]
     assert main(["plan", *job, "--hosts", str(replicas), "--speed", "1000"]) == 0
     told = capsys.readouterr().out

@@ -27,8 +27,8 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import memory, throughput
 from monarch_titan.estimate.job import measure, render
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm
-from monarch_titan.titan import model_size
-from monarch_titan.titan.model_parts import local
+from monarch_titan.titan.model import model_size
+from monarch_titan.titan.model.model_parts import local
 from monarch_titan.titan.v3.meta_model import MetaModel
 from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.fragments import Fragment

@@ -18,7 +18,7 @@ from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import GPUS, Gpu, Layout, routed_matrices, sensitivity, step
 from monarch_titan.options.sections import Base
 from monarch_titan.titan.contract import Costs
-from monarch_titan.titan.model_size import costs
+from monarch_titan.titan.model.model_size import costs
 from monarch_titan.titan.v3.meta_model import MetaModel
 from monarch_titan.training.trainer import as_monarch
 from tests.support import ROOT

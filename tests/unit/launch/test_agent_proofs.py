@@ -21,7 +21,7 @@ from monarch_titan.launch.agents.agent_connection import (
     NotOurController,
 )
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
-from monarch_titan.launch.agents.host_table import Job
+from monarch_titan.launch.agents.host_table import SubmittedJob
 from monarch_titan.released import VERSION
 
 SECRET = "the-secret-of-the-run"
@@ -84,7 +84,7 @@ def test_released_agent_is_unfit_whatever_is_installed_on_its_host(tmp_path, mon
         hosts = AgentLauncher(
             Mock(own_hosts=[]), tmp_path, "", hosts=1, timeout=1, start={}, needs={}, gpus=0, log=Mock()
         )
-        hosts._token, hosts.table.jobs["replica0"] = SECRET, (job := Job("replica0", "1"))
+        hosts._token, hosts.table.jobs["replica0"] = SECRET, (job := SubmittedJob("replica0", "1"))
         await hosts._serve_agent(Mock(), {"word": SECRET, "job": "replica0", "place": 0, "host": "n1"})
         return job.unfit
 

@@ -23,7 +23,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.monitor import event_file
 from monarch_titan.monitor.event_file import EventFile
-from monarch_titan.monitor.history import History
+from monarch_titan.monitor.history import PageData
 from monarch_titan.monitor.step_means import StepMeans
 from tests.support.faulty_run import START, run_with_a_fault
 
@@ -37,7 +37,7 @@ def step(replica: int, number: int, loss: float) -> Step:
 
 
 def page(*events: Event) -> dict:
-    history = History()
+    history = PageData()
     for event in events:
         history(event)
     return history.page(Path("outputs"), lives=True, now=START + 100)
@@ -156,7 +156,7 @@ def test_losses_of_a_run_are_means_over_tokens_if_all_replicas_tell_theirs(token
     for replica, (loss, count) in enumerate(zip((1.0, 3.0), tokens, strict=True)):
         events.append(dataclasses.replace(step(replica, 1, loss), loss_tokens=count))
         events.append(Validation(replica=replica, step=1, loss=loss, loss_tokens=count))
-    history = History()
+    history = PageData()
     for event in events:
         history(event)
     assert history.summary.mean_loss == history.summary.mean_validation == (1, pytest.approx(mean))

@@ -7,7 +7,7 @@ import pytest
 from rich.console import Console
 
 from monarch_titan.control import events
-from monarch_titan.monitor.history import History
+from monarch_titan.monitor.history import PageData
 from monarch_titan.monitor.hour_shares import Cause, HourShares
 from monarch_titan.monitor.prometheus import RunMetrics
 from monarch_titan.monitor.report import print_report
@@ -181,7 +181,7 @@ def test_report_has_all_unusable_hosts_and_few_repaired_ones(tmp_path):
 def test_all_views_agree(tmp_path):
     plain = io.StringIO()
     view = TerminalView(Console(file=plain))
-    history = History()
+    history = PageData()
     metrics = RunMetrics()
     for event in [*CLUSTER, hosts(100, "c", "bad", reason="[/ECC]", failures=2), commit(1000, 2, 900), end(1000)]:
         for observer in (view, history, metrics):

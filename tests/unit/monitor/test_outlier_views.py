@@ -11,7 +11,7 @@ from monarch_titan.checkpoints.folder.files import manifest_path
 from monarch_titan.control import events
 from monarch_titan.monitor import history as history_module
 from monarch_titan.monitor.dashboard import as_json, page
-from monarch_titan.monitor.history import History
+from monarch_titan.monitor.history import PageData
 from monarch_titan.monitor.hour_shares import Cause
 from monarch_titan.monitor.report import print_report
 from tests.support.made_events import START, STARTED, fold, outer
@@ -19,7 +19,7 @@ from tests.support.outlier_run import commits, found, left_out, spike, steps, un
 
 
 def history_of(run):
-    history = History()
+    history = PageData()
     for event in run:
         history(event)
     return history

@@ -29,7 +29,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.monitor.report import equal_models, print_report, report
 from monarch_titan.monitor.summary import RunSummary
-from monarch_titan.titan.changed_defaults import with_version
+from monarch_titan.titan.configuration.changed_defaults import with_version
 from tests.support.checkpoints import seal
 from tests.support.faulty_run import run_with_a_fault
 

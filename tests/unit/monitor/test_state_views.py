@@ -11,7 +11,7 @@ from rich.console import Console
 from monarch_titan.control import events
 from monarch_titan.monitor import prometheus
 from monarch_titan.monitor.dashboard import as_json, page
-from monarch_titan.monitor.history import History
+from monarch_titan.monitor.history import PageData
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.saved_checkpoints import MAX_CHECKPOINTS, SavedCheckpoints
 from monarch_titan.monitor.summary import RunSummary
@@ -137,7 +137,7 @@ def test_checkpoints_do_not_push_out_a_failure(tmp_path):
     live = printed(lambda console: fold(TerminalView(console, plain=False), *many))
     for text in (attached, live):
         assert "failed at step 24" in text and "checkpoint" not in text
-    assert [kind for _, kind, _ in fold(History(), *many).page(tmp_path)["notes"]] == ["bad"]
+    assert [kind for _, kind, _ in fold(PageData(), *many).page(tmp_path)["notes"]] == ["bad"]
 
 
 def test_the_live_view_has_the_newest_checkpoint_and_keeps_its_height():
@@ -168,7 +168,7 @@ def test_the_dashboard_marks_checkpoints_without_overlap(browser, tmp_path, coun
         for step in (1, 10 * count)
         for replica in (0, 1)
     ]
-    history = fold(History(), *steps, *saved(*range(10, 10 * count + 1, 10)))
+    history = fold(PageData(), *steps, *saved(*range(10, 10 * count + 1, 10)))
     with browser.new_page() as tab:
         tab.set_content(page(as_json(history, tmp_path)))
         for chart in ("timeline", "loss", "pace"):
@@ -181,7 +181,7 @@ def test_the_dashboard_marks_checkpoints_without_overlap(browser, tmp_path, coun
 @pytest.mark.slow
 def test_the_dashboard_draws_waiting_and_the_readings(browser, tmp_path):
     with browser.new_page() as tab:
-        history = History()
+        history = PageData()
         for event in run_with_a_fault():
             history(event)
         tab.set_content(page(as_json(history, tmp_path)))

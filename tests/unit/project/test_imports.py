@@ -17,7 +17,7 @@ import pytest
 
 from monarch_titan import titan
 from monarch_titan.options.sections import SECTIONS
-from monarch_titan.titan import names
+from monarch_titan.titan.configuration import names
 from tests.support import ROOT
 from tests.support.layers import LAYERS
 

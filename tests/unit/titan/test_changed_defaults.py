@@ -16,7 +16,8 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.options.given import lookup
 from monarch_titan.released import VERSION
-from monarch_titan.titan.changed_defaults import (
+from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
+from monarch_titan.titan.configuration.changed_defaults import (
     CHANGED,
     COMPILE,
     FIRST,
@@ -27,7 +28,6 @@ from monarch_titan.titan.changed_defaults import (
     run_defaults,
     with_version,
 )
-from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
 from tests.support import ROOT
 from tests.support.checkpoints import previous, seal
 from tests.support.runs.released import unpack

@@ -20,7 +20,7 @@ from torchtitan.models.common.attention import (
 from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
 
 from monarch_titan import upstream
-from monarch_titan.titan.cpu import use_sum_reductions
+from monarch_titan.titan.stepping.cpu import use_sum_reductions
 from monarch_titan.titan.v3 import compat, cpu
 from monarch_titan.titan.v3.cpu import GptOssExperts, SdpaAttention, SdpaVarlenAttention, adapt_to_device
 
@@ -393,7 +393,7 @@ def test_fsdp_modules_reduce_by_a_sum(monkeypatch):
 
 
 def test_mask_can_be_compiled():
-    from monarch_titan.titan.cpu import dense_mask
+    from monarch_titan.titan.stepping.cpu import dense_mask
 
     compiled = torch.compile(dense_mask, backend="eager", fullgraph=True)
     mask = compiled(lambda sample, head, query, key: query >= key, 2, 3, 3)

@@ -14,8 +14,8 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import paths
 from monarch_titan.options.sections import Base
 from monarch_titan.titan import installed
-from monarch_titan.titan.lora import model_to_train
-from monarch_titan.titan.tokenizer import configured_template, tokenizer_config
+from monarch_titan.titan.model.lora import model_to_train
+from monarch_titan.titan.text.tokenizer import configured_template, tokenizer_config
 from tests.support.published import save_model
 
 pytestmark = pytest.mark.both_versions

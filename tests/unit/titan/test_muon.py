@@ -13,7 +13,8 @@ from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import installed, muon
+from monarch_titan.titan import installed
+from monarch_titan.titan.stepping import muon
 from tests.bench import loss_muon
 
 pytestmark = pytest.mark.both_versions

@@ -10,7 +10,7 @@ import torch
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
 from monarch_titan.titan.checks.checkpoint_checks import recorded
-from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
+from monarch_titan.titan.stepping.optimizers import ChangedOptions, follow_schedules
 
 STEPS = 10
 OPTIONS = {"lr": 0.01, "betas": (0.9, 0.95), "weight_decay": 0.1, "eps": 1e-8}

@@ -11,7 +11,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.export import NO_EXPORT, is_exportable
 from monarch_titan.titan.hf.transformers_config import has_sigmoid, moe_of
-from monarch_titan.titan.routing import LOSS_WEIGHT, check_routing, record_routing, with_routers
+from monarch_titan.titan.model.routing import LOSS_WEIGHT, check_routing, record_routing, with_routers
 from tests.support import ROOT
 from tests.support.published import save_model
 

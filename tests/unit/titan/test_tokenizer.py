@@ -10,11 +10,11 @@ from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers,
 from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
-from monarch_titan.data import long_documents
+from monarch_titan.data.reading import long_documents
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import complete
-from monarch_titan.titan.tokenizer import tokenizer_config
+from monarch_titan.titan.text.tokenizer import tokenizer_config
 
 pytestmark = pytest.mark.both_versions
 

@@ -7,8 +7,9 @@ from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
 from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
 
 from monarch_titan import ConfigError, MonarchTrainer
-from monarch_titan.titan import installed, torchft_trainer
+from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
+from monarch_titan.titan.configuration import torchft_trainer
 from monarch_titan.training.trainer import _inherited_build, as_monarch
 from tests.parity import kit
 

@@ -15,7 +15,8 @@ from torchtitan.trainer import Trainer
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import compat, installed, single_rank
+from monarch_titan.titan import compat, installed
+from monarch_titan.titan.stepping import single_rank
 from monarch_titan.titan.user_code import packing
 from monarch_titan.titan.user_code.agreement import FileScan, FileVersions, OwnValues, RankValues, Value
 from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_replica, from_entry_point

@@ -19,8 +19,8 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed
 from monarch_titan.titan.hf.export import Export, is_exportable
 from monarch_titan.titan.hf.transformers_config import moe_of
-from monarch_titan.titan.precision import keep_precision
-from monarch_titan.titan.trained_model import model_record
+from monarch_titan.titan.model.precision import keep_precision
+from monarch_titan.titan.model.trained_model import model_record
 from tests.support.initial_weights import configured
 from tests.support.published import edit_config, reference_logits, save_model, titan_logits, titan_model
 

@@ -23,10 +23,10 @@ from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.trainer import sharded_loader
+from monarch_titan.training.batches.validation import QuorumShardedConfig
 from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.metrics import StepReporter, wandb_names
 from monarch_titan.training.progress import Phase, Progress
-from monarch_titan.training.validation import QuorumShardedConfig
 from tests.simulation.play import CONFIG
 
 

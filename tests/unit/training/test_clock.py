@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.parts import StateTable, Use
+from monarch_titan.training.state.parts import StateTable, Use
 from monarch_titan.training.sync.global_request import GlobalRequest
 
 

@@ -11,7 +11,7 @@ from monarch_titan.control.reports import (
 )
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.training import data_position
+from monarch_titan.training.batches import data_position
 from tests.support.threads.actions import fall_behind, kill, kill_for
 from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference

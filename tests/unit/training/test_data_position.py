@@ -8,7 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.training.data_position import AWAY_OUTER_STEPS, KEPT_STATES, Batches, CommittedBatches, Shards
+from monarch_titan.training.batches.data_position import (
+    AWAY_OUTER_STEPS,
+    KEPT_STATES,
+    Batches,
+    CommittedBatches,
+    Shards,
+)
 from tests.support.numbers import Numbers, load, shards
 
 

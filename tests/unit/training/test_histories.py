@@ -23,11 +23,11 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.restart import Restart
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.training.data_position import Batches, Shards
+from monarch_titan.training.batches.data_position import Batches, Shards
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.process_groups import QuorumPeers, member_numbers
 from tests.simulation.generate import draw
-from tests.simulation.history import ALL, Fault, History, Plant, Timing
+from tests.simulation.history import ALL, Fault, FaultHistory, Plant, Timing
 from tests.simulation.oracle import Oracle
 from tests.simulation.play import play
 from tests.simulation.shrink import shrink
@@ -53,7 +53,7 @@ def holds(history):
 
 
 def short(*faults, options=(), **timing):
-    return History(options=SHORT | dict(options), faults=list(faults), timing=Timing(**{"start": 3.0} | timing))
+    return FaultHistory(options=SHORT | dict(options), faults=list(faults), timing=Timing(**{"start": 3.0} | timing))
 
 
 def counted(result):
@@ -63,40 +63,40 @@ def counted(result):
 # Histories that have broken a guarantee -------------------------------------------------------------------------------
 
 FOUND = {
-    "stop while a replica restarts": History(
+    "stop while a replica restarts": FaultHistory(
         options={"training.steps": 44}, faults=[Fault("kill", 22, of=1), Fault("stop", 23)]
     ),
-    "stop while a peer reads the shard of a replica": History(
+    "stop while a peer reads the shard of a replica": FaultHistory(
         options={"training.steps": 104},
         faults=[Fault("cut_link", 22, of=1, seconds=60), Fault("stop", 84, of=0)],
         timing=Timing(step=0.5),
     ),
-    "kill in the save of a stop": History(
+    "kill in the save of a stop": FaultHistory(
         options={"training.steps": 44}, faults=[Fault("stop", 23), Fault("kill", 23, "disk", of=1)]
     ),
-    "delay of a single fragment": History(options=PAIR | DELAY),
-    "data ends within a delay": History(
+    "delay of a single fragment": FaultHistory(options=PAIR | DELAY),
+    "data ends within a delay": FaultHistory(
         options=PAIR | DELAY | ALPHA | {"dataloader.lengths": [19, 50], "training.steps": 200}
     ),
-    "damage after outer steps without data": History(
+    "damage after outer steps without data": FaultHistory(
         options=PAIR
         | USER_CODE
         | {"fault_tolerance.sync_steps": 4, "dataloader.lengths": [4, 16], "training.steps": 99},
         faults=[Fault("lose_host", 6, of=1, seconds=600), Fault("damage", 30, of=0)],
     ),
-    "stop during a delayed exchange": History(options=PAIR | DELAY | ALPHA, faults=[Fault("stop", 18, "quorum")]),
-    "one crash after resuming the checkpoint of one replica": History(
+    "stop during a delayed exchange": FaultHistory(options=PAIR | DELAY | ALPHA, faults=[Fault("stop", 18, "quorum")]),
+    "one crash after resuming the checkpoint of one replica": FaultHistory(
         options=PAIR | {"training.steps": 44},
         faults=[Fault("lose_host", 22, of=1, seconds=500), Fault("stop", 30), Fault("kill", 31, of=0)],
     ),
-    "survivor behind a checkpoint": History(
+    "survivor behind a checkpoint": FaultHistory(
         faults=[
             Fault("cut_link", 8, of=1, seconds=150),
             Fault("stop", 50, of=0),
             Fault("lose_host", 50, "quorum", hits=(0, 2), seconds=500),
         ]
     ),
-    "power cut while the resumed step is saved again": History(
+    "power cut while the resumed step is saved again": FaultHistory(
         options=PAIR | {"training.steps": 84},
         faults=[
             Fault("kill_controller", 75, seconds=600),
@@ -104,11 +104,11 @@ FOUND = {
             Fault("cut_power", 80, "SaveStarted", after=2),
         ],
     ),
-    "replica that has healed saves within its window": History(
+    "replica that has healed saves within its window": FaultHistory(
         options=PAIR | NO_COPIES | {"monarch.max_replicas": 4, "training.steps": 84},
         faults=[Fault("kill", 62, of=1), Fault("kill_controller", 74, seconds=30), Fault("kill_lighthouse", 75)],
     ),
-    "requests of two dead attempts": History(
+    "requests of two dead attempts": FaultHistory(
         options={
             "training.steps": 24,
             "monarch.recovery.backoff_seconds": 0,
@@ -121,7 +121,7 @@ FOUND = {
         ],
         timing=Timing(start=0.2),
     ),
-    "healing from a damaged replica": History(
+    "healing from a damaged replica": FaultHistory(
         options=NO_COPIES | DELAY | ALPHA | USER_CODE | {"monarch.num_replicas": 4, "training.steps": 44},
         faults=[
             Fault("kill", 22, of=2),
@@ -147,7 +147,7 @@ def test_history_that_has_broken_a_guarantee(name):
 
 @pytest.mark.parametrize("fault", [Fault("kill", 22, of=1), Fault("scale", 12, replicas=1)], ids=["kill", "scale"])
 def test_fragments_lose_only_what_the_manual_says(monkeypatch, fault):
-    history = History(options=PAIR | FRAGMENTS, faults=[fault], timing=Timing(start=30))
+    history = FaultHistory(options=PAIR | FRAGMENTS, faults=[fault], timing=Timing(start=30))
     holds(history)
     monkeypatch.setattr(Oracle, "_excuse_ends_of_lines", lambda *_: None)
     assert play(history).broken == {"in a part of the model": "10 samples as (shard, batch), from (1, 10) to (1, 19)"}
@@ -374,24 +374,24 @@ QUICK_START = Timing(step=4.0, start=2.0, copy=0.02)
     ids=repr,
 )
 def test_run_blames_the_planted_cause(plant, options, outcome):
-    assert holds(History(options=PLANTED | options, plant=plant, timing=QUICK_START)).outcome == outcome
+    assert holds(FaultHistory(options=PLANTED | options, plant=plant, timing=QUICK_START)).outcome == outcome
 
 
 def test_replica_that_resumes_without_its_shard_loses_no_batch():
     """It heals while the run ends, and saves before an outer step has given its shard back."""
     options = {"fault_tolerance.semi_sync_method": "none", "training.steps": 70, "checkpoint.interval": 12}
-    history = History(options=options, plant=Plant("batch", 10, "crash"), timing=Timing(step=4.0, copy=0.02))
+    history = FaultHistory(options=options, plant=Plant("batch", 10, "crash"), timing=Timing(step=4.0, copy=0.02))
     assert holds(history).outcome == "data"
 
 
 def test_planted_outage_finds_a_run_that_ends_needlessly(monkeypatch):
     monkeypatch.setattr("monarch_titan.control.decision._is_excused", lambda *_: False)
     plant = Plant("storage", 15, at=("launched", "forward"), seconds=1800)
-    assert "needless end" in play(History(options=PLANTED | PAIR, plant=plant, timing=QUICK_START)).broken
+    assert "needless end" in play(FaultHistory(options=PLANTED | PAIR, plant=plant, timing=QUICK_START)).broken
 
 
 def test_failures_at_the_last_step_are_not_blamed_on_the_code_once_it_is_saved():
-    history = History(
+    history = FaultHistory(
         options={"monarch.num_replicas": 2, "fault_tolerance.semi_sync_method": "none", "training.steps": 18},
         faults=[
             Fault("kill", 18, at="quorum", of=0),

@@ -185,7 +185,7 @@ def test_fixed_global_batch_without_token_weights_counts_micro_batches(run, monk
 
 def test_further_replica_gets_its_own_seed_and_all_get_the_timeouts_of_training(run, monkeypatch):
     calls = []
-    monkeypatch.setattr("monarch_titan.training.randomness._reseed", lambda *place: calls.append(place))
+    monkeypatch.setattr("monarch_titan.training.state.randomness._reseed", lambda *place: calls.append(place))
     monkeypatch.setattr(Rank, "use_training_timeouts", lambda trainer: calls.append(trainer.step))
     run.train("training.steps=2")
     assert Counter(calls) == {(1, 0): 1, 1: 2}

@@ -6,7 +6,7 @@ import random
 import pytest
 import torch
 
-from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.outliers.meter import HUGE, Drift, Meter, StepLoss
 from monarch_titan.training.outliers.rows import Role, Row
 from monarch_titan.training.outliers.rule import (

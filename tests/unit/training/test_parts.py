@@ -10,7 +10,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
 
 from monarch_titan.snapshots.snapshot import Snapshot, as_bytes, load_parts
-from monarch_titan.training.parts import Part, StateTable, Use
+from monarch_titan.training.state.parts import Part, StateTable, Use
 from monarch_titan.training.state.registered import Registered
 
 

@@ -6,8 +6,8 @@ import numpy
 import pytest
 import torch
 
-from monarch_titan.training.parts import StateTable, Use
-from monarch_titan.training.randomness import Randomness, random_state, set_random_state
+from monarch_titan.training.state.parts import StateTable, Use
+from monarch_titan.training.state.randomness import Randomness, random_state, set_random_state
 
 
 @pytest.fixture(autouse=True)

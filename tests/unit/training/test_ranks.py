@@ -11,12 +11,12 @@ import torch.distributed as dist
 
 from monarch_titan import titan
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.training.data_shards import LockstepBatches
+from monarch_titan.training.batches.data_shards import LockstepBatches
+from monarch_titan.training.batches.validation import NotValidated, Validations
 from monarch_titan.training.outliers.meter import Drift, Meter, StepLoss
 from monarch_titan.training.outliers.rule import WindowStats
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.validation import NotValidated, Validations
 from tests.support.outer_steps import pseudo_gradient
 from tests.support.wires import Hub, together
 

@@ -18,8 +18,7 @@ from monarch_titan.control.events import (
     SourceUsed,
 )
 from monarch_titan.control.reports import StateAdopted
-from monarch_titan.training import recovery
-from monarch_titan.training.state import peer_status
+from monarch_titan.training.state import peer_status, recovery
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.threads.actions import (
     fall_behind,

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from monarch_titan.training.data_position import AWAY_OUTER_STEPS, AWAY_STEPS, ShardOwners, patience
+from monarch_titan.training.batches.data_position import AWAY_OUTER_STEPS, AWAY_STEPS, ShardOwners, patience
 
 
 def after(*outer_steps: str, patience: int = 2) -> list[int]:

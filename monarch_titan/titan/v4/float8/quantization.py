@@ -1,4 +1,4 @@
-"""The converters that ``[torchtitan.converters]`` selects on TorchTitan 0.4; see ``titan/converters.py``.
+"""The converters that ``[torchtitan.converters]`` selects on TorchTitan 0.4; see ``titan/model/converters.py``.
 
 MXFP8 and NVFP4 are TorchTitan's. The two FP8 converters are this package's, and take the options of TorchTitan 0.3's.
 Layers can be selected by their names in either version.
@@ -26,7 +26,7 @@ from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, require
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
+from monarch_titan.titan.model.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 

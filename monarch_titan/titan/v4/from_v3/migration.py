@@ -35,7 +35,7 @@ from torchtitan.models.common.feed_forward import DenseFeedForward
 from torchtitan.models.common.moe import MoE, RoutedExperts
 from torchtitan.models.common.rope import RoPE
 
-from monarch_titan.titan.checkpoint_reader import Reader
+from monarch_titan.titan.saving.checkpoint_reader import Reader
 
 LOST_POSITION = (
     "checkpointer.exclude_from_loading must contain 'dataloader' to resume this checkpoint of TorchTitan 0.3, "

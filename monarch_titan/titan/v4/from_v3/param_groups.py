@@ -14,7 +14,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import NO_EFFECT
 from monarch_titan.options.overlay import apply, expressible, field_types, is_plain
 from monarch_titan.options.settings import Settings, with_value
-from monarch_titan.titan.names import OPTIMIZERS
+from monarch_titan.titan.configuration.names import OPTIMIZERS
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 from monarch_titan.titan.v4.models import package_of
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.registry import nearest
+from monarch_titan.titan.configuration.registry import nearest
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

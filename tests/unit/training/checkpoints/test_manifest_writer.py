@@ -14,7 +14,7 @@ from monarch_titan.checkpoints.folder.files import (
     verified,
 )
 from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.titan.local_text import MANIFEST
+from monarch_titan.titan.text.local_text import MANIFEST
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 from tests.support.checkpoints import save
 

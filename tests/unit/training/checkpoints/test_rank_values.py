@@ -4,11 +4,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from monarch_titan.titan.checkpoint_reader import Reader, load_alone
+from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
 from monarch_titan.training.checkpoints.files import Activity, Saver, Shares
+from monarch_titan.training.checkpoints.rank_layout import RankLayout
 from monarch_titan.training.checkpoints.rank_values import RankValues
 from monarch_titan.training.checkpoints.save import CapturedState, Sharing, Tensors, _Writer
-from monarch_titan.training.rank_layout import RankLayout
 from monarch_titan.training.state import pickles
 
 PIPELINE = RankLayout(pp=2, dp=2)

@@ -18,9 +18,8 @@ from monarch_titan.options.sections import Monarch
 from monarch_titan.snapshots.memory import Memory
 from monarch_titan.snapshots.slots import Written
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.training import recovery
-from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
-from monarch_titan.training.state import copies
+from monarch_titan.training.batches.data_position import Batches, CommittedBatches, Shards
+from monarch_titan.training.state import copies, recovery
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import Sync
 from tests.support.stores import context_of, memory_bytes

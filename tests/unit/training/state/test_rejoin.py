@@ -22,10 +22,9 @@ from monarch_titan.snapshots.connection import Refused
 from monarch_titan.snapshots.memory import Memory
 from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.snapshots.store import Label
-from monarch_titan.training import recovery
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.parts import Part, StateTable, Use
-from monarch_titan.training.state import board, healing, rejoin, server
+from monarch_titan.training.state import board, healing, recovery, rejoin, server
+from monarch_titan.training.state.parts import Part, StateTable, Use
 from monarch_titan.training.state.peer_status import (
     Activity,
     PeerStatus,

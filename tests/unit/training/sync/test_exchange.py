@@ -17,7 +17,7 @@ from torch.distributed import AllreduceOptions, ReduceOp
 from monarch_titan.float8 import collectives
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import Float8Comm
-from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.global_request import GlobalRequest

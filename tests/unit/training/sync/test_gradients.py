@@ -8,7 +8,7 @@ import torch
 from torch.distributed import ReduceOp
 
 from monarch_titan.training import tensors
-from monarch_titan.training.data_position import COLUMNS, CommittedBatches
+from monarch_titan.training.batches.data_position import COLUMNS, CommittedBatches
 from monarch_titan.training.rank import share
 from monarch_titan.training.sync import comparison
 from monarch_titan.training.sync.base import StepTokens

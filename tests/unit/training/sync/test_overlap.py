@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from monarch_titan.control.events import OuterStep
-from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.sync import buckets, headroom
 from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.global_request import GlobalRequest
@@ -131,7 +131,7 @@ def test_neighbours_in_memory_are_one_tensor_and_all_others_keep_their_values():
     parameters = [torch.nn.Parameter(torch.zeros(3) if each is None else torch.zeros_like(each)) for each in gradients]
     for parameter, gradient in zip(parameters, gradients, strict=True):
         parameter.grad = gradient
-    bucket, flat = buckets.Bucket(parameters), torch.empty(17)
+    bucket, flat = buckets.GradientBucket(parameters), torch.empty(17)
     assert [each.numel() for each in bucket.gradients()] == [6, 2, 4, 2]
     bucket.write(flat, torch.tensor(1.0))
     assert flat.tolist() == [0, 1, 2, 3, 4, 5, 7, 8, 0, 0, 0, 9, 11, 10, 12, 13, 14]

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.sync.base import NO_TOKENS, StepTokens
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.gradients import GradientSync

@@ -1,0 +1,110 @@
+"""Tries the first chats of a source before a run, and describes how they are trained."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections import Counter
+from collections.abc import Iterable
+
+from monarch_titan.data.chat.chat_rows import Chat
+from monarch_titan.data.chat.chats import ChatTokenizer, LabelledChat, label_chat
+from monarch_titan.data.documents import CHAT_TEMPLATE, MAX_BROKEN_SHARE, MAX_WARNINGS, Document, ReadOptions, Unusable
+
+CHECKED_ROWS = 1000
+
+CHECKED_TOKENS = 2_000_000
+"""Long chats end the check earlier, so that it takes seconds."""
+
+CHECKED_SEQUENCES = 8
+"""The maximum number of sequences that are checked per row."""
+
+SHOWN_CHARACTERS = 300
+"""The maximum number of characters shown of each trained or untrained span of the sample."""
+
+
+class ChatCheck:
+    """The result for the first rows of a source."""
+
+    def __init__(
+        self, documents: Iterable[Document], tokenizer: ChatTokenizer, seq_len: int, options: ReadOptions
+    ) -> None:
+        self._tokenizer = tokenizer
+        self._seq_len = seq_len
+        self._options = options
+        self._rows = 0
+        self._tokens = 0
+        self._split_rows = 0
+        self._skipped: list[Unusable] = []
+        self._warnings: Counter[str] = Counter()
+        self._first_rows: dict[str, str] = {}
+        self.end_tokens: set[int] = set()
+        """The special tokens that end the answers."""
+        self.sample = ""
+        """The first sequence that is trained, with one line for each stretch."""
+        for document in itertools.islice(documents, CHECKED_ROWS):
+            self._rows += 1
+            if isinstance(document, Chat):
+                self._try(document)
+            elif isinstance(document, Unusable):
+                self._skipped.append(document)
+            if self._tokens > CHECKED_TOKENS:
+                break
+
+    def _try(self, chat: Chat) -> None:
+        sequences: list[LabelledChat] = []
+        done = 0
+        while done < len(chat.messages) and len(sequences) < CHECKED_SEQUENCES:
+            skips = self._options.skips_incomplete
+            sequence = label_chat(chat, self._tokenizer, self._seq_len, done, skips_incomplete=skips)
+            if isinstance(sequence, Unusable):
+                self._skipped.append(sequence)
+                break
+            sequences.append(sequence)
+            if sequence.end_token is not None:
+                self.end_tokens.add(sequence.end_token)
+            done = sequence.done
+            self._tokens += len(sequence.inputs)
+            self.sample = self.sample or _shown(sequence, chat.where)
+        if len(sequences) > 1:
+            self._split_rows += 1
+        for warning in dict.fromkeys(each for sequence in sequences for each in sequence.warnings):
+            self._warnings[warning] += 1
+            self._first_rows.setdefault(warning, chat.where)
+
+    def require_usable(self) -> None:
+        """Raise ConfigError if too many rows would be skipped."""
+        broken = [each for each in self._skipped if each.broken]
+        unfit = sum(not each.is_unwanted for each in self._skipped)
+        if len(broken) <= MAX_BROKEN_SHARE * CHECKED_ROWS and max(1, unfit) <= self._rows - len(self._skipped):
+            return
+        example = max(broken, [each for each in self._skipped if not each.broken], key=len)[0]
+        remedy = f" ({CHAT_TEMPLATE} can name another)" if "chat template" in example.why else ""
+        rule = "hold chats of which at most a tenth are broken, and at least half can be trained"
+        value = f"{len(self._skipped)} unusable among the first {self._rows}: {example}{remedy}"
+        raise self._options.error(rule, value)
+
+    def lines(self) -> list[str]:
+        """Return the warnings, and the counts."""
+        of_all = f"of the first {self._rows} rows"
+        lines = [
+            f"{warning}: in {count} {of_all}, as {self._first_rows[warning]}"
+            for warning, count in self._warnings.most_common(MAX_WARNINGS)
+        ]
+        if self._split_rows:
+            reason = "the chat template renders an answer differently once another turn follows"
+            lines.append(f"{self._split_rows} {of_all} are trained as several sequences, because {reason}")
+        example = f", as {self._skipped[0]}" if self._skipped else ""
+        return [*lines, f"only the answers count in the loss; {len(self._skipped)} {of_all} are skipped{example}"]
+
+
+def _shown(sequence: LabelledChat, where: str) -> str:
+    bounds = [0, *itertools.chain(*sequence.trained), len(sequence.text)]
+    lines = [f"sample: {where}"]
+    for label, (begin, end) in zip(itertools.cycle(("context", "TRAINED")), itertools.pairwise(bounds)):
+        stretch = sequence.text[begin:end]
+        if len(stretch) > SHOWN_CHARACTERS:
+            stretch = f"{stretch[: SHOWN_CHARACTERS // 2]} ... {stretch[-SHOWN_CHARACTERS // 2 :]}"
+        if stretch:
+            lines.append(f"  {label}  {json.dumps(stretch, ensure_ascii=False)}")
+    return "\n".join(lines if len(lines) <= 12 else [*lines[:7], "  ...", *lines[-4:]])

@@ -1,0 +1,1 @@
+"""Readers of the file formats. Each yields a file as blocks of documents."""

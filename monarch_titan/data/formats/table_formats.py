@@ -1,0 +1,209 @@
+"""Parquet and Arrow files as blocks of documents, with one document per row."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import functools
+import itertools
+from collections.abc import Generator, Iterator
+from typing import Any
+
+from monarch_titan.data.chat.chat_rows import CHAT_FIELDS, MESSAGE_LISTS
+from monarch_titan.data.chat.messages import parsed
+from monarch_titan.data.documents import (
+    LONGEST_DOCUMENT,
+    Block,
+    Document,
+    ReadOptions,
+    Unusable,
+    read_row,
+    too_long,
+)
+from monarch_titan.data.files import File, first_bytes
+from monarch_titan.errors import reason_of
+
+
+def _columns(schema: Any, path: str, options: ReadOptions, ending: str) -> list[str]:
+    """Return the column of the text, or all that a chat may use. Raises ConfigError."""
+    from pyarrow import types  # takes a quarter of a second, and the other formats do not need it
+
+    name = options.text_field
+    of_chats = [each for each in schema.names if each == name or each in CHAT_FIELDS]
+    if options.chat_field(schema.names):
+        return of_chats
+    if name not in schema.names:
+        value = f"{path!r} with columns: {', '.join(schema.names) or 'none'} ({options.field_remedy})"
+        raise options.error(f'hold a column "{name}" in every {ending} file', value)
+    kind = schema.field(name).type
+    item = kind.value_type if types.is_list(kind) or types.is_large_list(kind) else None
+    if options.chats and (_is_json(kind) or _is_json(item) or (item is not None and types.is_struct(item))):
+        return of_chats
+    value = kind.value_type if types.is_dictionary(kind) else kind
+    tests = types.is_string, types.is_large_string, types.is_string_view, types.is_binary, types.is_large_binary
+    if not any(test(value) for test in tests):
+        raise options.error(f'hold strings in the column "{name}" of every {ending} file', f"{path!r} with {kind}")
+    return [name] if name == "text" else of_chats  # a string in another column may be the JSON of a chat
+
+
+def _is_json(kind: Any) -> bool:
+    return getattr(kind, "extension_name", None) == "arrow.json"
+
+
+def _is_parts(content: object) -> bool:
+    return isinstance(content, list) and any(isinstance(each, dict) and "type" in each for each in content)
+
+
+def _as_in_json(value: Any, kind: Any, name: str = "") -> Any:
+    """Return a cell as JSON Lines would give it. A table gives each object the keys of all others, with nulls."""
+    if _is_json(kind):
+        content = parsed(value)
+        # datasets stores a text that happens to be JSON, such as 42, without quotes.
+        is_text = name in ("content", "value") and not (isinstance(content, str | None) or _is_parts(content))
+        return value if is_text else content
+    if isinstance(value, datetime.datetime):  # pyarrow has converted a string that looked like one
+        return value.isoformat().removesuffix("T00:00:00")
+    if isinstance(value, dict):
+        return {key: _as_in_json(item, kind[key].type, key) for key, item in value.items() if item is not None}
+    if isinstance(value, list) and hasattr(kind, "item_type"):  # a map
+        return {key: _as_in_json(item, kind.item_type) for key, item in value}
+    if isinstance(value, list):
+        return [_as_in_json(item, getattr(kind, "value_type", None)) for item in value]
+    return value.decode() if isinstance(value, bytes) else value
+
+
+@contextlib.contextmanager
+def _as_config_error(path: str, options: ReadOptions, name: str) -> Generator[None]:
+    """Raise ConfigError for damaged content. Errors of the file system stay what they are."""
+    from pyarrow import ArrowException
+
+    try:
+        yield
+    except (ArrowException, OSError) as error:
+        if getattr(error, "errno", None) is not None or isinstance(error, MemoryError):
+            raise
+        reason = reason_of(error).rstrip(".")
+        raise options.error(f"hold {name} data in every .{name.lower()} file", f"{path!r}: {reason}") from error
+
+
+def _document(table: Any, row: int, all_names: list[str], where: str, options: ReadOptions) -> Document:
+    """Return a row of a table that has only its ``_columns``, out of the file's ``all_names``."""
+    fields: dict[str, Any] = dict.fromkeys(all_names, ...)
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        try:
+            fields[name] = _as_in_json(column[row].as_py(), column.type)
+        except UnicodeDecodeError:
+            if name == options.text_field or options.text_field not in fields:  # beside a text, it may be anything
+                return Unusable(where, "is not utf-8")
+    if any(isinstance(each, str) and len(each) > LONGEST_DOCUMENT for each in fields.values()):
+        return too_long(where)
+    document = read_row(fields, where, options)
+    assert document is not None, "the columns are checked"
+    return document
+
+
+class Parquet:
+    """A file with one block per row group. Raises ConfigError for another schema."""
+
+    lost = 0
+
+    def __init__(self, file: File, options: ReadOptions) -> None:
+        self._path = file.path
+        self._options = options
+        with self._open() as parquet:
+            schema = parquet.schema_arrow
+            metadata = parquet.metadata
+        # pandas writes an empty table without the types of its columns.
+        self._names = _columns(schema, file.path, options, ".parquet") if metadata.num_rows else []
+        self.columns = schema.names
+        fields = [schema.field(name) for name in self._names if name == options.text_field]
+        self.holds_text = not options.chat_field(self._names) and not any(
+            each.name in MESSAGE_LISTS or each.type.num_fields or _is_json(each.type) for each in fields
+        )
+        self.rows = [metadata.row_group(index).num_rows for index in range(metadata.num_row_groups)]
+        """Number of rows in each group."""
+        self._first = list(itertools.accumulate(self.rows, initial=1))
+        self.blocks: int | None = len(self.rows)
+
+    @contextlib.contextmanager
+    def _open(self) -> Generator[Any]:
+        from pyarrow.parquet import ParquetFile
+
+        with (
+            _as_config_error(self._path, self._options, "Parquet"),
+            ParquetFile(self._path, page_checksum_verification=True) as parquet,
+        ):
+            yield parquet
+
+    def block(self, index: int, line: int | None = None) -> Block:
+        @functools.cache
+        def column() -> Any:
+            """Return the texts of the row group, or the reason why it is damaged."""
+            try:
+                with self._open() as parquet:
+                    return parquet.read_row_group(index, columns=self._names).select(self._names)
+            except ValueError as error:
+                return reason_of(error.__cause__ or error).rstrip(".")
+
+        def read(row: int) -> Document:
+            where = f"{self._path!r} row {self._first[index] + row}"
+            if isinstance(texts := column(), str):
+                return Unusable(where, f"is in a damaged row group: {texts}")
+            return _document(texts, row, self.columns, where, self._options)
+
+        return Block(self.rows[index], read)
+
+    def check(self) -> None:
+        """Do nothing: opening the file has checked its schema."""
+
+
+class Arrow:
+    """A stream or a file of Arrow, as ``datasets`` saves it, with one block per record batch.
+
+    Raises ConfigError for another schema.
+    """
+
+    blocks: int | None = None
+    lost = 0
+
+    def __init__(self, file: File, options: ReadOptions) -> None:
+        self._file = file
+        self._options = options
+        self._batches = self._read()
+        self._index = 0
+        self._first = 1
+        self._batch = next(self._batches, None)
+
+    def _read(self) -> Iterator[Any]:
+        from pyarrow import OSFile, ipc
+
+        path = self._file.path
+        with _as_config_error(path, self._options, "Arrow"), OSFile(path) as file:
+            has_footer = first_bytes(path, 6) == b"ARROW1"
+            reader = ipc.open_file(file) if has_footer else ipc.open_stream(file)
+            self._names = _columns(reader.schema, path, self._options, ".arrow")
+            self.columns = reader.schema.names
+            yield from map(reader.get_batch, range(reader.num_record_batches)) if has_footer else reader
+
+    def block(self, index: int, line: int | None = None) -> Block | None:
+        assert index >= self._index, "a stream is read in order"
+        while self._batch is not None and self._index < index:
+            self._index = self._index + 1
+            self._first = self._first + self._batch.num_rows
+            try:
+                self._batch = next(self._batches, None)
+            except ValueError as error:  # a truncated file
+                self._batch = None
+                damage = Unusable(repr(self._file.path), f"cannot be read to its end: {error.__cause__}")
+                return Block(1, lambda _, damage=damage: damage) if self._index == index else None
+        if self._batch is None:
+            return None
+        texts = self._batch.select(self._names)
+        first = self._first
+        path = self._file.path
+        return Block(
+            len(texts), lambda row: _document(texts, row, self.columns, f"{path!r} row {first + row}", self._options)
+        )
+
+    def check(self) -> None:
+        """Do nothing: opening the file has checked its schema."""

@@ -1,0 +1,293 @@
+"""The documents of one source as samples of a fixed length.
+
+Documents are tokenized and concatenated, and the stream is cut every ``seq_len`` tokens. Each position predicts the
+next token *in its own document*, so a document of n tokens gives n - 1 positions::
+
+    documents    [B a b c E] [B d E]         B begins a document and E ends it
+    input         B a b c     B d            cut into samples of seq_len = 4:  B a b c | B d ...
+    labels        a b c E     d E
+    positions     0 1 2 3     0 1
+
+Positions count from the start of the document or of the sample, whichever is later, so they stay below ``seq_len``,
+the length of TorchTitan's RoPE cache, and attention masks find every document by its 0.
+
+A chat's sequence is not cut. If it does not fit, the sample ends with padding: a document of its own without labels.
+
+Nothing is buffered between samples, so the whole state is a cursor. Its size does not depend on the data, and resuming
+tokenizes only one document again.
+
+An unusable document, such as a null value, is skipped and reported once. So is a document that has crashed its process
+twice during tokenization. If more than a tenth of the documents are broken, training fails.
+
+Each document is tokenized by one shard only. Fewer documents than shards would leave shards without data, so then every
+shard tokenizes all documents and takes sample ``k`` if ``k % num_shards`` is its number.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+
+import numpy
+import torch
+
+from monarch_titan.data.chat.chats import IGNORED, LabelledChat, chat_tokenizer, label_chat
+from monarch_titan.data.documents import MAX_BROKEN_SHARE, MIN_DOCUMENTS, Chat, Tokens, Unusable
+from monarch_titan.data.reading.earlier_readers import EarlierReaders
+from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
+from monarch_titan.data.reading.long_documents import tokenize
+from monarch_titan.data.reading.skipped_rows import CrashMarker
+from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.data.selection.manifest import Layout
+from monarch_titan.errors import ConfigError, one_line
+
+MAX_EMPTY_EPOCHS = 100
+"""Consecutive epochs in which a shard may get only unusable documents. In a small source, that happens by chance."""
+
+T = TypeVar("T")
+
+Sample: TypeAlias = tuple[dict[str, torch.Tensor], torch.Tensor]
+
+logger = logging.getLogger(__name__)
+
+
+class Tokenizer(Protocol):
+    """The part of TorchTitan's tokenizers that the dataset uses."""
+
+    def encode(self, text: str, /, *, add_bos: bool, add_eos: bool) -> list[int]: ...
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Reader:
+    """The process that reads a source: a rank, or one of its workers."""
+
+    shard: int
+    num_shards: int
+    crash_marker: CrashMarker | None
+    on_skip: Callable[[int, str], None]
+    """Called with the position of an unusable document in epoch 0, and the reason."""
+    on_warning: Callable[[str, str], None]
+    """Called with a warning about a row that is trained, and the place of that row."""
+
+
+class Piece(NamedTuple):
+    """Input ids and the label of each, int64."""
+
+    inputs: numpy.ndarray
+    labels: numpy.ndarray
+
+
+def _pack(pieces: list[Piece], padding: int) -> Sample:
+    """Build one sample from pieces of documents."""
+    pieces = [*pieces, Piece(numpy.zeros(padding, numpy.int64), numpy.full(padding, IGNORED, numpy.int64))]
+    return {
+        "input": torch.from_numpy(numpy.concatenate([piece.inputs for piece in pieces])),
+        "positions": torch.from_numpy(numpy.concatenate([numpy.arange(len(piece.inputs)) for piece in pieces])),
+    }, torch.from_numpy(numpy.concatenate([piece.labels for piece in pieces]))
+
+
+def padding_of(positions: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    """Return which positions of samples that are laid end to end are padding."""
+    documents = (positions == 0).cumsum(0)
+    return documents.bincount((labels != IGNORED).float())[documents] == 0
+
+
+class PackedSource:
+    """One source and the position of its next sample. The arguments are those of ``LocalTextDataset``."""
+
+    def __init__(
+        self,
+        corpus: Corpus | IndexedCorpus,
+        tokenizer: Tokenizer,
+        seq_len: int,
+        *,
+        infinite: bool,
+        layouts: Sequence[Layout] = (),
+    ) -> None:
+        self.corpus = corpus
+        self.cursor = Cursor()
+        self._layouts = layouts
+        self._tokenizer = tokenizer
+        self._seq_len = seq_len
+        self.infinite = infinite
+        self._samples = 0
+        """Samples packed so far, including those of other shards if all shards read all documents."""
+        self._usable = self._broken = 0
+        self._has_chats = False
+        self.pads_last_piece = False
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position of the next sample."""
+        key = "documents" if isinstance(self.corpus, IndexedCorpus) else "files"
+        return dataclasses.asdict(self.cursor) | {"samples": self._samples, key: self.corpus.fingerprint}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Resume at a position, or at the beginning if it is empty. Raises ConfigError if the data has changed."""
+        if not state:
+            self.cursor = Cursor()
+            self._samples = 0
+            return
+        if "documents" in state and not isinstance(self.corpus, IndexedCorpus):
+            self.corpus = IndexedCorpus(self.corpus.path, self.corpus.options.encoding)
+        self.corpus.resume_from(state.get("documents", state.get("files")))
+        self.cursor = Cursor.of(state)
+        self._samples = state["samples"]
+
+    def next_epoch(self) -> None:
+        """Move to the start of the next epoch."""
+        self.cursor = Cursor(epoch=self.cursor.epoch + 1)
+
+    def samples(self, reader: Reader) -> Iterator[Sample]:
+        """Yield a reader's samples, advancing the cursor past each sample first."""
+        if self.corpus.ambiguity is not None:
+            raise self.corpus.ambiguity
+        earlier = EarlierReaders(self._layouts, self.corpus.count)
+        takes_turns = bool(earlier.by_sample) or self.corpus.count(reader.num_shards) < reader.num_shards
+        shard, num_shards = (0, 1) if takes_turns else (reader.shard, reader.num_shards)
+        if self.cursor == Cursor():
+            self.cursor, self._samples = earlier.start(shard, num_shards)
+        for sample in self._pack_documents(self._unread_ids(reader, earlier, shard, num_shards)):
+            number = self._samples - 1
+            if not takes_turns or (number % reader.num_shards == reader.shard and not earlier.has_read(number)):
+                yield sample
+
+    def _pack_documents(self, documents: Iterator[numpy.ndarray | LabelledChat]) -> Iterator[Sample]:
+        pieces: list[Piece] = []
+        missing = self._seq_len
+        is_chat = False
+
+        def sample() -> Sample:
+            nonlocal pieces, missing
+            self._samples += 1
+            packed = _pack(pieces, missing)
+            pieces = []
+            missing = self._seq_len
+            return packed
+
+        for document in documents:
+            is_chat = isinstance(document, LabelledChat)
+            if isinstance(document, LabelledChat):
+                if len(document.inputs) > missing:
+                    yield sample()
+                pieces.append(Piece(document.inputs, document.labels))
+                self.cursor.token = document.done
+                missing -= len(document.inputs)
+                if not missing:
+                    yield sample()
+                continue
+            start = 0
+            while take := min(len(document) - 1 - start, missing):
+                pieces.append(Piece(document[start : start + take], document[start + 1 : start + 1 + take]))
+                self.cursor.token += take
+                start += take
+                missing -= take
+                if not missing:
+                    yield sample()
+        if pieces and (is_chat or self.pads_last_piece):
+            yield sample()
+
+    def _unread_ids(
+        self, reader: Reader, earlier: EarlierReaders, shard: int, num_shards: int
+    ) -> Iterator[numpy.ndarray | LabelledChat]:
+        """Yield the ids of each document from the cursor on, if there are at least two."""
+        option = self.corpus.options.option
+        empty_epochs = 0
+        while empty_epochs <= MAX_EMPTY_EPOCHS:
+            for key, document in self.corpus.read(self.cursor, shard, num_shards):
+                if (used := earlier.tokens_used(self.cursor)) is None:
+                    empty_epochs = 0
+                    continue
+                used = self.cursor.token = max(used, self.cursor.token)
+                if isinstance(document, Chat):
+                    for sequence in self._sequences(reader, key, document):
+                        empty_epochs = 0
+                        yield sequence
+                    continue
+                for ids in self._tokens(reader, key, document):
+                    positions = max(0, len(ids) - 1)
+                    if used < positions:
+                        empty_epochs = 0
+                        yield ids[used:]
+                    used = max(0, used - positions)
+            if not self.infinite:
+                return
+            empty_epochs += 1
+            self.next_epoch()
+            if self.cursor.epoch == 1 and reader.shard == 0:
+                logger.info(f"All of {option} has been read; it is read again in random order.")
+        raise self.corpus.options.error(
+            "hold documents of two tokens or more", f"none in shard {shard} of {num_shards}"
+        )
+
+    def _tokens(self, reader: Reader, key: int, document: str | Tokens | Unusable) -> Tokens:
+        """Return the ids of a document, or skip it."""
+        if isinstance(document, str):
+            document = self._unless_fatal(reader, key, functools.partial(self._tokenize, document))
+        if isinstance(document, Unusable):
+            self._skip(reader, document)
+            return []
+        self._usable += 1
+        return document
+
+    def _sequences(self, reader: Reader, key: int, chat: Chat) -> Iterator[LabelledChat]:
+        """Yield the remaining sequences of a chat, each once the one before is packed."""
+        self._has_chats = True
+        while self.cursor.token < len(chat.messages):
+            sequence = self._unless_fatal(reader, key, functools.partial(self._label, chat))
+            if isinstance(sequence, Unusable):
+                self._skip(reader, sequence)
+                return
+            for warning in sequence.warnings:
+                reader.on_warning(warning, chat.where)
+            yield sequence
+        self._usable += 1
+
+    def _skip(self, reader: Reader, document: Unusable) -> None:
+        """Report a document. Raises ConfigError if too many are broken."""
+        if self.cursor.epoch == 0:
+            reader.on_skip(self.cursor.document, str(document))
+            logger.warning(f"Skipped: {document}")
+        elif self._has_chats:  # the check before the start has accepted them, and a small source has many epochs
+            return
+        if document.broken:
+            self._broken += 1
+        read = self._usable + self._broken
+        if self._broken > MAX_BROKEN_SHARE * max(read, MIN_DOCUMENTS):
+            rule = "hold documents of which at most a tenth are broken"
+            raise self.corpus.options.error(rule, f"{self._broken} of {read} read: {document}")
+
+    @property
+    def _where(self) -> str:
+        return f"document {self.cursor.document} of {self.corpus.options.option}"
+
+    def _unless_fatal(self, reader: Reader, key: int, work: Callable[[], T]) -> T | Unusable:
+        """Tokenize a document by calling ``work``, unless the document has crashed its process twice.
+
+        During the call, the document's key is recorded on disk, so that the next process knows about a crash.
+        """
+        if (marker := reader.crash_marker) is None:
+            return work()
+        if key in marker.fatal_rows:
+            return Unusable(self._where, "has crashed its process twice")
+        marker.note(key)
+        result = work()
+        marker.note(-1)
+        return result
+
+    def _tokenize(self, text: str) -> Tokens | Unusable:
+        try:
+            return [tokenize(functools.partial(self._tokenizer.encode, add_bos=True, add_eos=True), text)]
+        except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
+            return Unusable(self._where, f"cannot be tokenized: {one_line(error)}")
+
+    def _label(self, chat: Chat) -> LabelledChat | Unusable:
+        options = self.corpus.options
+        try:
+            tokenizer = chat_tokenizer(self._tokenizer, options)
+        except ConfigError:  # a stray chat among texts must not end the run
+            return Unusable(chat.where, "is a chat, and the tokenizer has no chat template")
+        return label_chat(chat, tokenizer, self._seq_len, self.cursor.token, skips_incomplete=options.skips_incomplete)

@@ -1,0 +1,230 @@
+"""List a source for a manifest: for the first time, or again, keeping the order of the files that it had before."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import defaultdict
+from dataclasses import dataclass, replace
+
+from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
+from monarch_titan.data.files import File, fingerprint, first_bytes
+from monarch_titan.data.formats.content import bom_encoding
+from monarch_titan.data.formats.json_array import is_json_array
+from monarch_titan.data.selection.ambiguity import refusal
+from monarch_titan.data.selection.listing import Listing, Reason, list_files, without_compression
+from monarch_titan.data.selection.manifest import Entry, ListedSource, probe
+from monarch_titan.data.selection.released_listing import indexed_files, released_files, released_paths
+from monarch_titan.data.selection.search import absolute
+
+LAST_LINE = 2**20
+"""Bytes up to which the last line of JSON Lines is tested for being unfinished."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Listed:
+    """A source at one start of a run."""
+
+    source: ListedSource
+    listing: Listing
+    """Its ``ignored`` are all files that ``source`` lacks."""
+    added: int = 0
+    """Entries that an earlier start did not have."""
+    edited: int = 0
+    """Files of one document whose text has changed."""
+
+
+def list_new(path: str | None, listing: Listing, options: ReadOptions) -> Listed:
+    """List a source that the run has not read yet. Raises ConfigError if it has no data or is ambiguous."""
+    if (error := refusal(path, listing, options)) is not None:
+        raise error
+    source = _source(path, listing, _finished(listing.files, listing), options)
+    source = replace(
+        source, chats=True, skips_incomplete=options.skips_incomplete, reads_separator=options.reads_separator
+    )
+    return Listed(source=source, listing=listing)
+
+
+def _finished(files: list[File], listing: Listing) -> list[File]:
+    """Return the files without last lines that are still being written. A later start reads those whole."""
+    for file in files:
+        if rest := _unfinished_bytes(file):
+            listing.ignored[file.path] = Reason.UNFINISHED, rest
+    rests = {path: size for path, (reason, size) in listing.ignored.items() if reason is Reason.UNFINISHED}
+    shortened = (File(path, size - rests.get(path, 0), kind, start) for path, size, kind, start in files)
+    return [file for file in shortened if file.size]
+
+
+def _unfinished_bytes(file: File) -> int:
+    if file.format != "jsonl" or file.compressed or is_json_array(file):
+        return 0
+    with open(file.path, "rb", buffering=0) as opened:
+        end = file.start + file.size
+        size = min(file.size, LAST_LINE)
+        if os.pread(opened.fileno(), 1, end - 1) == b"\n":
+            return 0
+        _, newline, line = os.pread(opened.fileno(), size, end - size).rpartition(b"\n")
+    if b"\0" in line or not line.strip() or not (newline or (file.start and size == file.size)):
+        return 0  # UTF-16, or the only line
+    try:
+        json.loads(line.decode("latin-1"))
+    except (ValueError, RecursionError):
+        return len(line)
+    return 0
+
+
+def list_released(path: str | None, listing: Listing, options: ReadOptions, saved: str | int) -> Listed | None:
+    """List a source of a checkpoint that has no manifest. Returns None unless its files match ``saved``.
+
+    ``saved`` is the checkpoint's fingerprint. If it is a number, it belongs to an ``IndexedCorpus``. Checking that
+    number takes a pass over the data, so it is left to the trainers.
+    """
+    indexed = isinstance(saved, int)
+    for found in [indexed_files(path)] if indexed else [released_files(path, options.dtype), listing.files]:
+        files = [File(absolute(file.path), file.size, file.format) for file in found]
+        if files and (indexed or fingerprint(files) == saved):
+            read = {file.path for file in files}
+            left_out = [listing.found.name(file.path) for file in listing.files if file.path not in read]
+            source = replace(_source(path, listing, files, options), left_out=left_out, indexed=indexed)
+            return _extended(source, path, listing, options)
+    return None
+
+
+def _source(path: str | None, listing: Listing, files: list[File], options: ReadOptions) -> ListedSource:
+    root = listing.found.root
+    entries = [Entry.of(file, os.path.relpath(file.path, root)) for file in files]
+    named = path and absolute(path)
+    return ListedSource(path=named, root=root, dtype=options.dtype, entries=entries, counts=[len(entries)])
+
+
+def holds(listing: Listing, source: ListedSource) -> bool:
+    """Return whether the first file of a source is among some files, under any name."""
+    return bool(source.entries) and any(
+        _is_same(path, source.entries[0]) for path in _sized(listing, source.entries[0])
+    )
+
+
+def _sized(listing: Listing, entry: Entry) -> list[str]:
+    return [file.path for file in listing.files if file.size == entry.end or file.path.endswith(f"/{entry.name}")]
+
+
+def _is_same(path: str, entry: Entry) -> bool:
+    """Return whether a file begins with the bytes of an entry."""
+    status = os.stat(path)
+    untouched = (status.st_size, status.st_mtime_ns) == (entry.end, entry.modified)
+    return untouched or (status.st_size >= entry.end and probe(path, entry.end) == entry.probe)
+
+
+def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> Listed:
+    """List a source again, and append what is new. Raises ConfigError if a file of it is gone or has changed."""
+    old_files = before.files()
+    if old_files[0].format == "tokens" and before.dtype not in (None, options.dtype):
+        raise replace(options, option=options.beside("dtype")).error(f"be {before.dtype} as before", options.dtype)
+    return _extended(before, path, list_files(path, options, tokens=old_files[0].has_tokens), options)
+
+
+def _extended(before: ListedSource, path: str | None, listing: Listing, options: ReadOptions) -> Listed:
+    listing = replace(listing, files=[*listing.files], ignored={**listing.ignored})
+    paths, edited = _locate(before, path, listing, options)
+    entries = [_as_found(entry, paths[entry.name], listing, edited=entry.name in edited) for entry in before.entries]
+    new = _finished([*_appended(entries, listing, options), *_new_files(before, {*paths.values()}, listing)], listing)
+    if before.indexed:
+        listing.ignored |= {file.path: (Reason.EARLIER, file.size) for file in new}
+        new = []
+    entries += [Entry.of(file, listing.found.name(file.path)) for file in new]
+    counts = [*before.counts, len(entries)] if new else before.counts
+    named = path and absolute(path)
+    source = replace(before, path=named, root=listing.found.root, entries=entries, counts=counts)
+    return Listed(source=source, listing=listing, added=len(new), edited=len(edited))
+
+
+def _locate(
+    before: ListedSource, path: str | None, listing: Listing, options: ReadOptions
+) -> tuple[dict[str, str], set[str]]:
+    """Return name -> present path for the files of a source, and the names of the edited ones."""
+    root = listing.found.root
+    present = set(listing.found.paths)
+    if before.left_out is not None:
+        present |= {absolute(each) for each in released_paths(path)}
+    last = {entry.name: entry for entry in before.entries}
+    paths = {name: os.path.normpath(os.path.join(root, name)) for name in last}
+    present = {os.path.normpath(each): each for each in present}
+    paths = {name: present[each] for name, each in paths.items() if each in present and _is_same(each, last[name])}
+    unclaimed: dict[tuple[int, int], list[str]] = defaultdict(list)
+    lost_sizes = {entry.end for name, entry in last.items() if name not in paths}
+    for each in sorted({*present.values()} - {*paths.values()}) if lost_sizes else ():
+        if (size := os.path.getsize(each)) in lost_sizes:
+            unclaimed[size, probe(each, size)].append(each)
+    edited = set()
+    moved = (path and absolute(path)) != before.path
+    for name, entry in last.items():
+        if name in paths:
+            continue
+        same_name = present.get(os.path.normpath(os.path.join(root, name)))
+        if renamed := unclaimed[entry.mark]:
+            paths[name] = renamed.pop(0)
+        elif same_name and not moved and same_name not in paths.values() and _is_edited_text(entry, same_name):
+            paths[name] = same_name
+            edited.add(name)
+        else:
+            problem = f"{name} has changed" if same_name else f"{name} is missing"
+            remedy = f"restore it, or give this source the weight 0 and add one with other files; {TO_CHANGE_DATA}"
+            if moved and paths:
+                remedy = f"restore it, or leave out {min(paths)} and the other files that {before.path!r} had"
+                remedy += f" to make this a new source; {TO_CHANGE_DATA}"
+            raise options.error("hold the data of the checkpoint", f"{path!r}, where {problem} ({remedy})")
+    return paths, edited
+
+
+def _is_edited_text(entry: Entry, path: str) -> bool:
+    """Return whether a file was and is one document, so that no other position depends on its content."""
+    sizes = entry.size, os.path.getsize(path)
+    return not entry.start and all(File(path, size, entry.format).is_whole_text for size in sizes)
+
+
+def _as_found(entry: Entry, path: str, listing: Listing, *, edited: bool) -> Entry:
+    name = os.path.relpath(path, listing.found.root)
+    listing.ignored.pop(path, None)
+    return Entry.of(File(path, os.path.getsize(path), entry.format), name) if edited else Entry(name, *entry[1:])
+
+
+def _appended(entries: list[Entry], listing: Listing, options: ReadOptions) -> list[File]:
+    """Return the bytes that were appended to plain text and JSON Lines. Those of other files are ignored."""
+    files = []
+    for entry in {entry.name: entry for entry in entries}.values():
+        path = os.path.join(listing.found.root, entry.name)
+        if size := os.path.getsize(path) - entry.end:
+            file = File(path, size, entry.format, entry.end)
+            wide = (bom_encoding(first_bytes(path, 4)) or options.encoding).lower().startswith(("utf-16", "utf-32"))
+            if file.format in ("text", "jsonl") and not (file.compressed or wide):
+                files.append(file)
+            else:
+                listing.ignored[path] = Reason.APPENDED, size
+    return files
+
+
+def _new_files(before: ListedSource, known: set[str], listing: Listing) -> list[File]:
+    """Return the new files that are of the same kind as the known ones.
+
+    Other new files are ignored: they never stop a run from resuming.
+    """
+    identities = {entry.mark for entry in before.entries}
+    ends = {entry.end for entry in before.entries}
+    identities |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
+    listing.files = [file for file in listing.files if file.path not in known]
+    left_out = set(before.left_out or ())
+    stems = set(map(without_compression, known))
+    listing.ignore(Reason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
+    listing.ignore(Reason.COPY, lambda file: without_compression(file.path) in stems)
+    sizes = {size for size, _ in identities}
+    listing.ignore(
+        Reason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in identities
+    )
+    splits = {listing.splits.get(path, "train") for path in known}
+    splits = {"train"} if "train" in splits else splits
+    listing.ignore(Reason.SPLIT, lambda file: listing.splits.get(file.path, "train") not in splits)
+    tokens = before.files()[0].has_tokens
+    listing.ignore(Reason.TEXT if tokens else Reason.TOKENS, lambda file: file.has_tokens != tokens)
+    if listing.is_dataset and all(entry.format != "text" for entry in before.entries):
+        listing.ignore(Reason.METADATA, lambda file: file.format == "text")
+    return listing.files

@@ -1,0 +1,151 @@
+"""Which of the files under a path are data, and why each of the others is ignored.
+
+A file that is named by itself is always read. ``ambiguity`` refuses the folders that these rules cannot decide.
+"""
+
+from __future__ import annotations
+
+import enum
+import mimetypes
+import os
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from monarch_titan.data.documents import ReadOptions
+from monarch_titan.data.files import File, first_bytes, format_of, is_json_lines, suffixes
+from monarch_titan.data.selection.search import Found, search
+from monarch_titan.data.selection.splits import find_splits, is_script
+
+CARD = re.compile(
+    r"(readme([._-]\w{2,5})?|licen[cs]e(-(mit|apache|code|data))?|copying|notice|citation|dataset_card)"
+    r"(\.(md|txt|rst|cff))?",
+    re.IGNORECASE,
+)
+
+METADATA = re.compile(
+    r"(merges|vocab|requirements|urls|(md5|sha\d*|check)sums?)\.txt"
+    r"|(dataset_(dict|infos?)|state|meta(data)?|index|tokenizer|vocab)\.json|meta\.pkl"
+    r"|.*\.(idx|index|metadata|crc|md5|sha256|lock|log|toml|ya?ml|sh)|_[^.]*",
+    re.IGNORECASE,
+)
+
+CACHE = re.compile(r"cache-[0-9a-f_of]+\.arrow|.*indexmap.*\.npy|.*-(document|sample|shuffle)_index\.npy")
+
+NOT_IDS = re.compile(r"(.*[._-])?(masks?|labels|position_ids|token_type_ids|offsets|lengths)([._-].*)?\.(npy|bin)")
+
+LFS_POINTER = re.compile(rb"version https://git-lfs\S+\s+oid \S+\s+size (\d+)\s*")
+
+
+class Reason(enum.StrEnum):
+    """Why a file is ignored."""
+
+    EMPTY = "empty"
+    CARD = "card"
+    SCRIPT = "script or notes"
+    METADATA = "metadata"
+    CACHE = "cache"
+    COPY = "copy"
+    LFS = "Git LFS pointer"
+    MEDIA = "not text"
+    UNKNOWN = "unknown format"
+    NOT_LINES = "not one JSON object per line"
+    NOT_IDS = "not token ids"
+    TOKENS = "tokens beside text"
+    TEXT = "text beside tokens"
+    SPLIT = "another split"
+    APPENDED = "appended to a file that cannot grow"
+    UNFINISHED = "an unfinished last line"
+    EARLIER = "not read when the run began"
+
+
+@dataclass(kw_only=True, slots=True)
+class Listing:
+    """The files under a path."""
+
+    found: Found
+    files: list[File] = field(default_factory=list)
+    ignored: dict[str, tuple[Reason, int]] = field(default_factory=dict)
+    """Path -> reason and bytes. Those of an LFS pointer are the bytes that it stands for."""
+    splits: dict[str, str] = field(default_factory=dict)
+    """Path -> ``train``, ``validation`` or ``test``, for files of a known format whose names say so."""
+    is_dataset: bool = False
+    """Whether it has documents in rows or tokens, and a card or splits. Its other text is then not data."""
+
+    def ignore(self, reason: Reason, which: Callable[[File], object]) -> None:
+        """Move some of the files to the ignored ones."""
+        self.ignored |= {file.path: (reason, file.size) for file in self.files if which(file)}
+        self.files = [file for file in self.files if file.path not in self.ignored]
+
+
+def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = None) -> Listing:
+    """Return the files under a path. Raises ConfigError if it matches nothing, and OSError.
+
+    Args:
+        tokens: whether to read the token files or the text, if there are both. By default the text, unless
+            ``options.dtype`` is set. Token files beside text were probably made from it.
+    """
+    listing = Listing(found=search(path, options))
+    for each in listing.found.paths:
+        _add(listing, each, options)
+    if listing.found.kind in ("file", "standard library"):
+        return listing
+    _ignore_duplicates(listing)
+    listing.splits = find_splits(listing.found, listing.files)
+    has_card = any(reason is Reason.CARD for reason, _ in listing.ignored.values())
+    listing.is_dataset = any(file.format != "text" for file in listing.files) and (has_card or bool(listing.splits))
+    others = [file for file in listing.files if tokens is not False or not file.has_tokens]
+    if any(file.has_tokens or (listing.is_dataset and file.format != "text") for file in others):
+        listing.ignore(Reason.SCRIPT, is_script)
+    if len({file.has_tokens for file in listing.files}) == 2:
+        wanted = bool(options.dtype) if tokens is None else tokens
+        listing.ignore(Reason.TEXT if wanted else Reason.TOKENS, lambda file: file.has_tokens != wanted)
+    return listing
+
+
+def _add(listing: Listing, path: str, options: ReadOptions) -> None:
+    size = os.path.getsize(path)
+    chosen = listing.found.kind in ("file", "standard library")
+    reason = (None if chosen else _reason_by_name(os.path.basename(path))) if size else Reason.EMPTY
+    if reason is None and 100 < size < 200 and (pointer := LFS_POINTER.fullmatch(first_bytes(path, size))):
+        reason = Reason.LFS
+        size = int(pointer[1])
+    if reason is None and suffixes(path) == (".json", "") and not chosen:
+        reason = None if is_json_lines(path, options.text_field) else Reason.NOT_LINES
+    if reason is None and (kind := format_of(path)) is not None:
+        listing.files.append(File(path, size, kind))
+        return
+    media = (mimetypes.guess_type(path)[0] or "").startswith(("image/", "audio/", "video/", "font/"))
+    listing.ignored[path] = reason or (Reason.MEDIA if media else Reason.UNKNOWN), size
+
+
+def _reason_by_name(name: str) -> Reason | None:
+    rules = (CARD, Reason.CARD), (METADATA, Reason.METADATA), (CACHE, Reason.CACHE), (NOT_IDS, Reason.NOT_IDS)
+    return next((reason for rule, reason in rules if rule.fullmatch(name)), None)
+
+
+def without_compression(path: str) -> str:
+    """Return the name that all compressed forms of a file share."""
+    return os.path.splitext(path)[0] if suffixes(path)[1] else path
+
+
+def _ignore_duplicates(listing: Listing) -> None:
+    """Keep one of the links to a file, and one of its compressed forms. Plain files come first."""
+    found = listing.found
+    seen = set()
+    duplicates = set()
+    root = os.path.realpath(found.root)
+
+    def real(path: str) -> str:
+        return found.links.get(path) or os.path.join(root, found.name(path))
+
+    for file in sorted(listing.files, key=lambda file: (file.compressed, file.path in found.links)):
+        names = {real(file.path), without_compression(file.path)}
+        if names & seen:
+            duplicates.add(file.path)
+        seen |= names
+    listing.ignore(Reason.COPY, lambda file: file.path in duplicates)
+    targets = set(found.links.values())
+    for path, (_, size) in listing.ignored.items():
+        if path not in found.links and real(path) in targets:  # as the blobs in a cache of the Hugging Face Hub
+            listing.ignored[path] = Reason.COPY, size

@@ -1,0 +1,79 @@
+"""Whether the name of a file says that it is for training, for validation or for tests."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from typing import NamedTuple
+
+from monarch_titan.data.files import File, suffixes
+from monarch_titan.data.selection.search import Found
+
+SPLITS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("dev", "eval", "evaluation", "heldout", "holdout", "val", "valid", "validation"), "validation"),
+    **dict.fromkeys(("test", "testing"), "test"),
+}
+
+TOPICS = frozenset({"dev", "evaluation", "testing", "training"})
+"""Unless some file is for training, these name a split only at the end of a name. ``dev-ops`` is a topic."""
+
+FEW_FILES = 16
+"""Number of files up to which a text such as ``corpus_test.txt`` is a split."""
+
+
+class _Named(NamedTuple):
+    split: str
+    alone: bool
+    """Whether the word is the whole name of a folder or of the file, apart from numbers."""
+    last: bool
+    """Whether it ends a name that has no spaces."""
+    topic: bool
+    in_folder: bool
+
+
+def is_script(file: File) -> bool:
+    return suffixes(file.path)[0] in (".md", ".py")
+
+
+def find_splits(found: Found, files: list[File]) -> dict[str, str]:
+    """Return path -> ``train``, ``validation`` or ``test``, for the files whose paths say so."""
+    mentions = {file: _mentions(found.name(file.path), script=is_script(file)) for file in files}
+    training = [each for each in itertools.chain(*mentions.values()) if each.split == "train"]
+    # The last word decides. A folder such as train/ outranks the words in file names, unless those name training, too.
+    by_folder = all(each.in_folder for each in training)
+    named = {
+        file: max(counted, key=lambda each: each.alone and by_folder)
+        for file, words in mentions.items()
+        if (counted := [each for each in reversed(words) if training or not each.topic])
+    }
+    if not any(each.split == "train" and each.alone for each in named.values()):  # code has a folder of tests
+        named = {file: each for file, each in named.items() if not is_script(file)}
+    # Among books or articles, "blood test.txt" is no split.
+    in_splits = any(each.split == "train" for each in named.values()) and 2 * len(named) >= len(files)
+    clear = ("validation", "test") if len(files) <= FEW_FILES else ("validation",)
+    return {
+        file.path: each.split
+        for file, each in named.items()
+        if file.format != "text" or in_splits or each.alone or (each.last and each.split in clear)
+    }
+
+
+def _mentions(name: str, *, script: bool) -> list[_Named]:
+    """Return the words of a path that are names of splits. The file name of a script does not count."""
+    parts = name[: len(name) - len("".join(suffixes(name)))].split("/")
+    found = []
+    for depth, part in enumerate(parts[:-1] if script else parts, 1):
+        words = _words(part)
+        for number, word in enumerate(words, 1):
+            if word in SPLITS:
+                last = number == len(words)
+                topic = word in TOPICS and number < len(words)
+                found.append(_Named(SPLITS[word], len(words) == 1, last and " " not in part, topic, depth < len(parts)))
+    return found
+
+
+def _words(part: str) -> list[str]:
+    spaced = re.sub(r"held.out", "heldout", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", part).lower())
+    words = (re.sub(r"(set|data)$", "", word) for word in re.findall("[a-z]+", spaced))
+    return [word for word in words if word not in ("", "of")]

@@ -1,0 +1,89 @@
+"""Reads TorchTitan's options in a run's ``config.toml``, of either version. This module does not load TorchTitan."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from monarch_titan.checkpoints.folder.run_folder import CHECKPOINTS
+from monarch_titan.options.given import lookup
+
+
+def overrides_to_resume(stored: dict[str, Any], *, saved: int, steps: int, resumed: int) -> list[str]:
+    """Return ``key=value`` for each option that would skip the newest checkpoint, end before it or save none.
+
+    The keys are those of 0.3, which work on both versions.
+
+    Args:
+        stored: the parsed ``config.toml``, with all options of the last start.
+        saved: the step of the newest checkpoint.
+        steps: the target step of the last start.
+        resumed: the step that the last start resumed from.
+    """
+    overrides = []
+    if saved >= steps:
+        more = 2 * saved
+        overrides.append(f"training.steps={more}")
+        planned = stored.get("optim", stored).get("lr_scheduler", {}).get("total_steps", "null")
+        if planned != "null" and planned < more:
+            overrides.append(f"lr_scheduler.total_steps={more}")
+    checkpoint = _checkpoint(stored)
+    if not checkpoint.get("enable", True):
+        overrides.append("checkpoint.enable=true")
+    if checkpoint.get("load_only"):
+        overrides.append("checkpoint.load_only=false")
+    if checkpoint.get("load_step", -1) != -1:
+        overrides.append("checkpoint.load_step=-1")
+    # The exclusion stays until a newer checkpoint exists, because the older checkpoint may not load without it.
+    if checkpoint.get("exclude_from_loading") and saved > resumed:
+        overrides.append("checkpoint.exclude_from_loading=[]")
+    return overrides
+
+
+def target_step(stored: dict[str, Any]) -> int | None:
+    """Return ``training.user_loop.steps``, if the file has it."""
+    return lookup(stored, "training.steps")
+
+
+def keep_latest_k(stored: dict[str, Any], default: int) -> int:
+    """Return the number of checkpoints that the run kept."""
+    return _checkpoint(stored).get("keep_latest_k", default)
+
+
+def degree(stored: dict[str, Any], kind: str) -> int:
+    """Return the degree of "tensor", "context" or "pipeline" parallelism."""
+    return stored.get("parallelism", {}).get(f"{kind}_parallel_degree", 1)
+
+
+def checkpoint_location(stored: dict[str, Any]) -> str:
+    """Return ``checkpoint.folder``, which is a folder or a URL."""
+    return str(lookup(_checkpoint(stored), "folder", CHECKPOINTS))
+
+
+def for_branch(text: str, dump_folder: str, checkpoints: str) -> str:
+    """Return the text of a ``config.toml`` with another ``dump_folder`` and checkpoint folder. Comments are kept.
+
+    ``load_step`` and ``exclude_from_loading`` are reset, because they apply to only one start of a run.
+    """
+    import tomlkit
+
+    document = tomlkit.parse(text)
+    document["dump_folder"] = dump_folder
+    if isinstance(table := _checkpoint(document), dict):
+        table.update(folder=checkpoints, load_step=-1, exclude_from_loading=[])
+    return tomlkit.dumps(document)
+
+
+def saved_checkpoints(stored: dict[str, Any]) -> bool:
+    """Return whether checkpoints were enabled."""
+    return bool(lookup(_checkpoint(stored), "enable", True))
+
+
+def compiled_its_model(stored: Any) -> bool:
+    """Return whether the run compiled more than its loss. ``stored`` may also be a configuration."""
+    regions = lookup(stored, "model.local_compile_regions")
+    components = lookup(stored, "compile.components")
+    return bool(set(regions or ()) - {"loss"} or (lookup(stored, "compile.enable") and "model" in (components or ())))
+
+
+def _checkpoint(stored: dict[str, Any]) -> dict[str, Any]:
+    return stored.get("checkpoint") or stored.get("checkpointer") or {}

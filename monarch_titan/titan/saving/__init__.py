@@ -1,0 +1,1 @@
+"""Checkpoints as TorchTitan and torch write them."""

@@ -1,0 +1,186 @@
+"""The dataset behind the ``LocalTextDataLoader`` of each version of TorchTitan, and its record in checkpoints."""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+from collections.abc import Mapping
+from typing import Any
+
+from monarch_titan import upstream
+from monarch_titan.checkpoints.folder.files import DATA_LAYOUT
+from monarch_titan.data.documents import ReadOptions
+from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
+from monarch_titan.data.reading.packing import Tokenizer
+from monarch_titan.data.reading.text_dataset import LocalTextDataset
+from monarch_titan.data.reading.text_files import Corpus
+from monarch_titan.data.selection.manifest import ListedSource, read_manifest
+from monarch_titan.data.sources import Configured, configured
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
+from monarch_titan.titan.hf.hugging_face import special_ids
+
+# These keys are recorded with a checkpoint's options.
+MANIFEST = "data_manifest"
+"""The key of the name of the data manifest."""
+FINGERPRINTS = "data_fingerprints"
+"""The key of the list with one fingerprint per source."""
+DOCUMENTS = "documents"
+"""The key of the document count, which the oldest checkpoints have instead of fingerprints."""
+
+DATA_RANKS = "data_ranks"
+"""The key of the number of ranks that read different data, in all shards together."""
+
+SPECIAL_INPUTS = "special_inputs"
+"""The key of the special tokens that the model reads in its data."""
+
+logger = logging.getLogger(__name__)
+
+
+def sources_of(config: Any, section: str = "dataloader", **options: Any) -> list[Configured]:
+    """Return the sources in a dataloader's configuration, with further ``ReadOptions``. Raises ConfigError."""
+    own = {name: getattr(config, name) for name in ("encoding", "dtype", "text_field")}
+    defaults = ReadOptions(option=f"{section}.dataset_path", **own, **options)
+    return configured(config.dataset_path, config.sources, defaults)
+
+
+class WithManifest:
+    """The base of a dataloader's configuration that has the field ``_manifest``, which is no option."""
+
+    __slots__ = ()
+
+    @property
+    def manifest(self) -> str | None:
+        """The path of the data manifest, which the controller sets. Without one, each process lists the files."""
+        return self._manifest
+
+    @manifest.setter
+    def manifest(self, path: str | None) -> None:
+        self._manifest = path  # type: ignore[misc]
+
+
+def open_texts(
+    config: Any, tokenizer: Tokenizer, seq_len: int, dp_rank: int, dp_world_size: int, *, infinite: bool
+) -> LocalTextDataset:
+    """Return one rank's share of the files in a dataloader's configuration. Raises ConfigError."""
+    if config.dataset != "local_text":
+        raise ConfigError.must("dataloader.dataset", "be 'local_text' for local files", repr(config.dataset))
+    opened = _open(config, tokenizer)
+    readers = dp_world_size * max(1, config.num_workers)
+    for corpus in filter(None, (corpus for corpus, _ in opened)):
+        if isinstance(corpus, Corpus) and corpus.files[0].has_tokens:
+            # The controller has checked only the model's vocabulary.
+            corpus.check_file(corpus.files[0], new=config.manifest is None)
+        if dp_rank == 0 and (documents := corpus.count(readers)) < readers:
+            logger.warning(
+                f"{corpus.options.option} holds {documents} documents for {dp_world_size} ranks with "
+                f"{config.num_workers} workers: each tokenizes all of them and takes its share of the samples."
+            )
+    texts = LocalTextDataset(
+        [corpus for corpus, _ in opened],
+        tokenizer,
+        seq_len=seq_len,
+        weights=[weight for _, weight in opened],
+        shard=dp_rank,
+        num_shards=dp_world_size,
+        infinite=infinite,
+        workers=config.num_workers,
+        layouts=[listed.layouts for listed in read_manifest(config.manifest)] if config.manifest else (),
+    )
+    texts.manifest = os.path.basename(config.manifest or "")
+    return texts
+
+
+def _open(config: Any, tokenizer: Any) -> list[tuple[Corpus | IndexedCorpus | None, float]]:
+    """Return the documents and the weight of each source, in the order of the positions."""
+    size = tokenizer.get_vocab_size() if hasattr(tokenizer, "get_vocab_size") else None
+    sources = sources_of(config, vocab_size=size, eos_id=getattr(tokenizer, "eos_id", None))
+    if config.manifest is None:
+        return [_corpus(each, None, indexed=config.indexed and not number) for number, each in enumerate(sources)]
+    return [
+        (None, 0.0) if listed.number is None else _corpus(sources[listed.number], listed, indexed=listed.indexed)
+        for listed in read_manifest(config.manifest)
+    ]
+
+
+def _corpus(
+    source: Configured, listed: ListedSource | None, *, indexed: bool
+) -> tuple[Corpus | IndexedCorpus | None, float]:
+    if not source.weight:
+        return None, 0.0
+    if indexed:
+        return IndexedCorpus(source.path, source.options.encoding, listed.files() if listed else None), source.weight
+    return Corpus.of(source.path, source.options, listed), source.weight
+
+
+def reopened(state: dict[str, Any], texts: LocalTextDataset) -> dict[str, Any]:
+    """Return the dataloader state, changed to "unfinished" if files were added to the data.
+
+    From a finished state, the dataloader would start all data again instead of reading the added files.
+    """
+    grown = any(corpus is not None and corpus.has_grown for corpus in texts.corpora)
+    return upstream.as_unfinished(state) if grown else state
+
+
+def places_between(texts: LocalTextDataset, start: Mapping[str, Any], end: Mapping[str, Any]) -> list[str]:
+    """Name the files and positions between two states of a rank's dataloader, for each source that was read."""
+
+    def readers(state: Mapping[str, Any]) -> list[Any]:
+        (own,) = (value for key, value in state.items() if key.startswith("dp_rank_"))
+        return upstream.dataset_states(pickle.loads(own))
+
+    return texts.places_between(readers(start), readers(end))
+
+
+def data_record(texts: LocalTextDataset) -> dict[str, Any]:
+    """Return the entries that identify the data among a checkpoint's options."""
+    fingerprints = ["" if corpus is None else corpus.fingerprint for corpus in texts.corpora]
+    record = {FINGERPRINTS: fingerprints, DATA_RANKS: texts.num_shards, DATA_LAYOUT: texts.layout}
+    return record | ({MANIFEST: texts.manifest} if texts.manifest else {})
+
+
+def input_record(config: Any, loader: Any, tokenizer: Any) -> dict[str, list[int]]:
+    """Return the entry of a checkpoint's options with the special tokens at the start of the data, if known."""
+    texts = getattr(loader, "texts", None)
+    corpora = list(filter(None, texts.corpora)) if isinstance(texts, LocalTextDataset) else []
+    earlier = config.torchtitan.start.special_inputs
+    if earlier is None or not (corpora or installed.titan_options(config).data.name.startswith("c4")):
+        return {}
+    own = [each for each in corpora if isinstance(each, Corpus)]
+    if getattr(tokenizer, "has_chat_template", False) and any(each.begins_with_chats() for each in own):
+        return {}  # the template decides, in training as in use
+    tokens = [each for each in own if each.files[0].has_tokens]
+    special = special_ids(tokenizer)
+    read = {number for each in tokens for number in each.first_inputs() & special}
+    if not tokens or len(tokens) < len(corpora):
+        read |= special.intersection(tokenizer.encode("a", add_bos=True, add_eos=True)[:1])
+    return {SPECIAL_INPUTS: sorted({*earlier, *read})}
+
+
+def data_layout(dataloader: Any) -> int:
+    """Return how often a dataloader's data has been resharded. Only that of ``local_text`` can be."""
+    texts = getattr(dataloader, "texts", None)
+    return texts.layout if isinstance(texts, LocalTextDataset) else 0
+
+
+def saved_fingerprints(previous: Mapping[str, Any]) -> list[str | int]:
+    """Return the fingerprint of each source in a checkpoint's options. An unknown count of documents is 0."""
+    return previous.get(FINGERPRINTS, [previous.get(DOCUMENTS) or 0])
+
+
+def keep_document_order(previous: Mapping[str, Any], config: Any) -> None:
+    """Give a dataloader's configuration the document order of a checkpoint that has no data manifest.
+
+    Raises ConfigError if the checkpoint holds a count of documents, and another path has another count.
+
+    Args:
+        previous: the options that the checkpoint was written with.
+    """
+    saved = saved_fingerprints(previous)[0]
+    first = sources_of(config)[0]
+    config.indexed = isinstance(saved, int)
+    # Counting takes a pass over the data, and the trainers do it anyway.
+    moved = first.path != previous.get("dataloader.dataset_path")
+    if MANIFEST not in previous and config.indexed and saved and first.weight and moved:
+        IndexedCorpus(first.path, first.options.encoding).resume_from(saved)

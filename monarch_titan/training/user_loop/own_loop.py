@@ -1,0 +1,61 @@
+"""Keeps the step right in a user's loop, which may count it before or after ``train_step``, or in a variable."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator
+
+from monarch_titan.training.clock import Clock
+from monarch_titan.training.user_loop.code_checks import LATE_COUNT, OWN_COUNT, CodeChecks
+
+
+class OwnCount:
+    """Knows the last finished step, whatever a loop has written to the trainer since.
+
+    Args:
+        counted: the number that TorchTitan's loop adds to the step before it calls ``train_step``.
+        loaded: the step of the checkpoint that the replica starts from, or 0.
+    """
+
+    def __init__(self, clock: Clock, checks: CodeChecks, counted: int, loaded: int) -> None:
+        self._clock = clock
+        self._checks = checks
+        self._counted = counted
+        self._loaded = loaded
+        self._finished: int | None = None
+        self._usual: int | None = None
+        """The number that this loop has added before its first step."""
+
+    def rewind(self) -> int:
+        """Return to the last finished step, and return by how much the loop was ahead of it."""
+        step = self._clock.step
+        if self._finished is None:
+            has_counted = step != self._loaded and step - self._counted in (0, self._loaded)
+            self._finished = step - self._counted if has_counted else step
+        self._clock.move_to(self._finished)
+        return step - self._finished
+
+    @contextlib.contextmanager
+    def between_steps(self) -> Generator[None]:
+        """Guard the work between two steps, which may move the step."""
+        ahead = self.rewind()
+        yield
+        self._finished = self._clock.step
+        self._clock.move_to(self._finished + ahead)
+
+    @contextlib.contextmanager
+    def step(self) -> Generator[None]:
+        """Guard a call of ``train_step``."""
+        ahead = self.rewind()
+        if self._usual is None:
+            self._usual = self._counted if ahead else 0
+        if self._usual != self._counted:
+            self._checks.warn("train", LATE_COUNT)
+        elif ahead != self._usual:
+            self._checks.warn("train", OWN_COUNT)
+        self._clock.move_to(self._clock.step + self._counted)
+        try:
+            yield
+            self._finished = self._clock.step
+        finally:
+            self._clock.move_to(self._clock.step - self._counted + self._usual)

@@ -1,0 +1,442 @@
+"""Takes the calls of a trainer's loop, and gives them to its rank in the order of TorchTitan's loop.
+
+That order is: ``should_continue_training``, count the step, ``train_step`` with its batches and its gradients, save. A
+user's loop or step may leave out any of these calls but ``train_step``. The next call then makes up for it.
+
+Nothing here reads a user's code. Any ``train`` that is not stock is followed like a loop of the user's own, and an
+overridden ``train_step`` counts as the whole inner step until it is seen to call ``MonarchTrainer``'s.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from typing import Any
+
+import torch
+
+from monarch_titan import titan
+from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
+from monarch_titan.stock import is_running, is_stock
+from monarch_titan.training.batches.batch_feed import BatchFeed
+from monarch_titan.training.rank import Rank
+from monarch_titan.training.state.parts import Part, Use
+from monarch_titan.training.user_loop import code_checks
+from monarch_titan.training.user_loop.own_loop import OwnCount
+
+
+class _Ended(BaseException):
+    """Raised to break out of a user's loop that would train beyond the last step, or take a stop for the end."""
+
+
+class _EpochEnded(Exception):
+    """Carries the end of the data to a user's loop, which may begin another epoch."""
+
+
+class _TakenInside(BaseException):
+    """Leaves the inner step around a user's ``train_step``, which has taken a whole one through ours."""
+
+
+class Steps:
+    """The hooks in the loop of one trainer."""
+
+    def __init__(self, rank: Rank) -> None:
+        self._rank = rank
+        self._has_own_train = "train" in rank.methods
+        self._generate = getattr(rank.trainer, rank.generator_names()[0])
+        self.feed = BatchFeed(self._generate, rank.progress, rank.open_iterator, self._draw)
+        self._count: OwnCount | None = None
+        self._thread: threading.Thread | None = None
+        """The thread that runs ``train``."""
+        self._loop_has_begun = False
+        """Whether the loop has loaded, asked whether to continue, drawn from its generator or taken a step."""
+        self._has_finished = False
+        self._is_released = False
+        self._step_follows: bool | None = None
+        """Whether another step follows. None from the end of a step until that is decided."""
+        self._in_step = False
+        self._in_passes = False
+        self._steps_begun = 0
+        self._last_finished_step = 0
+        """The number of the last finished step."""
+        self._has_gradients = False
+        self._has_drawn = False
+        self._draws = 0
+        self._in_users_step = False
+        """Whether the passes are in a user's ``train_step``, which may do anything before and after them."""
+        self._awaits_batch = False
+        self._awaits_super = False
+        """Whether a subclass's ``train_step`` is running as the inner step."""
+        self._calls_super = False
+        """Whether that method has been seen to call MonarchTrainer's."""
+        self._restore_healed_state: Callable[[], None] | None = None
+        self._outside_update: int | None = None
+        """The step number at which ``train`` has stepped an optimizer itself, since the last ``train_step``."""
+        self._was_idle = False
+
+    def install(self, *, is_overridden: bool) -> None:
+        """Wrap the trainer's methods. ``is_overridden``: its ``train_step`` is not MonarchTrainer's."""
+        rank = self._rank
+        if is_overridden:
+            rank.enclose("train_step", self._take_whole)
+        rank.enclose("train_step", self._called_by_loop)
+        rank.enclose("train", self.train)
+        rank.enclose("should_continue_training", self._should_continue)
+        for name in rank.generator_names():
+            setattr(rank.trainer, name, self._generator)
+
+    def parts(self) -> list[Part]:
+        """Return its part of the state.
+
+        A healing replica must know what its peers have seen. Otherwise it would take a backward pass before the call of
+        ``super`` for the step's, and average it with their gradients.
+        """
+        return [Part("calls_super", Use.PEER, lambda: self._calls_super, self._load_calls_super)]
+
+    def _load_calls_super(self, calls_super: bool) -> None:
+        self._calls_super |= calls_super
+
+    # The loop --------------------------------------------------------------------------------------------------------
+
+    def train(self, loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Run a loop to its end, then wait for the peers. A subclass's ``train`` may call this a second time."""
+        rank = self._rank
+        if self._is_released:
+            rank.checks.refuse("train", code_checks.ONE_LOOP)
+        result = None
+        self._has_finished = False
+        self._step_follows = None
+        with contextlib.ExitStack() as stack:
+            if self._thread is None:
+                self._watch(stack)
+            try:
+                with contextlib.suppress(_Ended):
+                    result = loop(*arguments, **keywords)
+                if not self._has_finished:
+                    self._finish()
+            except Exception:
+                if not self._has_finished:
+                    self._has_finished = True
+                    rank.wait_for_checkpoint(FAILING_SAVE_SECONDS)
+                raise
+        return result
+
+    def _watch(self, stack: contextlib.ExitStack) -> None:
+        """Install the hooks that only a user's code needs, until ``stack`` closes."""
+        rank = self._rank
+        self._thread = threading.current_thread()
+        stack.callback(setattr, self, "_thread", None)
+        if rank.context is None:
+            return
+        if self._has_own_train:
+            loaded = rank.context.sources.load_step or 0
+            self._count = OwnCount(rank.clock, rank.checks, rank.loop_step_increment, loaded)
+            for owner, name in rank.load_methods():
+                setattr(owner, name, functools.partial(self._load, getattr(owner, name)))
+            stack.enter_context(self.feed.serving(rank.dataloader, lambda: self._loop_has_begun))
+        if rank.methods:  # a user's method may step an optimizer itself
+            for optimizer in rank.optimizers.optimizers:
+                stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
+        if "train_step" in rank.methods:
+            last = rank.optimizers.optimizers[-1]
+            stack.enter_context(last.register_step_post_hook(self._after_update))
+
+    def _load(self, method: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        self._loop_has_begun = True
+        return method(*arguments, **keywords)
+
+    def _should_continue(self, method: Callable[[], bool]) -> bool:
+        clock = self._rank.clock
+        if self._thread is None or self._in_step:
+            return method()
+        if self._step_follows is None:
+            follows = self._prepare_next_step(method)
+        else:  # a replica with peers cannot stop alone, so the earlier decision stands
+            follows = (method() or self._rank.has_peers) and self._step_follows
+        if not follows and clock.hides_stop and clock.interrupted and not self._has_finished:
+            raise _Ended
+        return follows
+
+    def _prepare_next_step(self, is_wanted: Callable[[], bool] | None = None) -> bool:
+        """Return whether another step follows, and prepare it, once."""
+        rank = self._rank
+        if self._step_follows is None:
+            self._step_follows = True  # for callbacks that ask meanwhile
+            with self._count.between_steps() if self._count else contextlib.nullcontext():
+                self._begin_training()
+                self._step_follows = rank.continues(wanted=is_wanted() if is_wanted else not rank.clock.at_end)
+        return self._step_follows
+
+    def _begin_training(self) -> None:
+        """Begin once. A loop that never loads may hold batches by now, which it has read before any recovery."""
+        rank = self._rank
+        early = None if self._loop_has_begun else self.feed.early
+        self._loop_has_begun = True
+        if early is not None:
+            self._draws += early.count
+            rank.dataloader.load_state_dict(early.state)
+        rank.begin_training()
+        if early is not None and rank.step:
+            rank.checks.warn("train", code_checks.NO_LOAD)
+        elif early is not None:
+            self.feed.discard(early.count)
+
+    def _finish(self) -> None:
+        rank = self._rank
+        if self._count is not None:
+            self._count.rewind()
+        if rank.context is not None and self._prepare_next_step():
+            if rank.stepped:
+                self._end_early()
+            elif not self._steps_begun:
+                rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
+        self._has_finished = True
+        rank.wait_for_checkpoint()
+        if rank.context is None or not rank.context.saves_only:
+            rank.callbacks.call("on_end")
+        if rank.loop is not None:
+            rank.loop.finish()
+            self._is_released = True
+
+    def _end_early(self) -> None:
+        """End all replicas after a loop has returned. Peers hear of that in an outer step."""
+
+        def end_the_data(_: Iterator[Any]) -> None:
+            raise titan.Trainer.DataExhausted
+
+        def count_idle_step(_: Iterator[Any]) -> None:
+            loop.context.idle = True
+            clock.pass_step()
+
+        rank = self._rank
+        clock = rank.clock
+        assert rank.loop is not None
+        loop = rank.loop
+        if rank.has_peers:
+            rank.checks.warn("train", code_checks.EARLY_RETURN)
+        clock.request(ends=True)
+        if self._is_synchronous:  # the outer step needs gradients
+            self._count = None
+            clock.move_to(self._last_finished_step + rank.loop_step_increment)
+            with contextlib.suppress(titan.Trainer.DataExhausted):
+                rank.trainer.train_step(self.feed.generator(rank.dataloader))
+        clock.move_to(self._last_finished_step)
+        while not clock.at_end:
+            # An outer step needs at least one inner step in its window.
+            needs_step = loop.sync.window and not loop.sync.has_local_steps
+            clock.move_to(clock.step + rank.loop_step_increment)
+            with rank.counting_step():
+                loop.step(count_idle_step if needs_step else end_the_data, self.feed.own, must_save_now=lambda: True)
+        rank.save_checkpoint()
+
+    # A step ----------------------------------------------------------------------------------------------------------
+
+    def _called_by_loop(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        rank = self._rank
+        if self._in_step or not rank.is_built:
+            return train_step(*arguments, **keywords)
+        is_replica = rank.context is not None and self._thread is not None
+        if is_replica and not self._prepare_next_step():
+            if rank.stepped and not rank.clock.interrupted:
+                rank.checks.warn("train", code_checks.OWN_COUNT)
+            raise _Ended
+        self.feed.open()
+        self._outside_update = None
+        taken = self._steps_begun
+        self._in_step = True
+        try:
+            with self._count.step() if self._count else contextlib.nullcontext(), rank.counting_step():
+                result = train_step(*arguments, **keywords)
+                if is_replica and self._steps_begun == taken:
+                    # The subclass has not called super().train_step(). The step must still count in the window.
+                    self.take(lambda: None)
+                self._last_finished_step = rank.step
+        finally:
+            self._in_step = False
+        self._step_follows = None
+        self._has_drawn = False
+        return result
+
+    def _take_whole(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Call a subclass's ``train_step`` as the inner step, unless it is known to take that through ``take``.
+
+        If it turns out to do so now, that call is the inner step, with any outer step, and this one is given up.
+        """
+        if self._calls_super or self._in_passes or not self._rank.is_built:
+            return train_step(*arguments, **keywords)
+        outcome: Future[Any] = Future()
+
+        def observed() -> Any:
+            self._awaits_super = True
+            if self._calls_super:  # it has just healed from a peer, whose state has had the lines before that call
+                self._in_passes = False
+                self._restore_healed_state = self._rank.keep_state()
+            try:
+                result = train_step(*arguments, **keywords)
+            except Exception as error:
+                if not self._calls_super:
+                    raise
+                outcome.set_exception(error)
+                raise _TakenInside from None
+            finally:
+                self._awaits_super = False
+            if not self._calls_super:
+                return result
+            outcome.set_result(result)
+            raise _TakenInside
+
+        with contextlib.suppress(_TakenInside):
+            return self._take(observed, is_users=True)
+        return outcome.result()
+
+    def take(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Call TorchTitan's or a plain trainer's ``train_step`` as the inner step. Returns its result or None."""
+        if self._awaits_super:
+            self._awaits_super = self._in_passes = False
+            self._calls_super = True
+            if self._restore_healed_state is not None:
+                self._restore_healed_state()
+                self._restore_healed_state = None
+        if self._in_passes or not self._rank.is_built:
+            return train_step(*arguments, **keywords)
+        is_users = "train_step" in self._rank.plain_methods
+        return self._take(functools.partial(train_step, *arguments, **keywords), is_users=is_users)
+
+    def _take(self, train_step: Callable[[], Any], *, is_users: bool) -> Any:
+        self._steps_begun += 1
+        results = [None]
+
+        def inner_step(batches: Iterator[Any]) -> None:
+            with self.feed.drawing_from(batches):
+                results.append(self._passes(train_step, is_users=is_users))
+
+        try:
+            self._rank.take_step(inner_step)
+        except _EpochEnded:
+            raise titan.Trainer.DataExhausted from None
+        context = self._rank.context
+        self._was_idle = context is not None and context.idle and not self._is_synchronous
+        return results[-1]
+
+    def _passes(self, train_step: Callable[[], Any], *, is_users: bool) -> Any:
+        rank = self._rank
+        step = rank.step
+        self._has_gradients = False
+        self._in_passes = True
+        self._in_users_step = self._awaits_batch = is_users
+        try:
+            with rank.progress.in_users_code() if is_users else contextlib.nullcontext():
+                result = train_step()
+        except titan.Trainer.DataExhausted:
+            rank.clock.move_to(step)  # a user's train_step may have decremented the step counter
+            # A user's loop may begin another epoch. Only finite data that replicas share ends the run here.
+            is_users_loop = self._has_own_train and not is_running("Trainer.train")
+            if is_users_loop and (rank.options.data.infinite or not rank.has_peers):
+                raise _EpochEnded from None
+            raise
+        finally:
+            self._in_passes = False
+            self._awaits_batch = False
+        if self._was_idle and rank.clock.passes_all_steps:
+            rank.checks.warn("train_step", code_checks.MISSED_STEPS)
+        if rank.loop is not None and rank.dataloader is not rank.followed_dataloader:
+            rank.checks.warn("self.dataloader", code_checks.REPLACED)
+        if rank.loop is not None and not self._has_gradients:
+            if self._is_synchronous:
+                rank.checks.refuse("train_step", code_checks.ONE_UPDATE)
+            rank.checks.warn("train_step", code_checks.NO_UPDATE)
+        elif not self._draws:
+            rank.checks.warn("train_step", code_checks.NO_DRAW)
+        return result
+
+    @property
+    def _is_synchronous(self) -> bool:
+        return self._rank.loop is not None and self._rank.loop.sync.averages_gradients
+
+    def note_gradients(self) -> None:
+        """Note that the gradients of the step are complete."""
+        rank = self._rank
+        if rank.loop is None or not self._in_passes:
+            return
+        if not self._has_gradients:
+            self._has_gradients = True
+            rank.prepare_update()
+        elif self._is_synchronous and rank.config.monarch.data_shards > 1:
+            rank.checks.refuse("train_step", code_checks.ONE_UPDATE)
+
+    def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if self._in_passes and self._has_gradients:
+            return
+        if self._in_passes:
+            if self._is_synchronous:
+                self._rank.checks.warn("train_step", code_checks.LATE_AVERAGE)
+            self.note_gradients()
+        elif self._has_own_train and not self._in_step and self._step_follows is not False:
+            # Loading an optimizer's state takes a step with lr = 0, which is no training.
+            trains = any(group.get("lr") for group in optimizer.param_groups)
+            if trains:
+                self._note_outside_update()
+
+    def _note_outside_update(self) -> None:
+        """Refuse a loop that counts steps without ``train_step``. Other updates may only prepare the training."""
+        rank = self._rank
+        if self._outside_update not in (None, rank.step):
+            rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
+        self._outside_update = rank.step
+        rank.checks.warn("train", code_checks.OUTSIDE_UPDATE)
+
+    def _after_update(self, *_: object) -> None:
+        if self._in_passes and self._in_users_step:
+            self._awaits_batch = False
+            self._rank.progress.end_update()
+
+    # Batches ---------------------------------------------------------------------------------------------------------
+
+    def _generator(self, data_iterable: Any, *arguments: Any, **keywords: Any) -> Iterator[Any]:
+        rank = self._rank
+        is_training_data = data_iterable is (rank.dataloader if rank.loop is None else rank.followed_dataloader)
+        if is_training_data:
+            return self.feed.generator(data_iterable, *arguments, **keywords)
+        return self._generate(data_iterable, *arguments, **keywords)
+
+    def _draw(self, next_batch: Callable[[], Any]) -> Any:
+        rank = self._rank
+        self._draws += 1
+        if rank.context is None or threading.current_thread() is not self._thread:
+            return next_batch()
+        self._prepare_next_step()
+        if self._awaits_batch:
+            self._awaits_batch = False
+            rank.progress.begin_passes()
+        if self._is_synchronous and not self._in_passes:
+            rank.checks.warn("train_step", code_checks.EARLY_DRAW)
+        if self._has_drawn or rank.context.idle or not self._checks_batches:
+            return next_batch()
+        self._has_drawn = True
+        batch = next_batch()
+        self._check(batch)
+        return batch
+
+    @functools.cached_property
+    def _users_data(self) -> bool:
+        rank = self._rank
+        return not is_stock(type(rank.dataloader)) or not rank.methods.keys().isdisjoint(rank.generator_names())
+
+    @property
+    def _checks_batches(self) -> bool:
+        return self._users_data or not isinstance(self._rank.dataloader, titan.LocalTextDataLoader)
+
+    def _check(self, batch: Any) -> None:
+        rank = self._rank
+        name = type(rank.dataloader).__name__
+        assert rank.loop is not None
+        if (shards := rank.loop.data.shared_batches) is None:
+            rank.checks.report_batch(batch, 0, rank.step, name, is_users=self._users_data)
+        else:
+            current = shards.present
+            rank.checks.report_batch(batch, current.shard, current.drawn, name, is_users=self._users_data)
+        if self._users_data and not rank.stepped and not rank.dataloader.state_dict():
+            rank.checks.warn(f"{name}.state_dict", code_checks.NO_POSITION)
