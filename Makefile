@@ -74,9 +74,9 @@ test-slow: $(READY)
 	$(PYTEST) $(PARALLEL) -m slow tests/unit
 
 test-histories: $(READY) $(VENV4)/.ready
-	$(BIN)/python -m tests.simulation --first 0 --count 50
-	$(BIN)/python -m tests.simulation --planted --first 0 --count 15
-	$(VENV4)/bin/python -m tests.simulation --first 50 --count 25
+	$(BIN)/python -m tests.simulators.histories --first 0 --count 50
+	$(BIN)/python -m tests.simulators.histories --planted --first 0 --count 15
+	$(VENV4)/bin/python -m tests.simulators.histories --first 50 --count 25
 
 test-kernels: $(READY)
 	$(PYTEST) $(PARALLEL) tests/kernels
@@ -109,8 +109,8 @@ test-titan4: $(READY) $(VENV4)/.ready
 test-nccl test-recipes: $(VENV_CUDA)/.ready $(VENV4)/.ready
 	$(MAKE) --jobs 2 --output-sync $@-titan3 $@-titan4
 
-test-nccl-%: TESTS := tests/cuda
-test-recipes-%: TESTS := tests/instinct
+test-nccl-%: TESTS := tests/gpu/nccl
+test-recipes-%: TESTS := tests/gpu/recipes
 
 test-nccl-titan3 test-recipes-titan3: $(VENV_CUDA)/.ready
 	$(VENV_CUDA)/bin/python -m pytest --runs=$(RUNS) $(TESTS)
@@ -139,15 +139,15 @@ check-gpu: $(VENV_GPU)/.ready
 
 # Random failures against the real trainers. Replay one seed with ARGUMENTS="--first SEED --count 1".
 soak: $(READY)
-	$(BIN)/python -m tests.soak --minutes $(MINUTES) $(ARGUMENTS)
+	$(BIN)/python -m tests.simulators.soak --minutes $(MINUTES) $(ARGUMENTS)
 
 # 500 random failures within sums over NCCL, on each torch. Others with ARGUMENTS="--seed 1 --count 50".
 soak-nccl: $(VENV_CUDA)/.ready $(VENV4)/.ready
-	$(VENV_CUDA)/bin/python -m tests.cuda.failures $(ARGUMENTS)
-	$(VENV4)/bin/python -m tests.cuda.failures $(ARGUMENTS)
+	$(VENV_CUDA)/bin/python -m tests.support.nccl.failures $(ARGUMENTS)
+	$(VENV4)/bin/python -m tests.support.nccl.failures $(ARGUMENTS)
 
 soak-simulation: $(READY)
-	$(BIN)/python -m tests.simulation --minutes $(MINUTES) $(ARGUMENTS)
+	$(BIN)/python -m tests.simulators.histories --minutes $(MINUTES) $(ARGUMENTS)
 
 soak-histories: $(READY)
 	MONARCH_TITAN_HISTORIES=1000 $(PYTEST) --numprocesses logical --maxprocesses 8 tests/unit/checkpoints/test_histories.py
@@ -155,14 +155,14 @@ soak-histories: $(READY)
 # The newest release of each dependency, whatever its range, and which tests it breaks.
 test-newest:
 	$(MAKE) VENV=.venv-newest CONSTRAINTS= venv
-	.venv-newest/bin/python -m tests.newest $(ARGUMENTS); releases=$$?; \
+	.venv-newest/bin/python -m tests.tools.newest $(ARGUMENTS); releases=$$?; \
 		$(MAKE) VENV=.venv-newest CONSTRAINTS= test-next && exit $$releases
 
 # The nightlies of TorchFT and Monarch: hosts over TLS, older checkpoints, open ports, NCCL and random failures.
 test-next: $(VENV)-next/.newest $(VENV4)-next/.newest
 	$(VENV)-next/bin/python -m pytest $(addprefix tests/integration/test_,hosts.py released.py strangers.py stop.py)
-	$(VENV4)-next/bin/python -m pytest tests/cuda
-	$(VENV)-next/bin/python -m tests.soak --minutes $(MINUTES)
+	$(VENV4)-next/bin/python -m pytest tests/gpu/nccl
+	$(VENV)-next/bin/python -m tests.simulators.soak --minutes $(MINUTES)
 
 # With kernels for GPUs, which other installations compile on first use.
 wheel: $(READY)
@@ -183,7 +183,7 @@ types-titan3: $(READY)
 	$(BIN)/pyrefly check --python-interpreter-path $(BIN)/python
 
 types-titan4: $(READY) $(VENV4)/.ready
-	$(BIN)/pyrefly check --config tests/titan4/types/pyrefly.toml --python-interpreter-path $(VENV4)/bin/python
+	$(BIN)/pyrefly check --config tests/tools/titan4_types/pyrefly.toml --python-interpreter-path $(VENV4)/bin/python
 
 # All measurements, which take most of a day, or one of them: bench-healing is tests/bench/healing.py.
 bench: $(READY)

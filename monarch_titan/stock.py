@@ -2,7 +2,7 @@
 
 Stock are Python's own modules, this package, the libraries that TorchTitan needs, and each file of TorchTitan whose
 content is that of a supported release. So an added or edited file of a fork is a user's, like a file anywhere else.
-``stock.json`` describes those releases; ``python -m tests.stock`` writes it.
+``stock.json`` describes those releases; ``python -m tests.tools.stock`` writes it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """What fault tolerance adds to the steps of one rank: outer steps, copies, checkpoints and healing.
 
-The counts of bytes and collectives are those that ``tests/rehearsal`` finds when it runs the trainer at full size.
+The counts of bytes and collectives are those that ``tests/simulators/rehearsal`` finds when it runs the trainer at full
+size.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ LAUNCH_SECONDS = 250e-6
 """Assumed time in which Python and TorchFT start one collective."""
 
 COPY_SECONDS = 350e-6
-"""Time per parameter tensor in which the host lists the state for a copy, as in ``tests/rehearsal``."""
+"""Time per parameter tensor in which the host lists the state for a copy, as in ``tests/simulators/rehearsal``."""
 CHECKPOINT_SECONDS = 3e-3
 """The same for a checkpoint."""
 

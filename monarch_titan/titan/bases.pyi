@@ -1,6 +1,7 @@
 """The base classes as the type checker sees them: those of TorchTitan 0.3. Nothing imports this module at run time.
 
-A base class must be one class for the type checker. Its check of 0.4 finds ``tests/titan4/types`` before this file.
+A base class must be one class for the type checker. Its check of 0.4 finds ``tests/tools/titan4_types`` before this
+file.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""NCCL groups that survive the failure of a peer. ``tests/cuda`` runs them with NCCL's own library."""
+"""NCCL groups that survive the failure of a peer. ``tests/gpu/nccl`` runs them with NCCL's own library."""
 
 from __future__ import annotations
 

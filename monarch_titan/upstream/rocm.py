@@ -1,6 +1,7 @@
 """The faults of each ROCm version that concern a run, and what this package does about them.
 
-They are known from AMD's and PyTorch's trackers. ``tests/cuda`` gives NCCL and torch each of these behaviours.
+They are known from AMD's and PyTorch's trackers. ``tests/simulators/cuda`` gives NCCL and torch each of these
+behaviours.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from triton.runtime import interpreter
 from monarch_titan.float8 import collectives
 from monarch_titan.float8.format import Format
 from tests.bench.common import Tables
-from tests.support.wires import Hub, together
+from tests.simulators.wires import Hub, together
 
 RANKS = 4
 SHAPES: dict[str, list[tuple[int, ...]]] = {

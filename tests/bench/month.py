@@ -8,11 +8,11 @@ from statistics import fmean
 from monarch_titan.control.events import ReplicaLost
 from monarch_titan.estimate.repairs import staffed_share
 from tests.bench.common import Tables
-from tests.simulation.month.allocations import Allocations
-from tests.simulation.month.case import DAY, HOUR, Case
-from tests.simulation.month.faults import generated, traced
-from tests.simulation.month.replay import AVOIDABLE, Replay
-from tests.simulation.month.rivals import FAST, PLAIN, fastest
+from tests.simulators.month.allocations import Allocations
+from tests.simulators.month.case import DAY, HOUR, Case
+from tests.simulators.month.faults import generated, traced
+from tests.simulators.month.replay import AVOIDABLE, Replay
+from tests.simulators.month.rivals import FAST, PLAIN, fastest
 
 SSH = Case(scheduler="ssh")
 SMALL = Case(replicas=2, surplus=2)

@@ -6,7 +6,7 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.accelerator.__main__ import environment
+from tests.simulators.accelerator.__main__ import environment
 from tests.support.runs import warm
 
 

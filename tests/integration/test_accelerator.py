@@ -1,4 +1,4 @@
-"""Replicas train, fail and heal on accelerators, which ``tests/accelerator`` plays, as they do on the CPU."""
+"""Replicas train, fail and heal on accelerators, which ``tests/simulators/accelerator`` plays, as they do on the CPU."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from monarch_titan.control.events import (
     Step,
     Validation,
 )
+from tests.simulators.rdma_cards import sysfs
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
-from tests.support.clusters.rdma_cards import sysfs
 from tests.support.runs import as_on_gpus, warm
 from tests.support.runs.harness import PEER_WAITS, SMALL, TrainingRun
 from tests.support.runs.rejoins import rejoin_and_stop

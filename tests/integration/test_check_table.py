@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from monarch_titan.cli import main
-from tests.accelerator.__main__ import environment
+from tests.simulators.accelerator.__main__ import environment
 from tests.support.runs import warm
 
 pytestmark = pytest.mark.integration

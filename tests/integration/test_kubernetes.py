@@ -25,11 +25,11 @@ from monarch_titan.control.events import (
     Step,
 )
 from monarch_titan.launch.schedulers.kubernetes import LABELS
+from tests.simulators.monarch_operator import operator
 from tests.support import ROOT
 from tests.support.clusters.contract import VARIABLE, Site, agents_of, check_contract
 from tests.support.clusters.kubernetes import CGROUPS, IMAGE, kubernetes, obstacle
 from tests.support.clusters.lost_host import THREE_HOSTS, check_lost_hosts
-from tests.support.clusters.monarch_operator import operator
 from tests.support.clusters.network import SWITCH, address
 from tests.support.clusters.slurm import wait_until
 from tests.support.runs.harness import SMALL, TrainingRun

@@ -15,7 +15,7 @@ from tests.support.runs.published_ranks import ranks, train  # noqa: F401
 
 pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
 
-SMALL = ROOT / "tests" / ("titan4" if versions.torchtitan() > 3 else "support/runs") / "small.toml"
+SMALL = ROOT / "tests/support" / ("titan4" if versions.torchtitan() > 3 else "runs") / "small.toml"
 MUON = "torchtitan.optimizer=muon"
 
 

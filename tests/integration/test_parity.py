@@ -22,7 +22,7 @@ PROJECTS = {
     "patches": "patch_in_the_function",
     "warned": "rank_from_torch_distributed prefetching_generator loop_over_a_range own_checkpoint_writer",
 }
-"""The functions of ``tests.parity.patterns`` that share their runs."""
+"""The functions of ``tests.support.parity.patterns`` that share their runs."""
 
 WARNINGS = [
     "ByWorld gives other batches after a recovery",
@@ -40,7 +40,7 @@ def under_torchrun(tmp_path_factory):
     projects = json.dumps({str(folders[name]): patterns for name, patterns in PROJECTS.items()})
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     variables = os.environ | {"PYTHONPATH": PATH, "OMP_NUM_THREADS": "1"}
-    command = [*torchrun, "-m", "tests.parity.torchrun", projects]
+    command = [*torchrun, "-m", "tests.support.parity.torchrun", projects]
     done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=400, check=False)
     assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
     return {name: notes_in(folder) for name, folder in folders.items()}
@@ -56,7 +56,9 @@ def values(notes, kind):
 
 
 def start(folder, patterns, *options):
-    (file := folder / "job.toml").write_text('torchtitan = { module = "tests.parity.projects", config = "project" }')
+    (file := folder / "job.toml").write_text(
+        'torchtitan = { module = "tests.support.parity.projects", config = "project" }'
+    )
     return TrainingRun(
         folder, "monarch.recovery.max_failures=2", *options, config=file, environment={"PATTERNS": patterns}
     )

@@ -1,8 +1,8 @@
-"""One rank of each published run at its full size: see ``tests/rehearsal``."""
+"""One rank of each published run at its full size: see ``tests/simulators/rehearsal``."""
 
 import pytest
 
-from tests.rehearsal import expected
+from tests.simulators.rehearsal import expected
 
 pytestmark = pytest.mark.integration
 

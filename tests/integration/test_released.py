@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan import titan
+from monarch_titan import versions
 from monarch_titan.cli import main
 from monarch_titan.control.events import CheckpointUploaded, OuterStep, Resumed, RunFinished, Step
-from tests.support import ROOT, s3
+from tests.support import RELEASED_RUNS, s3
 from tests.support.runs.harness import TrainingRun
 from tests.support.runs.released import assert_continues_with_its_losses, unpack
 
@@ -20,7 +20,7 @@ RELEASED = ["released_run.tar.xz", "released_run_2.tar.xz", "released_run_3.tar.
 """Written by commits 3c8985f, f89a996 and 84bb2be. The second exchanges FP8 between replicas, with error feedback. The
 third has two ranks per replica, copies in host memory and healing within a window."""
 
-ARCHIVES = ROOT / "tests" / {"v3": "integration", "v4": "titan4"}[titan.version()]
+ARCHIVES = RELEASED_RUNS[versions.torchtitan()]
 JOBS = {"1baaa91d": ARCHIVES / "released_format_3_jobs.tar.xz", "11c887a7": ARCHIVES / "released_format_4_jobs.tar.xz"}
 """Commit -> the jobs that it wrote on the installed version of TorchTitan. The files' times keep their order."""
 
@@ -28,7 +28,7 @@ JOBS = {"1baaa91d": ARCHIVES / "released_format_3_jobs.tar.xz", "11c887a7": ARCH
 @pytest.mark.parametrize("name", RELEASED)
 def test_released_run_is_reported_and_continues(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Two replicas, of which each has taken eight steps and two outer steps."""
-    unpack(Path(__file__).with_name(name), tmp_path)
+    unpack(RELEASED_RUNS[3] / name, tmp_path)
     (tmp_path / "released").rename(tmp_path / "run")
     assert main(["report", str(tmp_path / "run")]) == 0
     assert "step 8 of 8, loss 5." in capsys.readouterr().out
@@ -51,7 +51,7 @@ def test_same_command_gives_the_losses_of_the_commit_that_began_the_run(commit: 
 
     The file sets no momentum. The tokenizer has a truncation and a BOS token, and the data a card and a test split.
     """
-    job = unpack(Path(__file__).with_name("released_jobs.tar.xz"), tmp_path) / commit
+    job = unpack(RELEASED_RUNS[3] / "released_jobs.tar.xz", tmp_path) / commit
     assert_continues_with_its_losses(job, 16, 24)  # the second start finds only files of this version
 
 
@@ -63,7 +63,7 @@ def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
 
     Losses change by 3e-3 or more without error feedback, and by 7e-4 without the FP8 reduce-scatter.
     """
-    job = unpack(Path(__file__).with_name("released_float8_jobs.tar.xz"), tmp_path) / name
+    job = unpack(RELEASED_RUNS[3] / "released_float8_jobs.tar.xz", tmp_path) / name
     assert main(["report", str(job / "run")]) == 0
     assert "step 8 of 8, loss " in capsys.readouterr().out
     assert_continues_with_its_losses(job, 24)

@@ -13,7 +13,7 @@ import pytest
 
 from monarch_titan.cli import main
 from monarch_titan.control.events import ReplicaFailed, Resumed
-from tests.parity.round_trip import write_inputs
+from tests.support.parity.round_trip import write_inputs
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
 from tests.support.runs.warm import PATH
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.both_versions, pytest.mark.ti
 
 FAMILIES = ["llama3", "deepseek_v3"]
 JOB = """
-torchtitan = { module = "tests.parity.round_trip", config = "job" }
+torchtitan = { module = "tests.support.parity.round_trip", config = "job" }
 monarch = { num_replicas = 2, procs_per_host = 2 }
 """
 SYNCHRONOUS = "fault_tolerance.semi_sync_method=none"
@@ -43,7 +43,7 @@ class Project:
 
     def torchrun(self, folder, **variables):
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-        command += ["--nproc-per-node=4", "-m", "tests.parity.round_trip_rank"]
+        command += ["--nproc-per-node=4", "-m", "tests.support.parity.round_trip_rank"]
         variables |= os.environ | self._variables | {"PYTHONPATH": PATH, "OMP_NUM_THREADS": "1"}
         done = subprocess.run(
             command, cwd=folder, env=variables, capture_output=True, text=True, timeout=500, check=False

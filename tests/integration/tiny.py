@@ -1,6 +1,7 @@
 """A model of a few thousand parameters, whose checkpoints are small enough to be kept beside the tests.
 
 Only what the first release had is used here: it wrote ``released_run.tar.xz`` with this file.
+The archives name this module, so it cannot move.
 """
 
 from __future__ import annotations

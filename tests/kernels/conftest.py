@@ -13,8 +13,9 @@ import torch
 
 from monarch_titan.float8 import compiled
 from monarch_titan.float8.kernels import Library
-from tests.kernels import builds, stand_in
-from tests.kernels.machine.gpu import Gpu, Interpreter
+from tests.simulators.driver import stand_in
+from tests.simulators.machine.gpu import Gpu, Interpreter
+from tests.support.kernels import builds
 
 BUILT = os.environ.get("MONARCH_TITAN_TEST_LIBRARIES")
 """Folder of prebuilt libraries, with which test_sanitizers.py reruns other tests."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kernels.builds import BUILD, OPERATIONS
+from tests.support.kernels.builds import BUILD, OPERATIONS
 
 
 @pytest.fixture

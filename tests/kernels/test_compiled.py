@@ -10,7 +10,7 @@ import pytest
 from monarch_titan.float8 import compiled
 from monarch_titan.float8.compiled import NoCodeObjects
 from monarch_titan.kernels.build import ABI
-from tests.kernels.builds import OPERATIONS
+from tests.support.kernels.builds import OPERATIONS
 
 
 @pytest.fixture

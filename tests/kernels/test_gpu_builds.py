@@ -12,7 +12,7 @@ import pytest
 
 from monarch_titan.float8 import compiled
 from monarch_titan.float8.compiled import images
-from tests.kernels.builds import BUILD, KERNELS, OPERATIONS
+from tests.support.kernels.builds import BUILD, KERNELS, OPERATIONS
 
 
 @pytest.mark.slow

@@ -10,11 +10,11 @@ import torch
 
 from monarch_titan.float8.gpu_kernels import TEAMS, THREADS
 from monarch_titan.float8.kernels import POINTER, U32, Operation
-from tests.kernels.builds import HERE, compile_file
-from tests.kernels.inputs import every_bf16, same, spread
-from tests.kernels.machine import fp8, tools
-from tests.kernels.machine.gpu import Gpu, Interpreter
-from tests.kernels.machine.memory import Access, Fault, Memory, Traffic
+from tests.simulators.machine import fp8, tools
+from tests.simulators.machine.gpu import Gpu, Interpreter
+from tests.simulators.machine.memory import Access, Fault, Memory, Traffic
+from tests.support.kernels.builds import HERE, compile_file
+from tests.support.kernels.inputs import every_bf16, same, spread
 
 
 class Sample(Operation):

@@ -15,7 +15,7 @@ from monarch_titan.float8 import reference
 from monarch_titan.float8.format import BLOCK, Format
 from monarch_titan.float8.kernels import Library
 from monarch_titan.kernels.build import ABI
-from tests.kernels.inputs import FORMATS, LENGTHS, every_bf16, same, special_blocks, spread
+from tests.support.kernels.inputs import FORMATS, LENGTHS, every_bf16, same, special_blocks, spread
 
 FLAGS = {"portable": set(), "avx2": {"avx2", "fma", "bmi2"}, "avx512": {"avx512f", "avx512bw", "avx512dq", "avx512vl"}}
 DTYPES = [torch.float32, torch.bfloat16]

@@ -11,9 +11,9 @@ from monarch_titan.float8.format import Format
 from monarch_titan.float8.kernels import DTYPES
 from monarch_titan.gpu_check.float8_inputs import Case, spread, with_scale
 from monarch_titan.gpu_check.float8_kernels import calls_of, hard_calls
-from tests.kernels.builds import ARCHITECTURES, KERNEL_NAMES
-from tests.kernels.inputs import FORMATS, every_bf16
-from tests.kernels.machine import hip_runtime, tools
+from tests.simulators.machine import hip_runtime, tools
+from tests.support.kernels.builds import ARCHITECTURES, KERNEL_NAMES
+from tests.support.kernels.inputs import FORMATS, every_bf16
 
 CPU = torch.device("cpu")
 

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from monarch_titan.gpu_check.float8_kernels import hard_calls
-from tests.kernels.builds import KERNELS, compile_file
-from tests.kernels.machine.gpu import Gpu, Interpreter
-from tests.kernels.machine.memory import Fault
+from tests.simulators.machine.gpu import Gpu, Interpreter
+from tests.simulators.machine.memory import Fault
+from tests.support.kernels.builds import KERNELS, compile_file
 
 
 @dataclass(frozen=True)

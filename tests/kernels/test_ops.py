@@ -14,7 +14,7 @@ from monarch_titan.float8.format import BLOCK, Format
 from monarch_titan.float8.gpu_kernels import MAX_BLOCKS, Launcher
 from monarch_titan.float8.kernels import Library
 from monarch_titan.kernels import build
-from tests.kernels.inputs import same, spread
+from tests.support.kernels.inputs import same, spread
 
 E4M3 = Format()
 X = spread(300, seed=1)

@@ -9,7 +9,7 @@ import torch
 
 from monarch_titan.float8 import reference
 from monarch_titan.float8.format import BLOCK, Format, Layout
-from tests.kernels.inputs import FORMATS, LENGTHS, SPECIAL, every_bf16, same, special_blocks, spread
+from tests.support.kernels.inputs import FORMATS, LENGTHS, SPECIAL, every_bf16, same, special_blocks, spread
 
 E4M3, INT8 = Format(element="e4m3"), Format(element="int8")
 BITS = {"e4m3": (3, 7)}

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kernels import builds
+from tests.support.kernels import builds
 
 pytestmark = pytest.mark.slow
 

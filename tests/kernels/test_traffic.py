@@ -12,10 +12,10 @@ from monarch_titan.float8.format import BLOCK, Format
 from monarch_titan.float8.kernels import DTYPES
 from monarch_titan.gpu_check.float8_inputs import Case, spread
 from monarch_titan.gpu_check.float8_kernels import calls_of
-from tests.kernels.builds import AMD, ARCHITECTURES, KERNEL_NAMES, KERNELS, OPERATIONS
-from tests.kernels.inputs import FORMATS
-from tests.kernels.machine import code_object
-from tests.kernels.machine.memory import PIECE
+from tests.simulators.machine import code_object
+from tests.simulators.machine.memory import PIECE
+from tests.support.kernels.builds import AMD, ARCHITECTURES, KERNEL_NAMES, KERNELS, OPERATIONS
+from tests.support.kernels.inputs import FORMATS
 
 CPU = torch.device("cpu")
 

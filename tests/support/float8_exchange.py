@@ -5,9 +5,9 @@ from __future__ import annotations
 import torch
 
 from monarch_titan.options.sections import Float8Comm
+from tests.simulators.wires import Hub
 from tests.support import outer_steps
 from tests.support.outer_steps import Replica
-from tests.support.wires import Hub
 
 FLOAT8 = Float8Comm(between_replicas=True, min_numel=1)
 

@@ -22,7 +22,7 @@ from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from monarch_titan.titan.stepping.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
-from tests.support import ROOT
+from tests.support import RELEASED_RUNS
 from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
@@ -34,7 +34,7 @@ ADAMW = "optim.optimizer.optimizers.0"
 @pytest.fixture
 def released(tmp_path):
     """Two replicas after eight steps, with FP8 between them. Only the function that builds the model is replaced."""
-    with tarfile.open(ROOT / "tests/integration/released_run_2.tar.xz") as archive:
+    with tarfile.open(RELEASED_RUNS[3] / "released_run_2.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     file = (tmp_path / "released").rename(tmp_path / "run") / "config.toml"
     file.write_text(file.read_text().replace("tests.integration.tiny", "tests.titan4.tiny"))

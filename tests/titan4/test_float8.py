@@ -30,8 +30,8 @@ from monarch_titan.titan.v4.float8_dispatch import float8_dispatch
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 from tests.support import ROOT
 from tests.support.runs.dialects import SMALL, train
-from tests.titan4 import float8_numbers as numbers
-from tests.titan4.float8_numbers import LINEAR, converted, float8_layers, gpu_kernels, values
+from tests.support.titan4 import float8_numbers as numbers
+from tests.support.titan4.float8_numbers import LINEAR, converted, float8_layers, gpu_kernels, values
 
 RECIPE = "deepseek_v3_debug_float8"
 EMULATED_EXPERTS = "torchtitan.converters.float8_grouped_experts.emulate=true"

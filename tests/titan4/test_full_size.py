@@ -3,8 +3,8 @@
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed
-from tests.accelerator.__main__ import environment
-from tests.rehearsal import expected
+from tests.simulators.accelerator.__main__ import environment
+from tests.simulators.rehearsal import expected
 from tests.support.runs import as_on_gpus, warm
 from tests.support.runs.harness import TrainingRun
 

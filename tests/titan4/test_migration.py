@@ -18,7 +18,7 @@ from monarch_titan.titan.hf.export import Export
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 from tests.support import ROOT
 from tests.support.runs.warm import warmed
-from tests.titan4.either_version import configured
+from tests.support.titan4.either_version import configured
 
 pytestmark = [pytest.mark.filterwarnings("ignore:torch.distributed is disabled"), pytest.mark.integration]
 
@@ -35,7 +35,7 @@ SAVED = "checkpoint/step-3"
 
 def command(python, folder, **more):
     cases = [[str(folder / name), *case[:3], case[3] + more.get(name, [])] for name, case in CASES.items()]
-    return [python, "-m", "tests.titan4.either_version", json.dumps(cases)]
+    return [python, "-m", "tests.support.titan4.either_version", json.dumps(cases)]
 
 
 def run(command):

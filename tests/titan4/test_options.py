@@ -26,6 +26,7 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import CONTEXT, MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
+from tests.support import RELEASED_RUNS
 
 TESTS = Path(__file__).parents[1]
 OLD = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
@@ -253,7 +254,7 @@ def test_objects_replaced_in_python_are_named(file):
 
 @pytest.mark.parametrize("archive", ["released_run", "released_run_2"])
 def test_the_file_of_a_run_on_0_3_loads(file, archive):
-    with tarfile.open(TESTS / "integration" / f"{archive}.tar.xz") as run:
+    with tarfile.open(RELEASED_RUNS[3] / f"{archive}.tar.xz") as run:
         text = run.extractfile(next(name for name in run.getnames() if name.endswith("config.toml"))).read().decode()
     # Its own model is written in Python for 0.3.
     text = text.replace("tests.integration.tiny", "monarch_titan").replace('"llama3"', '"llama3_debug_diloco"')

@@ -1,17 +1,16 @@
 """The guard against outliers on TorchTitan 0.4, and that version's own replay."""
 
-from pathlib import Path
-
 import pytest
 
 from monarch_titan.control.events import OutlierFound, ReplicaFailed, Step
+from tests.support import ROOT
 from tests.support.in_trainers.damage import Flaky, damage
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
 from tests.support.runs.outliers import assert_left_out, commits
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("warm_process")]
 
-SMALL = Path(__file__).with_name("small.toml")
+SMALL = ROOT / "tests/support/titan4/small.toml"
 TWO = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=4", "training.steps=12", "metrics.log_freq=1")
 
 

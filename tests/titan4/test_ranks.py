@@ -20,7 +20,7 @@ SIZES = {
 
 @pytest.fixture(scope="module")
 def ranks(warm_process):
-    ranks = Ranks("tests.titan4.small")
+    ranks = Ranks("tests.support.titan4.small")
     yield ranks
     ranks.close()
 

@@ -28,17 +28,18 @@ from monarch_titan.control.events import (
     Validation,
 )
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from tests.support import ROOT
 from tests.support.runs import entry_point
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
 from tests.support.runs.rejoins import rejoin_and_stop
 from tests.support.runs.replays import REPLAYED, assert_replayed_bit_for_bit
 from tests.support.runs.scaling import scale
 from tests.support.runs.warm import warmed
-from tests.titan4.small import grain_loader
+from tests.support.titan4.small import grain_loader
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("warm_process")]
 
-SMALL = Path(__file__).with_name("small.toml")
+SMALL = ROOT / "tests/support/titan4/small.toml"
 TOKENS = 32
 """Per rank and step."""
 
@@ -164,7 +165,7 @@ def test_spare_takes_over_a_folder_and_replicas_join_and_leave(tmp_path):
 @pytest.mark.ci(4)
 def test_own_trainer_with_grain_and_ema_heals_and_resumes_when_every_step_is_averaged(tmp_path):
     texts, file = write_texts(tmp_path, 500), tmp_path / "own.toml"
-    file.write_text('[torchtitan]\nmodule = "tests.titan4.small"\nconfig = "own_trainer"\n')
+    file.write_text('[torchtitan]\nmodule = "tests.support.titan4.small"\nconfig = "own_trainer"\n')
     options = ("monarch.num_replicas=2", "monarch.min_replicas=2", "monarch.compare_replicas=outer_step")
     options += ("fault_tolerance.semi_sync_method=none", "training.steps=100")
     with TrainingRun(tmp_path, *options, "enough=30", kill_at(7), config=file) as run:

@@ -19,7 +19,7 @@ from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v4.cpu import grouped_product
 from monarch_titan.training.batches.data_position import Batches
 from monarch_titan.training.trainer import monarch_trainer
-from tests.titan4 import small
+from tests.support.titan4 import small
 
 
 def assert_same_with_gradients(ours, expected, inputs, **tolerance):

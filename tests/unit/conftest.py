@@ -9,7 +9,7 @@ import torch.distributed as dist
 from monarch_titan import upstream
 from monarch_titan.checkpoints.bucket import objects, owner, transfers
 from monarch_titan.runtime import shared_files
-from tests.support.object_store import ObjectStore
+from tests.simulators.object_store import ObjectStore
 from tests.support.stores import new_store  # noqa: F401
 
 

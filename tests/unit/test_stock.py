@@ -15,8 +15,8 @@ import torchtitan.trainer
 from monarch_titan import MonarchTrainer, titan, versions
 from monarch_titan.stock import is_stock, is_stock_module, releases, users_methods
 from monarch_titan.titan.user_code.patches import Patch, find_patches
-from tests.stock import installed_release
 from tests.support import ROOT
+from tests.tools.stock import installed_release
 
 pytestmark = pytest.mark.both_versions
 
@@ -38,7 +38,9 @@ def imported(tmp_path, monkeypatch):
 
 
 def test_record_has_the_installed_release():
-    assert releases()[importlib.metadata.version("torchtitan")] == installed_release(), "run python -m tests.stock"
+    assert releases()[importlib.metadata.version("torchtitan")] == installed_release(), (
+        "run python -m tests.tools.stock"
+    )
     assert versions.torchtitan_clone() is versions.torchtitan_fork() is None
 
 

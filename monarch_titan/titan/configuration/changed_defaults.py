@@ -127,7 +127,7 @@ CHANGED = (
     COMPILE,
     RAMP,
 )
-"""The table, newest first. ``python -m tests.pages`` copies it to docs/upgrading.md."""
+"""The table, newest first. ``python -m tests.tools.pages`` copies it to docs/upgrading.md."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.file_systems.imitation import Imitation
+from tests.simulators.nfs.imitation import Imitation
 from tests.support.file_systems.real_nfs import MOUNTS
 
 

@@ -31,7 +31,7 @@ def _config(config, name, patch, layers=2):
 def _replace_gpu_kernels():
     from torchao.prototype.moe_training.ep import kernels
 
-    from tests.titan4.float8_numbers import CAPABILITY, gpu_kernels
+    from tests.support.titan4.float8_numbers import CAPABILITY, gpu_kernels
 
     _patches.enter_context(gpu_kernels())
     _patches.enter_context(mock.patch(CAPABILITY[titan.version()], lambda *_: True))
@@ -49,7 +49,7 @@ def _attend_as_on_cpus():
 
 
 def deepseek_v3_without_triton():
-    """The same layers for the GPUs of ``tests/cuda``, which cannot run FlexAttention."""
+    """The same layers for the GPUs of ``tests/simulators/cuda``, which cannot run FlexAttention."""
     return _without_triton(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3_without_triton", layers=2)
 
 

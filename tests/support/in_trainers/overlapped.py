@@ -15,7 +15,7 @@ from tests.support.in_trainers.faulty import FaultyDataLoader
 if versions.torchtitan() == 3:
     from tests.support.runs import small
 else:
-    from tests.titan4 import small
+    from tests.support.titan4 import small
 
 
 def _named(config, name):

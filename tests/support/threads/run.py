@@ -1,8 +1,8 @@
 """A whole run in the test's process, in a fraction of a second, with actions at exact steps.
 
-It runs on the cluster of ``tests.simulation``, with one difference: a quorum waits for a replica that restarts. So the
-outcome follows from the script alone. Each replica has one rank without FSDP, and all share the random number
-generators. With the fixture ``bucket``, a URL gets the last step of each start. ::
+It runs on the cluster of ``tests.simulators.histories``, with one difference: a quorum waits for a replica that
+restarts. So the outcome follows from the script alone. Each replica has one rank without FSDP, and all share the random
+number generators. With the fixture ``bucket``, a URL gets the last step of each start. ::
 
     def test_killed_replica_heals(run):
         run.before(step=6, replica=1, do=kill)
@@ -28,10 +28,10 @@ from monarch_titan.control.reports import Report
 from monarch_titan.prepare import prepare
 from monarch_titan.runtime.tasks import alongside
 from monarch_titan.training.trainer import rank_of
-from tests.simulation import seams
-from tests.simulation.cluster import Cluster, Watcher
-from tests.simulation.history import Timing
-from tests.simulation.scheduler import Scheduler
+from tests.simulators.histories import seams
+from tests.simulators.histories.cluster import Cluster, Watcher
+from tests.simulators.histories.history import Timing
+from tests.simulators.histories.scheduler import Scheduler
 from tests.support.buckets import Host
 
 CONFIG = Path(__file__).with_name("run.toml")

@@ -11,7 +11,7 @@ from monarch_titan.actors.grace_time import GraceTime
 from monarch_titan.checkpoints.folder.files import RankManifest, step_folder
 from monarch_titan.control.contracts import EndEarly, SaveNow
 from monarch_titan.runtime.timeouts import SIGTERM_SPREAD_SECONDS
-from tests.simulation.clock import VirtualTime
+from tests.simulators.histories.clock import VirtualTime
 from tests.support.controller import FakeHosts, settle, train
 
 LONGEST = 600

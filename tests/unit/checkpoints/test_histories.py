@@ -27,8 +27,8 @@ from monarch_titan.checkpoints.saved.branch import branch
 from monarch_titan.checkpoints.saved.look import look
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime import shared_files
+from tests.simulators.nfs.imitation import Imitation
 from tests.support.buckets import Folder, Host, unreachable
-from tests.support.file_systems.imitation import Imitation
 
 HISTORIES = int(os.environ.get("MONARCH_TITAN_HISTORIES", "10"))
 ACTIONS = 25

@@ -18,10 +18,10 @@ from monarch_titan.launch.agents.ownership import claim
 from monarch_titan.runtime import shared_files, timeouts
 from monarch_titan.runtime.shared_files import Unreadable
 from monarch_titan.training.checkpoints import background
-from tests.support import ROOT
+from tests.simulators.nfs.imitation import Imitation
+from tests.support import RELEASED_RUNS
 from tests.support.buckets import Folder, name_of
 from tests.support.checkpoints import save
-from tests.support.file_systems.imitation import Imitation
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import CHECKPOINTS
 
@@ -95,7 +95,7 @@ def test_step_that_cannot_be_read_is_not_deleted_and_does_not_count(tmp_path, ca
 
 @pytest.mark.parametrize("command", ["report", "logs", "attach"])
 def test_view_outlasts_a_short_error_and_reports_a_lasting_one_in_a_line(tmp_path, monkeypatch, capsys, command):
-    with tarfile.open(ROOT / "tests/integration/released_run.tar.xz") as archive:
+    with tarfile.open(RELEASED_RUNS[3] / "released_run.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     (tmp_path / "released/replica_0/rank_0.log").write_text("a line\n")
     with Imitation(tmp_path) as imitation:

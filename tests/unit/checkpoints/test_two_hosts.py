@@ -28,7 +28,7 @@ from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.agents.leases import Lease, LeaseState
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.runtime import shared_files
-from tests.support.object_store import ObjectStore
+from tests.simulators.object_store import ObjectStore
 
 pytest_plugins = ["tests.support.file_systems.mounts"]
 

@@ -22,7 +22,7 @@ from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.control.signals import Interrupted
 from monarch_titan.errors import RunFailed
 from monarch_titan.runtime.tasks import first_result
-from tests.simulation.clock import VirtualTime, now
+from tests.simulators.histories.clock import VirtualTime, now
 from tests.support.buckets import steps_in, unreachable
 
 

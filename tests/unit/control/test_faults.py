@@ -20,7 +20,7 @@ from monarch_titan.control.events import (
     Step,
 )
 from monarch_titan.control.faults import KINDS, Fault, Faults, Injector
-from tests.simulation.clock import VirtualTime
+from tests.simulators.histories.clock import VirtualTime
 
 FIRST, SECOND = {0: 100, 1: 101}, {0: 200, 1: 201}
 ACTOR = 50

@@ -13,7 +13,7 @@ from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.tasks import ConditionSignal, first_result
-from tests.simulation.clock import VirtualTime
+from tests.simulators.histories.clock import VirtualTime
 from tests.support.controller import RESPAWN, START, FakeReplica, fail, policy, settle, train
 
 

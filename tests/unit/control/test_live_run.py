@@ -17,7 +17,7 @@ from monarch_titan.cli import main
 from monarch_titan.control.events import RunFinished, to_json
 from monarch_titan.control.folder import requests
 from monarch_titan.runtime.shared_files import Unreadable
-from tests.support.file_systems.imitation import Imitation
+from tests.simulators.nfs.imitation import Imitation
 
 
 @pytest.fixture(autouse=True)

@@ -5,14 +5,14 @@ from dataclasses import replace
 import pytest
 
 from monarch_titan.control import events
-from tests.simulation.month.allocations import Allocations
-from tests.simulation.month.case import DAY, HOUR, Case
-from tests.simulation.month.faults import Fault, generated, traced
-from tests.simulation.month.replay import Replay
-from tests.simulation.month.rivals import FAST, PLAIN, fastest
-from tests.simulation.month.site import later
-from tests.simulation.month.storm import Storm
-from tests.simulation.month.training import Training
+from tests.simulators.month.allocations import Allocations
+from tests.simulators.month.case import DAY, HOUR, Case
+from tests.simulators.month.faults import Fault, generated, traced
+from tests.simulators.month.replay import Replay
+from tests.simulators.month.rivals import FAST, PLAIN, fastest
+from tests.simulators.month.site import later
+from tests.simulators.month.storm import Storm
+from tests.simulators.month.training import Training
 
 SITES = {
     "slurm": Case(),
@@ -228,13 +228,13 @@ def test_allocation_that_cannot_train_ends_within_3_minutes(kind, known_after, r
 
 
 def test_allocation_whose_agents_never_connect_ends_after_10_minutes(monkeypatch):
-    monkeypatch.setattr("tests.simulation.month.site.AGENT_SECONDS", DAY)
+    monkeypatch.setattr("tests.simulators.month.site.AGENT_SECONDS", DAY)
     run = Replay(ALLOCATION, [])
     assert "max_host_wait_seconds (600)" in run.failure and run.seconds < 610
 
 
 def test_allocation_uses_a_node_soon_after_a_slow_reboot(monkeypatch):
-    monkeypatch.setattr("tests.simulation.month.site.NODE_TIMEOUT_SECONDS", 600)
+    monkeypatch.setattr("tests.simulators.month.site.NODE_TIMEOUT_SECONDS", 600)
     run = survived(replace(ALLOCATION, replicas=1, surplus=0), fault("dead", 2, 1, 1 + 420 / HOUR))
     assert run.events(events.HostsLent)[-1][0] < HOUR + 420 + 135
 

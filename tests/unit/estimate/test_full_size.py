@@ -22,7 +22,7 @@ from monarch_titan.gpu_check import devices
 from monarch_titan.titan import installed
 from tests.support import ROOT
 from tests.support.checkpoints import previous, seal
-from tests.titan4.float8_numbers import converted, scaled_grouped_mm
+from tests.support.titan4.float8_numbers import converted, scaled_grouped_mm
 
 pytestmark = pytest.mark.slow
 
@@ -168,7 +168,7 @@ assert e4m3_dtype == (torch.float8_e4m3fnuz if torch.version.hip else torch.floa
 from torch._dynamo.device_interface import CudaInterface
 assert CudaInterface.Worker.get_device_properties(0).gcnArchName == "gfx942:xnack-", "what was kept asks the driver now"
 
-from tests.titan4.float8_numbers import converted
+from tests.support.titan4.float8_numbers import converted
 converted("float8=on").layers[1].moe.routed_experts.inner_experts.build()
 from torchao.prototype.moe_training.kernels import jagged_float8_scales
 assert "K" not in jagged_float8_scales._triton_fp8_per_group_colwise_scales_dual_kernel.keys

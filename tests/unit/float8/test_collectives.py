@@ -14,7 +14,7 @@ import torch.distributed as dist
 from monarch_titan.float8 import collectives, ops
 from monarch_titan.float8.collectives import GroupWire, PairWire, all_reduce, all_reduce_with_feedback
 from monarch_titan.float8.format import BLOCK, Format
-from tests.support.wires import Hub, together
+from tests.simulators.wires import Hub, together
 
 E4M3 = Format()
 NUMEL = 40_000

@@ -11,7 +11,7 @@ from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, Format
 from monarch_titan.float8.fsdp import Message
 from monarch_titan.float8.kernels import Library
 from monarch_titan.float8.regions import RegionalSum
-from tests.support.wires import Hub, together
+from tests.simulators.wires import Hub, together
 
 E4M3 = Format()
 RANKS, NUMEL = 8, 1 << 17

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from monarch_titan.float8 import collectives, regions
 from monarch_titan.float8.format import Format
 from monarch_titan.float8.regions import Regions, all_reduce
-from tests.support.wires import together
+from tests.simulators.wires import together
 
 NUMEL = 40_000
 """Not whole blocks, and not whole segments of any number of ranks here."""

@@ -1,4 +1,4 @@
-"""The evaluation of the sum between hosts. ``tests/cuda`` runs the sum."""
+"""The evaluation of the sum between hosts. ``tests/gpu/nccl`` runs the sum."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The comparison of compiled and uncompiled gradients. ``tests/instinct`` has it with real trainers."""
+"""The comparison of compiled and uncompiled gradients. ``tests/gpu/recipes`` has it with real trainers."""
 
 import json
 import math

@@ -12,7 +12,7 @@ from monarch_titan.launch.agents.leases import Lease
 from monarch_titan.launch.contracts import CommandFailed
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.slurm_commands import CONTROLLER_NODE, OWNS_JOB, end_request
-from tests.simulation.clock import VirtualTime
+from tests.simulators.histories.clock import VirtualTime
 
 
 @pytest.fixture

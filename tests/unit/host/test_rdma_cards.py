@@ -11,7 +11,7 @@ import pytest
 from monarch_titan.gpu_check.check import rdma_findings
 from monarch_titan.host import rdma_cards
 from monarch_titan.host.rdma_cards import rdma_fault
-from tests.support.clusters.rdma_cards import sysfs
+from tests.simulators.rdma_cards import sysfs
 
 WITH_DEVICE_FILES = """
 touch "$1/null" && mount --bind /dev/null "$1/null" && mount --rbind "$1" /dev && {}

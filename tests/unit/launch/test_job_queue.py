@@ -25,9 +25,9 @@ from monarch_titan.runtime.timeouts import (
     SCHEDULER_SECONDS,
     SUSPECT_SECONDS,
 )
-from tests.simulation.clock import VirtualTime, now
-from tests.simulation.month.case import DAY, Case
-from tests.simulation.month.site import AGENT_SECONDS, GPU_FAULT, SCHEDULING_SECONDS, Agent, Site
+from tests.simulators.histories.clock import VirtualTime, now
+from tests.simulators.month.case import DAY, Case
+from tests.simulators.month.site import AGENT_SECONDS, GPU_FAULT, SCHEDULING_SECONDS, Agent, Site
 
 
 class Cluster:

@@ -18,7 +18,7 @@ from monarch_titan.launch.schedulers.slurm import Slurm
 from monarch_titan.launch.schedulers.ssh import Ssh
 from monarch_titan.options import schedulers
 from monarch_titan.options.sections import Monarch
-from tests.simulation.clock import VirtualTime, now
+from tests.simulators.histories.clock import VirtualTime, now
 
 
 @pytest.fixture

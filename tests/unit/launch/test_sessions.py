@@ -11,7 +11,7 @@ from monarch_titan.launch.agents.host_watch import HostSession, HostWatch
 from monarch_titan.launch.agents.leases import Lease
 from monarch_titan.launch.agents.session import DISMISSED, AgentSession
 from monarch_titan.runtime.timeouts import CONNECT_SECONDS, LEASE_SECONDS, PROBE_SECONDS, REJOIN_SECONDS
-from tests.simulation.clock import VirtualTime, now
+from tests.simulators.histories.clock import VirtualTime, now
 
 TIMEOUT, SAVE_SECONDS = 100, 90
 

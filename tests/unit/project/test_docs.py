@@ -6,8 +6,8 @@ import tomllib
 
 import pytest
 
-from tests.pages import PAGES
 from tests.support import ROOT, messages
+from tests.tools.pages import PAGES
 
 MANUAL = sorted(
     page for folder in (".", "docs", "docs/guide", "recipes", "kernels") for page in (ROOT / folder).glob("*.md")
@@ -16,7 +16,7 @@ MANUAL = sorted(
 
 @pytest.mark.parametrize("name", PAGES)
 def test_page_says_what_the_docstrings_say(name):
-    assert (ROOT / "docs" / name).read_text() == PAGES[name](), "write it again: python -m tests.pages"
+    assert (ROOT / "docs" / name).read_text() == PAGES[name](), "write it again: python -m tests.tools.pages"
 
 
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
@@ -56,7 +56,7 @@ def test_examples_for_clusters_say_how_many_gpus_of_a_host_they_use(page):
 
 def test_every_failure_message_has_advice():
     rows = [row for row in PAGES["troubleshooting.md"]().splitlines() if re.search(r"\| *\|$", row)]
-    assert rows == [], "run python -m tests.pages, and write the advice in docs/troubleshooting.md"
+    assert rows == [], "run python -m tests.tools.pages, and write the advice in docs/troubleshooting.md"
     assert "the lighthouse cannot be started: ..." in messages.unlisted("")
 
 

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.file_systems.imitation import LOCK, Imitation
+from tests.simulators.nfs.imitation import LOCK, Imitation
 
 pytest_plugins = ["tests.support.file_systems.mounts"]
 

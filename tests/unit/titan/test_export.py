@@ -32,9 +32,9 @@ from monarch_titan.titan.hf import export
 from monarch_titan.titan.hf.export import Export, require_exportable
 from monarch_titan.titan.hf.hugging_face import find_experts, for_transformers
 from monarch_titan.titan.hf.safetensors_writer import write_safetensors
-from tests.support import ROOT
+from tests.support import RELEASED_RUNS
 
-RELEASED = ROOT / "tests/integration/released_run.tar.xz"
+RELEASED = RELEASED_RUNS[3] / "released_run.tar.xz"
 
 
 class Joining:

@@ -11,7 +11,7 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.configuration import torchft_trainer
 from monarch_titan.training.trainer import _inherited_build, as_monarch
-from tests.parity import kit
+from tests.support.parity import kit
 
 pytestmark = pytest.mark.both_versions
 

@@ -27,7 +27,7 @@ from monarch_titan.training.batches.validation import QuorumShardedConfig
 from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.metrics import StepReporter, wandb_names
 from monarch_titan.training.progress import Phase, Progress
-from tests.simulation.play import CONFIG
+from tests.simulators.histories.play import CONFIG
 
 
 def context(replica: int) -> ReplicaContext:

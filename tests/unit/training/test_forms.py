@@ -10,7 +10,7 @@ import pytest
 from monarch_titan.control.events import CodeWarning, OuterStep, ReplicaFinished
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.training.tensors import digest
-from tests.parity import forms, kit, patterns
+from tests.support.parity import forms, kit, patterns
 from tests.support.threads.actions import kill
 from tests.support.threads.run import ThreadedRun
 
@@ -36,7 +36,7 @@ FOR_MONARCH = {
 JOB = """
 def job():
     from monarch_titan import MonarchTrainer
-    from tests.parity import small
+    from tests.support.parity import small
 
     config = MonarchTrainer.Config.based_on(small.stock()) if {for_monarch} else small.stock()
     for name in {names}:

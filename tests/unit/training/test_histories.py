@@ -1,6 +1,6 @@
-"""Written histories of ``tests.simulation``. Its oracle judges each by the weights.
+"""Written histories of ``tests.simulators.histories``. Its oracle judges each by the weights.
 
-``python -m tests.simulation`` prints a history that breaks a guarantee in the form that these tests take.
+``python -m tests.simulators.histories`` prints a history that breaks a guarantee in the form that these tests take.
 """
 
 import dataclasses
@@ -26,11 +26,11 @@ from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.batches.data_position import Batches, Shards
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.process_groups import QuorumPeers, member_numbers
-from tests.simulation.generate import draw
-from tests.simulation.history import ALL, Fault, FaultHistory, Plant, Timing
-from tests.simulation.oracle import Oracle
-from tests.simulation.play import play
-from tests.simulation.shrink import shrink
+from tests.simulators.histories.generate import draw
+from tests.simulators.histories.history import ALL, Fault, FaultHistory, Plant, Timing
+from tests.simulators.histories.oracle import Oracle
+from tests.simulators.histories.play import play
+from tests.simulators.histories.shrink import shrink
 from tests.support import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
@@ -41,7 +41,7 @@ NO_COPIES = {"monarch.recovery.copy_interval": 0}
 FRAGMENTS = {"fault_tolerance.num_fragments": 2}
 DELAY = {"fault_tolerance.fragment_sync_delay": 2}
 ALPHA = {"fault_tolerance.fragment_update_alpha": 0.5}
-USER_CODE = {"monarch.callbacks": ["tests.simulation.tally.Idle"]}
+USER_CODE = {"monarch.callbacks": ["tests.simulators.histories.tally.Idle"]}
 
 
 def holds(history):
@@ -348,12 +348,12 @@ def test_shrinking_leaves_the_fault_that_matters_as_code(monkeypatch):
 
 
 def test_seed_replays_in_another_process():
-    command = [sys.executable, "-m", "tests.simulation", "1"]
+    command = [sys.executable, "-m", "tests.simulators.histories", "1"]
     printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "7"}, text=True)
     assert f"trace {play(draw(1)).digest}" in printed
 
 
-# Planted causes. ``python -m tests.simulation --planted`` draws more.
+# Planted causes. ``python -m tests.simulators.histories --planted`` draws more.
 
 PLANTED = {"fault_tolerance.sync_steps": 6, "training.steps": 30, "checkpoint.interval": 12}
 QUICK_START = Timing(step=4.0, start=2.0, copy=0.02)

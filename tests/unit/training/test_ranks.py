@@ -17,8 +17,8 @@ from monarch_titan.training.outliers.meter import Drift, Meter, StepLoss
 from monarch_titan.training.outliers.rule import WindowStats
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.global_request import GlobalRequest
+from tests.simulators.wires import Hub, together
 from tests.support.outer_steps import pseudo_gradient
-from tests.support.wires import Hub, together
 
 CPU = torch.device("cpu")
 

@@ -1,4 +1,4 @@
-"""The contract of ``tests/simulation/lighthouse.py``: each script gets the same answers from it and from TorchFT."""
+"""The contract of ``tests/simulators/histories/lighthouse.py``: each script gets the same answers from it and from TorchFT."""
 
 import contextlib
 import functools
@@ -11,9 +11,9 @@ import pytest
 from torchft._torchft import LighthouseServer, ManagerClient, ManagerServer
 
 from monarch_titan.runtime import tasks
-from tests.simulation.lighthouse import Lighthouse, Manager
-from tests.simulation.network import Host, Network
-from tests.simulation.scheduler import Scheduler
+from tests.simulators.histories.lighthouse import Lighthouse, Manager
+from tests.simulators.histories.network import Host, Network
+from tests.simulators.histories.scheduler import Scheduler
 
 TIMEOUT = timedelta(seconds=20)
 HEARTBEAT_SECONDS = 1.0

@@ -1,4 +1,4 @@
-"""Contracts with torch's NCCL backend that need no build for GPUs. ``tests/cuda`` runs the backend itself."""
+"""Contracts with torch's NCCL backend that need no build for GPUs. ``tests/gpu/nccl`` runs the backend itself."""
 
 import ctypes
 import inspect

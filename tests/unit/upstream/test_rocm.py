@@ -1,4 +1,4 @@
-"""The table of ROCm's faults. ``tests/cuda`` runs with each of them."""
+"""The table of ROCm's faults. ``tests/gpu/nccl`` runs with each of them."""
 
 import sys
 
@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from monarch_titan import upstream
-from tests import instinct
+from tests.simulators import instinct
 from tests.support import ROOT
 
 

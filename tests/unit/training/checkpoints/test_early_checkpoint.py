@@ -12,7 +12,7 @@ from monarch_titan.control.time_limit import time_to_save
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.training.step_vote import KEPT_VOTES, StepVote
 from monarch_titan.training.sync.global_request import MAX_STEPS_CUT, GlobalRequest
-from tests.simulation.clock import VirtualTime, now
+from tests.simulators.histories.clock import VirtualTime, now
 from tests.support.outer_steps import replicas
 
 

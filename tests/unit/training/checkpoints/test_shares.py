@@ -15,7 +15,7 @@ from monarch_titan.runtime import tasks
 from monarch_titan.training.checkpoints import files, final_model
 from monarch_titan.training.checkpoints.files import Activity, Item, Saver, Shares, discard, divide, write_file
 from monarch_titan.training.sync.process_groups import member_name
-from tests.soak import bad_disk
+from tests.simulators.soak import bad_disk
 from tests.support.stores import context_of, until
 
 

@@ -8,7 +8,7 @@ import torch
 
 from monarch_titan.training.state import healing
 from monarch_titan.training.tensors import digest
-from tests.support.fake_trainer import FakeTrainer
+from tests.simulators.fake_trainer import FakeTrainer
 
 KEYS = ["parameters", "frozen_parameters", "model_buffers", "transient_buffers", "optimizer", "lr_scheduler", "trainer"]
 

@@ -37,8 +37,8 @@ from monarch_titan.training.state.peer_status import (
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import digest
+from tests.simulators.fake_trainer import FakeTrainer
 from tests.support import outer_steps
-from tests.support.fake_trainer import FakeTrainer
 from tests.support.stores import context_of, until
 
 WINDOW, SECONDS = 8, 60

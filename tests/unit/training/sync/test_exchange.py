@@ -24,11 +24,11 @@ from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.gradients import GradientSync
 from monarch_titan.training.sync.process_groups import AbortableGloo, QuorumPeers, member_name
 from monarch_titan.training.sync.quorum import ReplicaManager
+from tests.simulators.wires import together
 from tests.support import outer_steps
 from tests.support.float8_exchange import FLOAT8, SIZES, Peers, replicas, same
 from tests.support.numbers import shards
 from tests.support.outer_steps import Replica, pseudo_gradient
-from tests.support.wires import together
 
 
 def windows(replicas, seed, **options):

@@ -1,6 +1,6 @@
 """Word of peers that are gone, and groups whose collectives end with it: real gloo, and a peer that never comes.
 
-The tests of NCCL are in ``tests/cuda``.
+The tests of NCCL are in ``tests/gpu/nccl``.
 """
 
 import gc

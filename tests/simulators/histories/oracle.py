@@ -1,0 +1,199 @@
+"""Checks the guarantees of docs/failures.md by reading the weights of a tally, in memory and on disk.
+
+A run's events only say when to look, and what the run claims. No rule holds because a counter says so. The simulator
+and ``tests.simulators.soak`` both give it a ``Reading`` of a replica at each forward pass, at each outer step and at
+the end.
+"""
+
+import math
+from collections import defaultdict
+
+import numpy
+import torch
+import torch.distributed.checkpoint as dcp
+
+from tests.simulators.histories.reading import PARAMETERS, WEIGHTS
+from tests.simulators.histories.samples import Pass, judge_samples
+
+IDLE_STEPS = 100
+"""A run with data left must train some within this many steps: twice as many as an absent replica keeps its shard."""
+
+
+def saved_weights(folder, names):
+    weights = {name: torch.zeros(WEIGHTS) for name in names}
+    dcp.load(weights, checkpoint_id=folder, no_dist=True)
+    return numpy.stack([each.numpy() for each in weights.values()])
+
+
+class Oracle:
+    """Watches all starts of one run.
+
+    Args:
+        on_broken: called with the kind and a description of each violation.
+        saves: whether the run has checkpoints.
+    """
+
+    def __init__(self, on_broken, *, saves=True):
+        self._broken = on_broken
+        self._saves = saves
+        self._config = None
+        """That of the present start."""
+        self.passes = [None]
+        self._passes_of = defaultdict(lambda: numpy.zeros(WEIGHTS, dtype=bool))
+        """Replica -> which weights belong to its passes."""
+        self._have_trained = set()
+        self._lines = {}
+        """A pass -> the first in its line of passes, each of which had the one before in its uncommitted weights."""
+        self._last_pass = {}
+        """Replica -> its last pass, unless it has taken a peer's state or started again since."""
+        self._whole_lines = set()
+        """The lines that a replica has brought to the outer steps of all fragments."""
+        self._states = [numpy.zeros((len(PARAMETERS), WEIGHTS), dtype=bool)]
+        """The passes in each global state that has existed."""
+        self._commits = {}
+        """An outer step -> the first member's weights."""
+        self._rates = {}
+        self._saved = 0, 0
+        """The outer step and the step of the newest complete checkpoint. A replica that saves alone may have trained
+        past the step at which its peers have taken an outer step, so that one decides."""
+        self.is_damaged = False
+        """Whether a fault may have put wrong numbers into a replica, whose inner optimizer then starts afresh."""
+
+    @property
+    def _fragments(self):
+        return self._config.fault_tolerance.num_fragments
+
+    # While the run trains ---------------------------------------------------------------------------------------------
+
+    def note_pass(self, reading, shard, batch):
+        """Check the state from which a replica trains, and return the number of its pass."""
+        if reading.process not in self._have_trained and reading.may_have_checkpoint_of_peer:
+            self._passes_of[reading.replica] |= reading.uncommitted  # a replica without hosts may have trained them
+        self._have_trained.add(reading.process)
+        number = len(self.passes)
+        self.passes.append(new := Pass(shard=shard, batch=batch, step=reading.step))
+        if not numpy.isfinite(reading.own).all():
+            return number  # it has to fail before its next outer step
+        self._check_origin(reading)
+        self._check_optimizer(reading)
+        self._passes_of[reading.replica][number] = True
+        if self._fragments > 1:
+            uncommitted = numpy.flatnonzero(reading.uncommitted)
+            self._lines[number] = self._lines[uncommitted[-1]] if len(uncommitted) else number
+            self._last_pass[reading.replica] = number
+        if reading.is_exchanging:  # the exceptions of fragment_sync_delay
+            new.may_repeat = True
+            new.may_miss = int(self._fragments > 1)
+        return number
+
+    def _check_origin(self, reading):
+        """Apart from its own passes, a replica's weights must have exactly those of its global state."""
+        of_others = ~self._passes_of[reading.replica]
+        of_others[0] = False
+        own, global_ = ((weights != 0) & of_others for weights in (reading.own, reading.global_))
+        for row, found in enumerate(own):
+            has_existed = any(numpy.array_equal(found, state[row] & of_others) for state in reversed(self._states))
+            if not (has_existed and numpy.array_equal(found, global_[row])):
+                self._broken("trains from no global state", f"replica {reading.replica} at step {reading.step}")
+
+    def _check_optimizer(self, reading):
+        rate = self._rates.setdefault(reading.step, reading.learning_rate)
+        if not math.isclose(rate, reading.learning_rate):
+            self._broken("learning rate", f"step {reading.step} has {rate} and {reading.learning_rate}")
+        if not (reading.has_inner_state or self.is_damaged) and reading.global_[:, 1:].any():
+            self._broken("inner optimizer lost", f"replica {reading.replica} at step {reading.step}")
+
+    def note_healing(self, replica):
+        self._last_pass.pop(replica, None)
+
+    def note_commit(self, reading, newest_alive=0):
+        """Check the global state after an outer step.
+
+        Args:
+            newest_alive: the newest outer step that a living process has taken before. If that process misses a
+                quorum, the manual allows its peers to repeat outer steps.
+        """
+        weights = reading.global_
+        if (first := self._commits.setdefault((reading.quorum, reading.outer_step), weights)) is not weights:
+            if first.tobytes() != weights.tobytes():
+                self._broken("members differ", f"at step {reading.step}")
+            return
+        self._states.append(weights != 0)
+        if max(reading.outer_step - 1, newest_alive) < self._saved[0]:
+            self._broken("older than a checkpoint", f"an outer step at {reading.step}, after saving {self._saved[1]}")
+        # Several fragments have the same passes only at the end. Synchronous steps are too many to read each.
+        if self._fragments == 1 and reading.has_windows:
+            self._check_samples(reading, reading.counted)
+
+    def note_saved(self, event):
+        self._saved = max(self._saved, (event.outer_step, event.step))
+
+    def _check_age(self, state, what):
+        if (state.outer_step, state.step) < self._saved:
+            self._broken("older than a checkpoint", f"{what} at step {state.step}, after saving step {self._saved[1]}")
+
+    def _check_samples(self, reading, counted):
+        weights = reading.global_
+        if weights[:, 0].any():
+            self._broken("damage in the model", weights[:, 0])
+        skipped = reading.skipped if self._config.monarch.recovery.outliers == "skip" else 0
+        fragments = [(numpy.flatnonzero(row[1:]) + 1).tolist() for row in weights]
+        for kind, samples in judge_samples(fragments, self.passes, counted, skipped):
+            self._broken(kind, samples)
+
+    # Between starts ---------------------------------------------------------------------------------------------------
+
+    def note_start(self, config, checkpoint):
+        self._config = config
+        self._last_pass.clear()
+        self._check_age(checkpoint, "a start")
+
+    def note_end(self, finished, folder, lengths):
+        """Check the readings of the replicas of a start that has succeeded, and the last checkpoint.
+
+        Args:
+            finished: the first of them also has its checkpoint read.
+            lengths: the batches in each shard, or None if the data never ends.
+        """
+        first = finished[0]
+        weights = first.global_.tobytes()
+        for each in finished:
+            is_whole = first.is_interrupted or each.own.tobytes() == weights
+            if each.global_.tobytes() != weights or each.step != first.step or not is_whole:
+                self._broken("finished replicas differ", f"replicas {first.replica} and {each.replica}")
+        if self._saves:
+            self._check_last_checkpoint(first, folder)
+        whole = (each.replica for each in finished if each.replica in self._last_pass and not each.has_local_steps)
+        self._whole_lines.update(self._lines[self._last_pass[each]] for each in whole)
+        if not first.is_interrupted:
+            self._check_final_model(first, lengths)
+
+    def _check_final_model(self, reading, lengths):
+        """A run that is over must have trained all its steps or all its data."""
+        has_all_steps = reading.step >= self._config.training.steps
+        if not (has_all_steps or lengths):
+            self._broken("ended early", f"at step {reading.step}")
+        newest = max((self.passes[each + 1].step for each in numpy.flatnonzero(reading.global_[0, 1:])), default=0)
+        lengths = lengths and lengths[: self._config.monarch.data_shards]
+        waits_for_all = self._config.monarch.lighthouse.max_join_wait_ms is None  # docs/data.md has this exception
+        if reading.step > newest + IDLE_STEPS and reading.counted != lengths and waits_for_all:
+            self._broken("idle with data left", f"from step {newest} to {reading.step}")
+        self._excuse_ends_of_lines(reading.global_)
+        self._check_samples(reading, lengths if lengths and not has_all_steps else reading.counted)
+
+    def _check_last_checkpoint(self, reading, folder):
+        saved = folder.replica(reading.replica) / "checkpoint" / f"step-{reading.step}"
+        if not (saved / ".metadata").exists():
+            self._broken("last step not saved", f"replica {reading.replica} has ended at step {reading.step}")
+        elif saved_weights(saved, reading.names).tobytes() != reading.own.tobytes():
+            self._broken("checkpoint has other weights", f"replica {reading.replica} at step {reading.step}")
+        self._check_age(reading, "the end")
+
+    def _excuse_ends_of_lines(self, weights):
+        """The exception of ``num_fragments``: the last steps before a replica lost its weights may miss fragments."""
+        options = self._config.fault_tolerance
+        steps = options.sync_steps - options.sync_steps // self._fragments + options.fragment_sync_delay
+        ends = {line: self.passes[number].step for number, line in self._lines.items() if weights[:, number].any()}
+        for number, line in self._lines.items():
+            if line in ends.keys() - self._whole_lines and ends[line] - steps < self.passes[number].step <= ends[line]:
+                self.passes[number].may_miss += self._fragments - 1

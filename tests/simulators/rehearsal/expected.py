@@ -1,0 +1,78 @@
+"""What the rehearsals of the two published runs must find, on either TorchTitan."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulators.rehearsal import rehearse
+
+WAITS = {"outer step": 80, "copy": 7, "checkpoint": 120}
+"""The most times that the host may wait for the device. A router's bias or a split attention weight takes one."""
+
+KERNELS = 22
+"""The most launches of an outer step for each parameter tensor."""
+
+
+def agrees_with_the_estimates(counts):
+    parts, estimate, parameters = counts["parts"], counts["estimate"], counts["parameters"]
+    outer = parts["outer step"]
+    assert max(part["peak"] for part in parts.values()) == pytest.approx(estimate["peak"], rel=0.05)
+    assert outer["collectives"] == estimate["collectives"] + 3, "the ranks also merge requests, norms and figures"
+    assert outer["sent"] == pytest.approx(estimate["sent"], rel=0.001)
+    assert outer["traffic"] == pytest.approx(estimate["traffic"], rel=0.05)
+    assert outer["kernels"] < KERNELS * counts["tensors"]
+    assert parts["copy"]["to_host"] == pytest.approx(estimate["changing"], rel=0.001)
+    assert counts["written"] == pytest.approx(estimate["written"], rel=0.05)
+    assert counts["slots"] <= 1.15 * estimate["slots"]
+    assert estimate["changing"] == pytest.approx(12 * parameters, rel=0.01)
+    assert counts["monitor"] == "0"
+    assert parts["checkpoint"]["to_host"] == pytest.approx(estimate["snapshot"], rel=0.03)
+    assert outer["to_host"] + parts["step"]["to_host"] < 1e6
+    assert {name: max(parts[name]["waits"], limit) for name, limit in WAITS.items()} == WAITS
+
+
+def llama_8b():
+    counts, plain = rehearse("llama3_8b_diloco"), rehearse("llama3_8b_diloco", plain=True)
+    agrees_with_the_estimates(counts)
+    assert counts["parameters"] == pytest.approx(8.03e9 / 8, rel=0.001)
+    assert counts["parts"]["outer step"]["kernels"] == pytest.approx(counts["estimate"]["kernels"], rel=0.1)
+    assert counts["parts"]["outer step"]["sent"] == pytest.approx(6.027e9, rel=0.001)
+    outer_state = counts["estimate"]["items"]["outer state"]
+    assert counts["parts"]["step"]["peak"] - plain["parts"]["step"]["peak"] == pytest.approx(outer_state, rel=0.01)
+    for name in ("collectives", "sent", "waits"):
+        assert counts["parts"]["step"][name] == plain["parts"]["step"][name], name
+
+
+def synchronous_llama_8b(*, float8=False):
+    options = "fault_tolerance.semi_sync_method=none", f"float8_comm.between_replicas={float8}"
+    counts = rehearse("llama3_8b_diloco", *options)
+    plain = rehearse("llama3_8b_diloco", plain=True)["parts"]["step"]
+    estimate = counts["estimate"]
+    step = counts["parts"]["step"]
+    rest = counts["parts"]["outer step"]
+    added = {name: step[name] + rest[name] - plain[name] for name in ("collectives", "sent", "traffic")}
+    assert added["collectives"] == estimate["collectives"] + 2, "the ranks also merge requests and figures"
+    assert added["sent"] == pytest.approx(estimate["sent"], rel=0.001)
+    assert added["traffic"] == pytest.approx(estimate["traffic"], rel=0.05)
+    assert rest["sent"] < 0.1 * added["sent"]
+    assert step["waits"] == plain["waits"]
+    assert rest["waits"] <= 6
+    assert rest["kernels"] == pytest.approx(estimate["kernels"], rel=0.1)
+    assert float8 or rest["kernels"] <= 300
+    assert float8 or added["traffic"] / (4 * counts["parameters"]) < 12.05, "passes over the rank's float32 gradients"
+    assert step["peak"] == pytest.approx(plain["peak"], rel=0.01)
+    assert step["peak"] == pytest.approx(estimate["peak"], rel=0.05)
+
+
+def checkpoints_without_copies():
+    """The memory of the snapshot stays pinned for the next checkpoint."""
+    counts = rehearse("llama3_8b_diloco", "monarch.recovery.copy_interval=0", layers=2)
+    assert counts["slots"] == pytest.approx(counts["estimate"]["snapshot"], rel=0.01)
+    assert counts["parts"]["copy"]["waits"] == counts["parts"]["copy"]["collectives"] == 0
+
+
+def deepseek_671b(layers=0):
+    counts = rehearse("deepseek_v3_671b_float8_1024", layers=layers)
+    agrees_with_the_estimates(counts)
+    assert counts["parts"]["outer step"]["collectives"] < 300
+    assert layers or counts["parameters"] == pytest.approx(671e9 / 128, rel=0.005)

@@ -1,0 +1,112 @@
+"""Tests of what waits for what. Each runs in a process with the stand-in, and holds up a stream."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import threading
+import time
+from datetime import timedelta
+from unittest import mock
+
+import torch
+
+from monarch_titan.gpu_check.nccl import new_store
+from monarch_titan.runtime import tasks
+from monarch_titan.training.sync import buckets, sum_check
+from monarch_titan.training.sync.process_groups import AbortableNCCL, QuorumPeers
+from monarch_titan.training.tensors import on_side_stream, queue_on_side_stream
+from tests.support.nccl.peers import OVERLAPPED, start_default_group
+from tests.support.nccl.sums import LAYER_NUMEL, MODEL_NUMEL, Manager, Steps
+
+LIBC = ctypes.CDLL(None)
+
+
+def _launch(function, argument):
+    stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
+    ctypes.CDLL("libcuda.so.1").cudaLaunchHostFunc(stream, function, argument)
+
+
+@contextlib.contextmanager
+def _held(queue=lambda call: call()):
+    """Stop the stream on which ``queue`` runs a call."""
+    semaphore = ctypes.create_string_buffer(64)
+    LIBC.sem_init(semaphore, 0, 0)
+    queue(lambda: _launch(LIBC.sem_wait, semaphore))
+    try:
+        yield
+    finally:
+        LIBC.sem_post(semaphore)
+        torch.cuda.synchronize()
+
+
+def _bytes_in_use():
+    """Include the freed blocks that wait for a stream."""
+    return torch.cuda.memory_stats()["active_bytes.all.current"]
+
+
+def _connected():
+    store = new_store()
+    group = AbortableNCCL(timedelta(seconds=30), QuorumPeers())
+    group.configure(f"{store.host}:{store.port}/1", "test", 0, 1)
+    return group, store
+
+
+def _describe_without_waiting(values, *_, **__):
+    """Unlike a GPU, the stand-in waits for a stream before it computes on it. The rehearsal counts the real waits."""
+    return values.new_zeros(sum_check.size(len(values)))
+
+
+def backward_pass_ends_before_any_sum_and_keeps_only_the_buckets():
+    buckets.MIN_NUMEL = LAYER_NUMEL
+    start_default_group()
+    group, _ = _connected()
+    manager = Manager(group, 1)
+    values = torch.ones(MODEL_NUMEL, device="cuda")
+    cases = [(Steps(), float8) for float8 in OVERLAPPED.values()]
+    for steps, float8 in cases:
+        before = _bytes_in_use()
+        assert steps.sum(manager, float8, values) is not None
+        with _held(queue_on_side_stream), mock.patch.object(sum_check, "describe", _describe_without_waiting):
+            steps.backward(manager, float8, values)
+            torch.cuda.current_stream().synchronize()
+            grown = (_bytes_in_use() - before) / values.nbytes
+            assert 1.5 < grown < 2.1, f"the gradients and their buckets, got {grown:.2f}"
+            assert [thread.name for thread in threading.enumerate()].count("NCCL watch") == 1
+        assert manager.exchanged()
+
+
+def timeout_does_not_count_the_time_in_the_queue():
+    group, _ = _connected()
+    group._communicator._timeout = timedelta(seconds=0.5)
+    with _held():
+        for _ in range(60):
+            group.run(lambda _: _launch(LIBC.usleep, 12_000))
+        time.sleep(0.7)
+    assert group.errored() is None
+    group.run(lambda _: _launch(LIBC.usleep, 1_000_000))
+    assert "no result within" in str(group.errored())
+
+
+def call_waits_only_for_the_work_before_it():
+    first = on_side_stream(lambda: None)
+    with _held():
+        second = on_side_stream(lambda: None)
+        tasks.start(first).result(10)
+        later = tasks.start(second)
+        time.sleep(0.1)
+        assert not later.done()
+    later.result(10)
+
+
+def snapshot_does_not_wait_for_a_sum():
+    with _held(queue_on_side_stream):
+        tasks.start(on_side_stream(lambda: None, "snapshots")).result(10)
+
+
+CASES = [
+    backward_pass_ends_before_any_sum_and_keeps_only_the_buckets,
+    timeout_does_not_count_the_time_in_the_queue,
+    call_waits_only_for_the_work_before_it,
+    snapshot_does_not_wait_for_a_sum,
+]

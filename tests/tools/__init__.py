@@ -1,0 +1,1 @@
+"""Programs with which a contributor rewrites generated files or tries newer dependencies."""
