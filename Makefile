@@ -1,4 +1,4 @@
-# Everything a fresh clone needs: `make demo`, `make test`. The environment is made on first use.
+# Everything a fresh clone needs: `make demo`, `make test`, `make help`. The environment is made on first use.
 
 # Monarch 0.7 and TorchFT 0.2 have no wheels for Python 3.14.
 IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))'
@@ -19,7 +19,7 @@ TORCH_INDEX ?=
 AMD_DRIVER ?= /dev/kfd
 # Of soak and soak-simulation.
 MINUTES ?= 10
-# Of a measurement, as in: make bench-soak ARGUMENTS="--minutes 5"
+# Of a measurement, as in: make bench-overlap ARGUMENTS="--rounds 8"
 ARGUMENTS ?=
 # The tests with real processes that a stage runs: all, ci (those with that mark), or rest.
 RUNS ?= all
@@ -44,14 +44,18 @@ READY := $(VENV)/.ready
 # The same environment with only what the demo needs.
 DEMO_READY := $(READY:%=%-demo)
 
-.PHONY: demo test test-all test-rest test-slow test-quick test-unit test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
+.PHONY: help demo test test-all test-slow test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
 	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean test-nccl \
 	test-nccl-titan3 test-nccl-titan4 soak-nccl types-titan3 types-titan4 test-skypilot test-next test-pip-lines \
 	test-kernels test-titan3 test-recipes test-recipes-titan3 test-recipes-titan4 environments programs constraints python \
-	soak-histories test-histories
+	soak-histories test-histories test-rest test-quick test-unit
 
-demo: $(DEMO_READY)
+demo: $(DEMO_READY)  ## train 3 small replicas, and kill one process
 	$(BIN)/monarch-titan demo
+
+help:
+	@sed -En 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 22
+	@printf '\nThe other targets are in docs/contributing/tests.md.\n'
 
 # The README's picture, from a new run of the demo.
 picture: $(READY)
@@ -59,12 +63,11 @@ picture: $(READY)
 	$(BIN)/monarch-titan demo dump_folder=build/picture
 	$(BIN)/python -m tests.bench.picture build/picture/events.jsonl .assets/demo.svg
 
-test: $(READY)
+test: $(READY)  ## the unit tests and the main real runs, about 8 minutes on 2 cores
 	$(PYTEST) $(PARALLEL) -m "not slow" tests/unit
 	$(PYTEST) $(IN_PAIRS) -m main_path tests/integration
 
-# The stages of CI, with the tests that CI has no time for.
-test-all:
+test-all:  ## all stages of CI with all their tests, for hours
 	RUNS=$(RUNS) .ci/run
 
 # What test leaves out on TorchTitan 0.3.
@@ -73,7 +76,7 @@ test-rest: test-slow test-kernels test-titan3
 test-slow: $(READY)
 	$(PYTEST) $(PARALLEL) -m slow tests/unit
 
-test-histories: $(READY) $(VENV4)/.ready
+test-histories: $(READY) $(VENV4)/.ready  ## simulated failures, after a change of training/ or control/
 	$(BIN)/python -m tests.simulators.histories --first 0 --count 50
 	$(BIN)/python -m tests.simulators.histories --planted --first 0 --count 15
 	$(VENV4)/bin/python -m tests.simulators.histories --first 50 --count 25
@@ -168,7 +171,7 @@ test-next: $(VENV)-next/.newest $(VENV4)-next/.newest
 wheel: $(READY)
 	$(BIN)/python -m build --wheel --config-setting gpus=all --outdir dist .
 
-lint: $(READY)
+lint: $(READY)  ## ruff and codespell
 	$(BIN)/python -m pip check
 	$(BIN)/ruff check
 	$(BIN)/ruff check --preview --select PLW1514  # no file is read in whatever encoding the machine has
@@ -176,8 +179,7 @@ lint: $(READY)
 	$(BIN)/codespell
 	$(if $(wildcard $(PROGRAMS)/actionlint),$(PROGRAMS)/actionlint/bin/actionlint,@echo "make programs installs actionlint")
 
-# Against the real types of each TorchTitan.
-types: types-titan3 types-titan4
+types: types-titan3 types-titan4  ## the type checker, against each version of TorchTitan
 
 types-titan3: $(READY)
 	$(BIN)/pyrefly check --python-interpreter-path $(BIN)/python
@@ -185,7 +187,7 @@ types-titan3: $(READY)
 types-titan4: $(READY) $(VENV4)/.ready
 	$(BIN)/pyrefly check --config tests/tools/titan4_types/pyrefly.toml --python-interpreter-path $(VENV4)/bin/python
 
-# All measurements, which take most of a day, or one of them: bench-healing is tests/bench/healing.py.
+# All measurements, which take hours, or one of them: bench-month is tests/bench/month.py.
 bench: $(READY)
 	$(BIN)/python -m tests.bench
 
@@ -194,7 +196,7 @@ bench-%: $(READY)
 
 case-study: %: bench-%
 
-venv: $(READY)
+venv: $(READY)  ## install the package and its tools into .venv
 
 python:
 	@$(or $(PYTHON),false) $(IS_SUPPORTED) || \
@@ -286,6 +288,6 @@ $(VENV_GPU)/.ready: pyproject.toml setup.py | python
 	$(VENV_GPU)/bin/python -m pip install --quiet --editable ".[float8,kernels,$$titan]" hypothesis pytest pytest-timeout
 	@touch $@
 
-clean:
+clean:  ## delete the environments and caches
 	rm -rf .venv .venv-* build dist .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,4 +1,8 @@
-"""The controller's handle on the processes of a replica or spare."""
+"""The controller's handle on the processes of a replica or spare.
+
+Monarch misses the processes that it is starting when the controller is suspended for more than 30 s. Their replica then
+fails after 2 minutes.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 Every key gets a status: applied under its new name, not applied with a reason, or refused. The rules are in
 ``legacy_options.py``. New names may be mixed with legacy names, so a legacy file can set newer options and the
 command line accepts both. The source with the higher precedence wins under any name.
+
+If one file sets an option under two names, the name that only 0.3 has wins, and otherwise the later line. The other
+value is reported as not applied.
 """
 
 from __future__ import annotations

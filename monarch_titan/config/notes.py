@@ -108,7 +108,7 @@ def loss_notes(config: MonarchTrainer.Config) -> list[str]:
     if section.fragment_update_alpha >= 0.5:
         remedies[f"fragment_update_alpha = {section.fragment_update_alpha}"] = "use 0"
     return [
-        f"fault_tolerance.{setting} raises the loss of small models; {remedy} (docs/sync_steps.md)"
+        f"fault_tolerance.{setting} raises the loss of small models; {remedy} (docs/reference/sync_steps.md)"
         for setting, remedy in remedies.items()
     ]
 
@@ -168,7 +168,7 @@ def fine_tuning_notes(config: MonarchTrainer.Config) -> list[str]:
     ):
         lines.append(
             "dataloader: TorchTitan's loader drops chats that are too long without a count, and fails on most other "
-            'bad rows; dataset = "local_text" checks, counts and names them (docs/fine_tuning.md)'
+            'bad rows; dataset = "local_text" checks, counts and names them (docs/reference/fine_tuning.md)'
         )
     return lines
 

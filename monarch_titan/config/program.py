@@ -1,4 +1,8 @@
-"""Gives a configuration that was made or changed in Python the classes and defaults that a file gets."""
+"""Gives a configuration that was made or changed in Python the classes and defaults that a file gets.
+
+Checkpoints that ``load`` has turned on stay on, and its number of ranks stays while the degrees fit it. Of the settings
+for ``torchtitan.model``, only the outer optimizer follows later changes.
+"""
 
 from __future__ import annotations
 

@@ -7,7 +7,18 @@ One failure says little about its origin. So blame needs a *repeat*, and a *cont
     an outage    makes all replicas fail in what has worked before, wherever they run
     a host       fails at different batches, although the other hosts do not
 
-``decide`` is a pure function. ``control.failures`` gathers its arguments, and docs/failures.md has its rules for users.
+``decide`` is a pure function. ``control.failures`` gathers its arguments, and docs/reference/failures.md has its rules
+for users.
+
+The rules are the same for exceptions, crashes and hangs. The first two also apply to lost hosts, because a lack of
+memory can take a whole pod. If fewer than 20 steps have trained again, the failure must return twice, and on a cluster
+on two sets of hosts. A program's own mistake, such as a ``KeyError``, need return only once after a checkpoint was
+loaded. In the first step after a checkpoint no step can train again, so the code is blamed at the fourth failure, on
+three sets of hosts. With one replica, a step and its batch cannot be told apart.
+
+Some causes are mistaken. The code is blamed for an outage without an I/O error that spares all steps before the one
+that it has hit first, and with one replica for a host that fails only at one step. If such an outage ends just as the
+only replica changes hosts, the old host stays excluded.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 The candidates are the copies in host memory of every replica, and the newest checkpoint. Replicas that have saved
 the chosen state load it, and the others heal from them.
+
+If the replica that should load the state waits for hosts, one with hosts loads the checkpoint in its place after 30 s,
+or after 10 minutes if the waiting one has a newer copy. A complete checkpoint outranks a surviving replica whose state
+is older. A failure without a fixed step, as from a memory leak, could repeat for ever without blame, so the returns to
+one checkpoint are limited.
 """
 
 from __future__ import annotations

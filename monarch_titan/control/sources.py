@@ -1,4 +1,13 @@
-"""The sources from which a launched replica can get its state. ``training.state.recovery`` tries them in order."""
+"""The sources from which a launched replica can get its state. ``training.state.recovery`` tries them in order.
+
+A replica does not use its own copy if its host is lost and no other host has the copy, if it gets new hosts after
+repeated failures, or if it has restarted from a copy twice without getting past the step that failed. With peers, it
+also discards the copy if training is synchronous, if its state differed from theirs, or if its loss was not finite.
+
+Without a usable copy it heals at the outer step if the window is nearly over, if no running peer can send its state, if
+a peer already reads its data, if it has missed an outer step with a fixed global batch, or if ``heal_within_window`` is
+off.
+"""
 
 from __future__ import annotations
 

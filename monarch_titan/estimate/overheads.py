@@ -2,6 +2,9 @@
 
 The counts of bytes and collectives are those that ``tests/simulators/rehearsal`` finds when it runs the trainer at full
 size.
+
+A synchronous sum is charged for the part that does not fit into the backward pass, a share of the hidden part, and its
+checks. FSDP's traffic through the same network card is not counted against it.
 """
 
 from __future__ import annotations

@@ -21,9 +21,9 @@ RUN_DAYS = (30, 90)
 
 MANY_REPLICAS = f"More than {diloco_cost.CHEAP_REPLICAS} replicas can cost more than all failures. Compare with fewer"
 
-ONLY_TIME = "This is time alone. Long windows also raise the loss (docs/sync_steps.md)"
+ONLY_TIME = "This is time alone. Long windows also raise the loss (docs/reference/sync_steps.md)"
 
-ROUGH = "A rough figure: published speeds with experts on AMD differ widely (docs/planning.md)"
+ROUGH = "A rough figure: published speeds with experts on AMD differ widely (docs/reference/planning.md)"
 
 BAR_WIDTH = 24
 """Characters of the longest bar."""
@@ -219,7 +219,7 @@ def _diloco_lines(job: Plan) -> Iterator[str]:
         f"{_count(active)} active parameters"
     )
     if fit.extrapolated:
-        yield "- this job is outside the published runs, so the fit may be further off (docs/planning.md)"
+        yield "- this job is outside the published runs, so the fit may be further off (docs/reference/planning.md)"
 
 
 def _methods_table(methods: Sequence[Plan], job: Plan) -> RenderableType:

@@ -6,6 +6,12 @@ Each part of a step takes its FLOPs or bytes divided by a published rate from ``
 
 Not modelled: the communication of context parallelism, kernel launches, load imbalance among experts, data loading,
 and that ROCm's streams share 4 hardware queues, in which one stream's work can delay another's.
+
+``ROCM`` is fitted to five runs on one host of MI300X or MI325X, and to whole steps, so the parts of a step are less
+certain than their sum. With experts the figure is rough: AMD measured both 13,000 and 28,000 tokens/s for one model,
+before and after a repair of its compilation and its forced balance. The five runs fit even better if the experts' lost
+time is a cost per parameter of a rank, instead of per token. The 671B recipes would then be about 45% faster. This
+model takes the slower reading, because the other gives plain PyTorch the speed of Primus.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each tensor and each expert is judged alone. The loss, the norm and the direction of the whole gradient stay right if
 a kernel spoils one expert, and so does the comparison of replicas, which have the same kernels.
+
+The norm of a difference may be 10% of the gradient's, or 30% with FP8 layers. The test misses a smaller or rarer error,
+one that needs other shapes, and one in FlexAttention, which is always compiled.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Interfaces of schedulers, launchers and allocations, and the functions that their implementations share.
 
 A scheduler only runs one command, the host agent, on each host of a job. The agents connect to the controller,
-enter its working directory and write the job's log. docs/clusters.md has the whole contract.
+enter its working directory and write the job's log. docs/reference/clusters.md has the whole contract.
 """
 
 from __future__ import annotations

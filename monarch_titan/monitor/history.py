@@ -1,4 +1,8 @@
-"""The dashboard's data, folded from a run's events: curves and a timeline whose size is bounded for any run length."""
+"""The dashboard's data, folded from a run's events: curves and a timeline whose size is bounded for any run length.
+
+A window that is left out is drawn again from the other replicas, and one that is undone loses its points. TensorBoard's
+curves are corrected too, but W&B and Prometheus keep the points that they have.
+"""
 
 from __future__ import annotations
 

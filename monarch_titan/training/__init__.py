@@ -1,1 +1,1 @@
-"""The trainer of one rank: its clock, its state's parts and its loop, with ``sync``, ``state`` and ``checkpoints``."""
+"""The trainer of one rank: its clock and its loop, and a folder for each subject such as ``sync`` or ``batches``."""

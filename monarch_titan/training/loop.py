@@ -2,6 +2,15 @@
 
 TorchTitan's ``train`` remains the outer loop. It calls ``Loop.continues``, adds 1 to the step, calls ``Loop.step``,
 and then saves and validates if that is due.
+
+A step has this order:
+
+    1. TorchTitan's ``train_step`` runs the passes. ``Loop.after_backward`` counts the tokens in the loss, and waits
+       for a snapshot that still reads the parameters. The inner optimizer takes its step.
+    2. The step is counted in the window. A replica that has returned late, or is slow, skips steps.
+    3. The controller's order to save or to end makes this step the last of its window, unless the window's exchange
+       has started. A callback's request waits for the window's regular end.
+    4. If the window is over, the rank reports its times and takes the outer step. Callbacks follow.
 """
 
 from __future__ import annotations

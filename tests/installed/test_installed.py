@@ -71,7 +71,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with a TOML file, texts, and a tokenizer.json of theirs as models come with."""
     folder = tmp_path_factory.mktemp("job")
     (folder / "my_texts").mkdir()
-    for page in (ROOT / "docs").glob("*.md"):
+    for page in (ROOT / "docs/reference").glob("*.md"):
         (folder / "my_texts" / page.name).write_text(page.read_text(encoding="utf-8"), encoding="utf-8")
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)

@@ -13,7 +13,7 @@ from packaging.utils import canonicalize_name
 
 from tests.support import ROOT
 
-PAGES = [ROOT / "README.md", ROOT / "recipes/README.md", *sorted(ROOT.glob("docs/*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "recipes/README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 TEXT = "\n".join(page.read_text(encoding="utf-8") for page in PAGES).replace("~/monarch_titan", ".")
 FOUND = re.findall(r"pip install (?:-C \S+ )?([^`#\n]+)", TEXT) + re.findall(r"'\.\[[\w,]+\]'(?! ')", TEXT)
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]

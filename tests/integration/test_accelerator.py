@@ -1,4 +1,4 @@
-"""Replicas train, fail and heal on accelerators, which ``tests/simulators/accelerator`` plays, as they do on the CPU."""
+"""Replicas train, fail and heal on simulated accelerators, as they do on the CPU."""
 
 from __future__ import annotations
 

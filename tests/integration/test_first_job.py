@@ -1,4 +1,4 @@
-"""The commands of "Your first cluster job" on a real SLURM, with a small model and three replicas of one rank."""
+"""The commands of the guide for SLURM on a real SLURM, with a small model and three replicas of one rank."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.clusters.slurm import MISSING, Cluster, slurm
 from tests.support.published import reference_logits
 from tests.support.runs.harness import TrainingRun
 from tests.support.runs.warm import PATH, warmed
-from tests.support.shell_blocks import FIRST_JOB, MODELS, PAGES, write_inputs, write_program, write_toml
+from tests.support.shell_blocks import MODELS, PAGES, SLURM_GUIDE, write_inputs, write_program, write_toml
 
 pytestmark = [
     pytest.mark.integration,
@@ -55,7 +55,7 @@ def wait_for_all(run: TrainingRun, since: float) -> None:
 
 @pytest.mark.ci(3)
 def test_job_is_submitted_heals_stops_exports_and_continues(cluster: Cluster, tmp_path: Path) -> None:
-    script, submit, kill, stop = (block for block in PAGES[FIRST_JOB] if not block.excused)
+    dry_run, script, submit, kill, stop = (block for block in PAGES[SLURM_GUIDE] if not block.excused)
     write_inputs(tmp_path)
     write_toml(tmp_path, script)
     (tmp_path / "controller.sh").write_text(script.text)
@@ -73,6 +73,7 @@ def test_job_is_submitted_heals_stops_exports_and_continues(cluster: Cluster, tm
             pytest.fail(f"{commands}\n{error.stdout}\n{error.stderr}")
 
     with TrainingRun(tmp_path, command=["tail", "-F", "controller.out"]) as run:
+        assert "--job-name=replica0" in type_in(dry_run.text)
         output = type_in(submit.text)
         assert "fits in H100-80GB" in output and output.count("--gres=gpu:8") == 8
         wait_for_all(run, 0)

@@ -39,7 +39,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.kubernetes, pytest.mark.skipi
 
 (RESTRICTED,) = (
     block
-    for block in re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8"), re.S)
+    for block in re.findall(
+        r"```yaml\n(.*?)```", (ROOT / "docs/reference/kubernetes.md").read_text(encoding="utf-8"), re.S
+    )
     if "runAsNonRoot" in block
 )
 
@@ -212,7 +214,7 @@ def test_job_for_kueue_ends_with_one_of_its_pods(cluster, tmp_path):
 
 
 class PodRun(TrainingRun):
-    """A run whose controller is a pod, after the commands of docs/kubernetes.md."""
+    """A run whose controller is a pod, after the commands of docs/guide/kubernetes.md."""
 
     def __init__(self, cluster, namespace: str, folder: Path, capsys, *options: str) -> None:
         super().__init__(folder / "volume")
@@ -266,7 +268,7 @@ def test_run_goes_on_when_the_node_of_a_replica_dies_and_then_that_of_the_contro
     """It is the last test, because the nodes stay dead."""
     options = "training.steps=100000", "dataloader.batch_seconds=0.5", "fault_tolerance.sync_steps=4"
     run = PodRun(cluster, namespace, tmp_path, capsys, *options, "monarch.kubernetes.resources={cpu:1,memory:6Gi}")
-    page = (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guide/kubernetes.md").read_text(encoding="utf-8")
     (created,) = re.findall(r"^job.batch/\S+", run.applied, re.M)
     cluster.kubectl("-n", namespace, *re.search(r"train (wait .*) job/JOB +#", page)[1].split(), created)
     cluster.kubectl("-n", namespace, "logs", created)

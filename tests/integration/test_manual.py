@@ -26,7 +26,7 @@ SMALL = (
 
 def _code(page: str, language: str, heading: str = "") -> str:
     """The first example in this language below a heading."""
-    _, _, text = (ROOT / "docs" / page).read_text().partition(heading or "# ")
+    _, _, text = (ROOT / "docs/reference" / page).read_text().partition(heading or "# ")
     found = re.search(rf"```{language}\n(.*?)```", text, re.DOTALL)
     assert found is not None
     return found[1]
@@ -47,7 +47,7 @@ def test_trainer_of_the_manual_trains_and_torch_reads_its_model(
         "checkpoint.enable=true",
         "checkpoint.last_save_model_only=true",
         *("validator.enable=true", "validator.freq=2", "validator.steps=1", "validator.dataloader.dataset=local_text"),
-        f"validator.dataloader.dataset_path={ROOT / 'docs'}",
+        f"validator.dataloader.dataset_path={ROOT / 'docs/reference'}",
         "monarch.shard_validation=true",
     )
     with TrainingRun(tmp_path, *options, *SMALL, config=tmp_path / "my.toml") as run:

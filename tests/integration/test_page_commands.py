@@ -14,7 +14,7 @@ import pytest
 from tests.support import ROOT
 from tests.support.runs.harness import TrainingRun
 from tests.support.runs.warm import warmed
-from tests.support.shell_blocks import FIRST_JOB, PAGES, Block, write_inputs, write_program, write_toml
+from tests.support.shell_blocks import PAGES, SLURM_GUIDE, Block, write_inputs, write_program, write_toml
 
 pytestmark = pytest.mark.integration
 
@@ -28,7 +28,7 @@ CHAOS = "--minutes 0.02 monarch.faults.seed=2 checkpoint.enable=true"
 """With checkpoints, the stop commits an outer step, which the verdict requires, however slow the host is."""
 OVERRIDES = {
     "README.md": "training.steps=30 fault_tolerance.sync_steps=10",
-    "docs/checkpoints.md": "monarch.num_replicas=1",
+    "docs/reference/checkpoints.md": "monarch.num_replicas=1",
 }
 """Replaces ``SHORT`` on pages whose step numbers matter."""
 
@@ -63,9 +63,14 @@ def run_block(block: Block, folder: Path, overrides: str = SHORT) -> None:
         assert run.finish() == 0, run.terminal()
 
 
-@pytest.mark.parametrize(
-    "page", [page for page, blocks in PAGES.items() if page != FIRST_JOB and not all(each.excused for each in blocks)]
-)
+RUN_HERE = [
+    pytest.param(page, marks=[] if "/reference/" in page else [pytest.mark.both_versions])
+    for page, blocks in PAGES.items()
+    if page != SLURM_GUIDE and not all(each.excused for each in blocks)
+]
+
+
+@pytest.mark.parametrize("page", RUN_HERE)
 @pytest.mark.ci(3, case="[README.md]")
 def test_blocks_run(page: str, tmp_path: Path) -> None:
     write_inputs(tmp_path)

@@ -1,4 +1,4 @@
-"""Sequences of failures under the default recovery, and the promises of docs/failures.md."""
+"""Sequences of failures under the default recovery, and the promises of docs/reference/failures.md."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ def cluster(start_cluster):
 
 
 def guides_job(cluster, folder, *options, flags=ON_CPUS, **variables):
-    return batch_job(cluster, folder, script_of("docs/guide/slurm.md"), flags, *ALLOCATION, *options, **variables)
+    return batch_job(cluster, folder, script_of("my-run"), flags, *ALLOCATION, *options, **variables)
 
 
 def until_no_job_runs(cluster):
@@ -94,7 +94,7 @@ def test_scancel_saves(cluster, tmp_path):
 
 
 def test_extra_node_replaces_a_dead_one_and_the_repaired_one_joins(cluster, tmp_path):
-    command = re.search(r"`(sbatch .*join.*?)`", (ROOT / "docs/clusters.md").read_text())[1]
+    command = re.search(r"`(sbatch .*join.*?)`", (ROOT / "docs/reference/clusters.md").read_text())[1]
     variables = f"PATH={tmp_path}:{os.environ['PATH']}", f"PYTHONPATH={ROOT}", "OMP_NUM_THREADS=1"
 
     def repair(node):

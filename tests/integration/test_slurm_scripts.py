@@ -22,7 +22,6 @@ from tests.support import ROOT
 from tests.support.clusters.batch_scripts import batch_job, continue_after_time_limit, script_of
 from tests.support.clusters.slurm import MISSING, Cluster, slurm, wait_until
 from tests.support.runs.sigterm import ENDLESS
-from tests.support.shell_blocks import FIRST_JOB
 
 pytestmark = [
     pytest.mark.integration,
@@ -40,7 +39,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[Cluster]:
 
 def test_time_limit_signal_of_the_documented_script_leaves_a_checkpoint_and_the_jobs(cluster, tmp_path):
     options = "dump_folder=run", "monarch.scheduler=slurm", *ENDLESS
-    with batch_job(cluster, tmp_path, script_of(FIRST_JOB), ["--cpus-per-task=1", "--mem=0"], *options) as run:
+    with batch_job(cluster, tmp_path, script_of("first-job"), ["--cpus-per-task=1", "--mem=0"], *options) as run:
         continue_after_time_limit(cluster, run)
     (kept,) = run.events(JobsKept)
     jobs = [(event.job, event.number) for event in run.events(HostsLent)]

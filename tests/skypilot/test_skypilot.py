@@ -23,7 +23,7 @@ sky = pytest.importorskip("sky", reason="make test-skypilot installs it")
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(1800)]
 
-PAGE = (ROOT / "docs/clusters.md").read_text(encoding="utf-8").partition("## SkyPilot")[2]
+PAGE = (ROOT / "docs/reference/clusters.md").read_text(encoding="utf-8").partition("## SkyPilot")[2]
 OPTIONS = (
     *("monarch.scheduler=skypilot", f"monarch.controller_address={address()}"),
     *("monarch.skypilot.infra=k8s", "monarch.skypilot.task=task.yaml"),

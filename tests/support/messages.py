@@ -1,4 +1,7 @@
-"""The package's messages, read from its source for ``docs/troubleshooting.md``. Variable parts become ``...``."""
+"""The package's messages, read from its source for ``docs/reference/troubleshooting.md``.
+
+Variable parts become ``...``.
+"""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 from tests.support import ROOT
 from tests.support.published import save_model
 
-FIRST_JOB = "docs/first_job.md"
+SLURM_GUIDE = "docs/guide/slurm.md"
 FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 EXCUSE = re.compile(r"(#!.*\n)?# Not run in CI: needs \w.*\.\n")
 
@@ -75,7 +75,7 @@ def write_inputs(folder: Path) -> None:
     model = save_model(folder / MODELS[0], "qwen3")
     for name in MODELS[1:]:
         shutil.copytree(model, folder / name)
-    (chat,) = re.findall(r"```json\n(.*)", (ROOT / "docs/fine_tuning.md").read_text(encoding="utf-8"))
+    (chat,) = re.findall(r"```json\n(.*)", (ROOT / "docs/reference/fine_tuning.md").read_text(encoding="utf-8"))
     (folder / "chats.jsonl").write_text(f"{chat}\n" * 100, encoding="utf-8")
     shutil.copytree(ROOT / "configs", folder / "configs")
     blocks = dict(FENCE.findall((ROOT / "README.md").read_text(encoding="utf-8")))

@@ -25,8 +25,6 @@ from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 from tests.support import RELEASED_RUNS
 from tests.support.runs.harness import TrainingRun
 
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-
 SAVED = "replica_0/checkpoint/step-8"
 ADAMW = "optim.optimizer.optimizers.0"
 

@@ -14,7 +14,7 @@ from tests.support.runs.harness import TrainingRun
 
 
 def write_examples(folder):
-    section = (ROOT / "docs/your_code.md").read_text(encoding="utf-8").partition("## Your own trainer")[2]
+    section = (ROOT / "docs/reference/your_code.md").read_text(encoding="utf-8").partition("## Your own trainer")[2]
     for file, language in (("my_job.py", "python"), ("my.toml", "toml")):
         (folder / file).write_text("\n".join(re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)))
     rows = ({"question": f"What is {number} and {number}?", "answer": f"{2 * number}."} for number in range(300))
@@ -23,7 +23,7 @@ def write_examples(folder):
 
 def test_functions_are_valid(tmp_path, monkeypatch, capsys):
     write_examples(tmp_path)
-    page = (ROOT / "docs/first_job.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8").partition("## A function on SLURM")[2]
     (tmp_path / "my_configs.py").write_text(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1])
     (tmp_path / "own.toml").write_text(re.search(r"`([^`]*)` into `own.toml`", page)[1])
     (tmp_path / "texts").mkdir()

@@ -20,7 +20,7 @@ from tests.support import ROOT
 from tests.support.runs.warm import warmed
 from tests.support.titan4.either_version import configured
 
-pytestmark = [pytest.mark.filterwarnings("ignore:torch.distributed is disabled"), pytest.mark.integration]
+pytestmark = pytest.mark.integration
 
 CASES = {
     "llama3": ("llama3", "debugmodel", 1, []),

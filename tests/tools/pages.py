@@ -33,7 +33,7 @@ command line of `monarch-titan`, and `--section.option value` on that of TorchTi
 their options. [Configuration](configuration.md) has `extends` and `activation_checkpoint.mode`, and [Data](data.md) has
 the options of `[dataloader]`. `checkpoint.folder` may be the URL of a [bucket](buckets.md).
 
-A run that an older version has started may [keep an older default](upgrading.md#defaults-that-a-run-keeps).
+A run that an older version has started may [keep an older default](../upgrading.md#defaults-that-a-run-keeps).
 """
 FOR_OLD_RUNS = [each.option for each in CHANGED if each.for_old_runs]
 
@@ -76,7 +76,7 @@ def _head(section: Any) -> list[str]:
 
 
 def options() -> str:
-    """``docs/options.md``."""
+    """``docs/reference/options.md``."""
     lines = [INTRODUCTION]
     for name, section in SECTIONS.items():
         lines += [f"## `[{name}]`", "", *_head(section()), *_rows(name, section()), ""]
@@ -101,8 +101,8 @@ def _with_table(name: str, table: str) -> str:
 
 
 def architecture() -> str:
-    """``docs/architecture.md``, with the current folders."""
-    return _with_table("architecture.md", folders())
+    """``docs/contributing/architecture.md``, with the current folders."""
+    return _with_table("contributing/architecture.md", folders())
 
 
 def upgrading() -> str:
@@ -126,16 +126,16 @@ def upgrading() -> str:
 
 
 def errors() -> str:
-    """``docs/troubleshooting.md``, with a new row for each unlisted failure message. Write its advice on the page."""
-    page = (ROOT / "docs" / "troubleshooting.md").read_text()
+    """``troubleshooting.md``, with a new row for each unlisted failure message. Write its advice on the page."""
+    page = (ROOT / "docs/reference/troubleshooting.md").read_text()
     return page + "".join(f"| `{_sentences(message)}` |  |\n" for message in messages.unlisted(page))
 
 
 PAGES = {
-    "options.md": options,
-    "architecture.md": architecture,
+    "reference/options.md": options,
+    "contributing/architecture.md": architecture,
     "upgrading.md": upgrading,
-    "troubleshooting.md": errors,
+    "reference/troubleshooting.md": errors,
 }
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """The process that moves one host's share of a checkpoint between the run's folder and its bucket.
 
-Its argument is the file of a ``Share``. It prints an empty line for each block, and at its end an ``TransferResult``.
+Its argument is the file of a ``Share``. It prints an empty line for each block, and at its end a ``TransferResult``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Decides whether a run's folder and a URL hold the same run, and keeps the bucket's history up to date."""
+"""Decides whether a run's folder and a URL hold the same run, and keeps the bucket's history up to date.
+
+A folder may follow the bucket if the run has resumed elsewhere with the same absolute ``dump_folder`` and the same
+training options, and the folder has no later steps of its own. Training options are all but ``training.steps``,
+``hf_assets_path`` and the tables ``monarch``, ``parallelism``, ``comm``, ``checkpoint``, ``metrics`` and ``profiler``.
+Setting ``checkpoint.load_step``, ``exclude_from_loading`` or ``monarch.skip_data`` counts too.
+"""
 
 from __future__ import annotations
 

@@ -21,6 +21,15 @@ replicas, so it distinguishes checkpoints written by different runs.
 
 Only an absent file or a wrong content makes a checkpoint corrupt. After an I/O error, the functions here raise
 ``shared_files.Unreadable``.
+
+What each format has added:
+
+    2   the shares; the ``state`` in a manifest is a quicker checksum
+    3   config.toml, first_model.json, data_manifest.json (with ``layouts``), the position in every shard, and the
+        writing replica in each manifest
+    4   assets/, keys below ``of_ranks``, __R_0.positions, the start and a checksum in each manifest, KEEP.spike,
+        ``skips_incomplete`` in the data manifest, ``rank_layout`` in options.json, and ``replica.window_shard``,
+        which is no longer written or read
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Since format 3, each replica's checkpoint has the positions of all shards. Reading every replica's would cost the square
 of the replicas, so the others are read only if the first lacks where they were.
+
+The bytes on disk do grow with that square: 0.5 MB for each rank with 128 replicas.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Saving a step again. Its checkpoint stays complete until a new folder beside it is complete too."""
+"""Saving a step again. Its checkpoint stays complete until a new folder beside it is complete too.
+
+That happens when a run resumes within a window and stops at once. The new files go to ``step-N.replacing``, and after a
+crash the next start completes the exchange. Such a step shares no files between replicas.
+"""
 
 from __future__ import annotations
 

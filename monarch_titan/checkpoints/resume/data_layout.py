@@ -1,6 +1,9 @@
 """A run that resumes with other replicas, ranks, readers or dataloader workers reshards its data.
 
 The position of each process that has read goes into the data manifest, for ``data.reading.earlier_readers``.
+
+The new readers pack other samples than the old ones would have, and ``seen_batches`` counts from 0 again. Each
+resharding adds about 40 bytes to the manifest for each source and reading process.
 """
 
 from __future__ import annotations

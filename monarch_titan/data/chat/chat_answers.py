@@ -3,6 +3,9 @@
 A model generates an answer as the last turn: after the template's prompt for the messages before it. Many templates
 render the same answer differently once another turn follows, without its reasoning or with another end token. Such an
 answer cannot be trained in the rendering of the whole chat.
+
+If a template's prompt ends with text that its own answers lack, as DeepSeek-R1's does with ``<think>``, answers are
+trained without that text, with a warning.
 """
 
 from __future__ import annotations

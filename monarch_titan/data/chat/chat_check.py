@@ -1,4 +1,8 @@
-"""Tries the first chats of a source before a run, and describes how they are trained."""
+"""Tries the first chats of a source before a run, and describes how they are trained.
+
+It reads the first 1,000 rows, or 2 million tokens. The source is refused if more than half of the wanted rows would be
+skipped, or if more than 100 are malformed or make the template raise an error.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Refuse a path whose files may not be the data that its user means, and name a path that is clear."""
+"""Refuse a path whose files may not be the data that its user means, and name a path that is clear.
+
+That is the case with several splits, with rows that have a card or splits beside ``.txt`` files, with several revisions
+in a cache of the Hub, with one kind of ignored file that has more bytes than all that is read, and with token files too
+large to be made from the text beside them.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """Which of the files under a path are data, and why each of the others is ignored.
 
 A file that is named by itself is always read. ``ambiguity`` refuses the folders that these rules cannot decide.
+
+Ignored are cards and metadata; caches and the folders of runs; a link to, or another compression of, a file that is
+read; hidden and empty files, Git LFS pointers and unknown formats; and token files beside text, which were probably
+made from it.
 """
 
 from __future__ import annotations

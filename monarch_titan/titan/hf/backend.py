@@ -1,4 +1,8 @@
-"""The ``config.json`` of a model of TorchTitan's transformers backend."""
+"""The ``config.json`` of a model of TorchTitan's transformers backend.
+
+It describes what the backend has trained, which can differ from the published model: a tied head is stored too, a
+sliding window covers at least the training sequence, and the logits are neither scaled nor capped.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The files are those of ``torch.distributed.checkpoint``, whose planner also decides which rank writes a value that
 several have. The thread has a process group of its own, so it never meets the collectives of training.
+
+Rank 0 collects the metadata on that thread, where it competes with training for the GIL.
 """
 
 from __future__ import annotations

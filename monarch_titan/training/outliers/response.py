@@ -1,4 +1,8 @@
-"""What follows from a verdict. Like the verdict, it is the same in all members."""
+"""What follows from a verdict. Like the verdict, it is the same in all members.
+
+If the same batches give damage three times in a row, that is how the optimizer responds to them, and they are trained.
+A window that has moved a weight by more than 10, or whose optimizer overflows, is never accepted.
+"""
 
 from __future__ import annotations
 

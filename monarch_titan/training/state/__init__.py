@@ -1,1 +1,1 @@
-"""Snapshots of a rank's state in host memory, and the return of a restarted replica from them."""
+"""A rank's state: its parts, their snapshots in host memory, and the recovery of a restarted replica."""

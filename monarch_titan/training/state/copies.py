@@ -1,6 +1,10 @@
 """Copies: the snapshots that all ranks of a replica take at the same steps, to resume from after a failure.
 
 No rank overwrites one slot before all ranks have completed the other, so the ranks always have one step in common.
+
+The automatic schedule is aligned with the outer steps, because each outer step makes the earlier copies useless. With a
+window of 20 steps and a chosen interval of 6, copies follow steps 7, 14 and 20. If the interval is longer than a
+window, a replica with peers takes its copies right after outer steps. Parameters that are not finite are never copied.
 """
 
 from __future__ import annotations

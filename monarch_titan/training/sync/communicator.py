@@ -7,6 +7,11 @@ aborts when a member is reported as failed, when NCCL has noticed an error, or a
 The abort frees the communicator. Neither NCCL nor torch 2.16 survives a second abort, a later collective, or a wait for
 a collective whose group is gone, and two threads must not poll at once. So each call takes one lock and first checks
 for an abort.
+
+A replica that gives up an exchange closes its connections. Over TCP its peers notice that at once, but over RDMA or
+NVLink they may not. NCCL cannot be interrupted while it connects a new quorum: if a replica fails then, the attempt
+keeps one or two cores of each rank busy until the timeout. Each failed peer leaves about one open socket in the
+survivors.
 """
 
 from __future__ import annotations

@@ -72,7 +72,7 @@ def test_deepseek_671b(deepseek):
         assert not each["graph breaks"] and each["graphs"]["CheckpointWrapper.forward"] <= 2  # dense, and experts
     traffic = run.events(Step)[-1].float8
     assert traffic.keys() >= {"all_gather", "reduce_scatter"}
-    assert ("dispatch" in traffic) == (titan.version() == "v4"), "docs/fp8.md says so"
+    assert ("dispatch" in traffic) == (titan.version() == "v4"), "docs/reference/fp8.md says so"
     assert all(0 < path["bytes"] < path["plain_bytes"] for path in traffic.values())
 
     export = run.folder / "replica_0" / "model" / f"step-{STEPS}"

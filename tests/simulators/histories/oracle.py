@@ -1,4 +1,4 @@
-"""Checks the guarantees of docs/failures.md by reading the weights of a tally, in memory and on disk.
+"""Checks the guarantees of docs/reference/failures.md by reading the weights of a tally, in memory and on disk.
 
 A run's events only say when to look, and what the run claims. No rule holds because a counter says so. The simulator
 and ``tests.simulators.soak`` both give it a ``Reading`` of a replica at each forward pass, at each outer step and at
@@ -175,7 +175,9 @@ class Oracle:
             self._broken("ended early", f"at step {reading.step}")
         newest = max((self.passes[each + 1].step for each in numpy.flatnonzero(reading.global_[0, 1:])), default=0)
         lengths = lengths and lengths[: self._config.monarch.data_shards]
-        waits_for_all = self._config.monarch.lighthouse.max_join_wait_ms is None  # docs/data.md has this exception
+        waits_for_all = (
+            self._config.monarch.lighthouse.max_join_wait_ms is None
+        )  # docs/reference/data.md has this exception
         if reading.step > newest + IDLE_STEPS and reading.counted != lengths and waits_for_all:
             self._broken("idle with data left", f"from step {newest} to {reading.step}")
         self._excuse_ends_of_lines(reading.global_)

@@ -187,7 +187,7 @@ class _Run(Watcher):
         return sum(self._begun[verdict.failure.shard, batch] for batch in verdict.failure.batches) > 1
 
     def _may_fail(self):
-        """Return whether "When all replicas fail" in docs/failures.md allows the run to fail now."""
+        """Return whether "When all replicas fail" in docs/reference/failures.md allows the run to fail now."""
         first_step = self._cluster.plan.checkpoint.step
         has_shown_that_it_trains = self._trained_step > first_step or (first_step and not self._history.is_local)
         has_excuse = self._strike.is_stopping or self._oracle.is_damaged

@@ -1,4 +1,4 @@
-"""The rule about samples of docs/failures.md, judged by the weights of a tally."""
+"""The rule about samples of docs/reference/failures.md, judged by the weights of a tally."""
 
 from collections import defaultdict
 from dataclasses import dataclass

@@ -13,11 +13,12 @@ from tests.support.clusters.network import SWITCH
 from tests.support.clusters.slurm import Cluster
 from tests.support.runs.harness import SMALL, TrainingRun
 from tests.support.runs.sigterm import assert_read_once
-from tests.support.shell_blocks import PAGES, write_program
+from tests.support.shell_blocks import PAGES, SLURM_GUIDE, write_program
 
 
-def script_of(page: str) -> str:
-    (script,) = (block.text for block in PAGES[page] if block.text.startswith("#!"))
+def script_of(job_name: str) -> str:
+    """Return a batch script of the guide."""
+    (script,) = (block.text for block in PAGES[SLURM_GUIDE] if f"#SBATCH --job-name={job_name} " in block.text)
     return script
 
 

@@ -1,4 +1,4 @@
-"""The contract of all schedulers, which the tests of each one check against the real thing: see docs/clusters.md.
+"""The contract of all schedulers, which the tests of each one check against the real thing.
 
 ``python -m tests.support.clusters.contract SITE`` is a controller without trainers: a real launcher with real agents.
 """

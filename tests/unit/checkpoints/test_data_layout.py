@@ -34,7 +34,6 @@ def start(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("job", JOBS)
-@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def test_readers_are_where_torchtitans_own_dataloaders_were(start, job):
     run, point = start("monarch.num_replicas=3", job=job)
     expected = []

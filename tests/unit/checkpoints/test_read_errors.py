@@ -172,3 +172,14 @@ def test_announced_step_that_never_appears_fails_the_upload_once(tmp_path, bucke
         here.upload(ended=True)
     here.upload(ended=True)
     assert list(Index.read(bucket, name_of(bucket, 10)).parts) == [0]
+
+
+def test_file_that_the_controller_cannot_read_is_not_damaged(tmp_path):
+    step = save(RunFolder(tmp_path).step_dir(0, 4).parent, 4)
+    files = SavedRun(RunFolder(tmp_path)).files
+    with Imitation(tmp_path) as imitation:
+        imitation.fail("__0_0.distcp")
+        with pytest.raises(Unreadable):
+            files.examine(step, "__0_0.distcp")
+    assert files.examine(step, "__0_0.distcp") is None
+    assert list(files.usable_replicas(4)) == [0]

@@ -109,3 +109,21 @@ def test_refusal_to_delete_is_no_failed_upload_whatever_its_type(here, store, mo
     monkeypatch.setattr(store, "rm", refuse)
     here.save(15)
     assert any(isinstance(event, BucketNotFreed) and "refused to delete" in event.reason for event in here.upload())
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_ours"),
+    [
+        ({"changed": True}, True),
+        ({"new_folder": True}, True),
+        ({"changed": True, "new_folder": True}, False),
+        ({"folder": "/other"}, False),
+    ],
+)
+def test_experiment_in_an_empty_folder_at_the_same_path_may_not_delete_the_first_runs_steps(changes, is_ours):
+    same = {"keep": 2, "torchtitan": 3, "folder": "/run"}
+    first = Start(id="a", step=0, **same)
+    second = Start(id="b", step=8, **same | changes)
+    third = Start(id="c", step=12, **same | {"folder": second.folder})
+    assert History((first, second)).is_ours(first) == is_ours
+    assert History((first, second, third)).is_ours(first) == is_ours, "nor may the experiment's next start"

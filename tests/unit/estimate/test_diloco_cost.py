@@ -24,7 +24,7 @@ def test_job_outside_the_published_runs_gets_the_nearest(job, run):
 
 
 def test_manual_has_these_figures():
-    page = (ROOT / "docs" / "planning.md").read_text()
+    page = (ROOT / "docs/reference/planning.md").read_text()
     assert " | ".join(f"{nearest(2.4e9, replicas).worth:.0%}" for replicas in (2, 4, 8)) in page
     assert " | ".join(f"{fit(37e9, replicas).worth:.0%}" for replicas in (2, 4, 8, 128)) in page
 

@@ -270,7 +270,7 @@ def test_each_gpu_gathers_its_experts_through_its_own_card():
 
 def test_manual_has_the_extra_hosts_of_the_large_run():
     job = planned(DEEPSEEK)
-    page = (ROOT / "docs" / "planning.md").read_text()
+    page = (ROOT / "docs/reference/planning.md").read_text()
     for days in (30, 90):
         best = job.best_extra(days)
         assert f"| {days} days | {job.useful(0, days):.1%} | {best} | {job.useful(best, days):.1%} |" in page

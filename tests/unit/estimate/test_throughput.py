@@ -232,11 +232,11 @@ def test_float8_gains_on_amd_what_was_published(name):
     assert float8.predicted / plain.predicted == pytest.approx(float8.speed / plain.speed, abs=0.025)
 
 
-@pytest.mark.parametrize(("use", "runs"), [("fitted", AMD_FITTED), ("held out", AMD_HELD_OUT)])
-def test_manual_has_the_error_of_each_of_amds_runs(use, runs):
-    page = (ROOT / "docs" / "benchmarks.md").read_text()
-    rows = re.findall(rf"^\| {use} \|.* \| (\S+) \| (\S+) \|$", page, re.M)
-    assert rows == [(f"{run.speed:,.0f}", f"{run.error:+z.0%}") for run in runs.values()]
+def test_manual_has_the_errors_of_amds_runs():
+    page = (ROOT / "docs/reference/benchmarks.md").read_text()
+    assert f"are fitted | up to {max(abs(run.error) for run in AMD_FITTED.values()):.0%} |" in page
+    errors = sorted(abs(run.error) for run in AMD_HELD_OUT.values())
+    assert "{:.0%}, {:.0%}, {:.0%} and {:.0%} too low; {:.0%} and {:.0%} too high".format(*errors) in page
 
 
 def test_routed_experts_are_told_from_linear_layers():

@@ -105,7 +105,7 @@ def test_rocm_applies_the_schedulers_list_of_gpus_once(properties, monkeypatch, 
 
 
 def test_page_lists_every_variable():
-    page = (ROOT / "docs" / "gpus.md").read_text()
+    page = (ROOT / "docs/reference/gpus.md").read_text()
     for each in VARIABLES:
         assert f"({', '.join(each.architectures)}) | `{each.name}={each.value}` | {each.reason} |" in page
 

@@ -71,3 +71,9 @@ def test_make_passes_over_python_3_14(tmp_path):
     variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     command = ["make", "--dry-run", f"VENV={tmp_path}/venv", "venv"]
     assert "python3.12 -m venv" in subprocess.check_output(command, cwd=ROOT, env=variables, text=True, timeout=60)
+
+
+def test_help_lists_a_few_targets_with_their_purposes():
+    text = subprocess.check_output(["make", "--no-print-directory", "help"], cwd=ROOT, text=True, timeout=60)
+    targets = re.findall(r"^make (\S+) +\w", text, re.M)
+    assert {"demo", "test", "lint"} < set(targets) and len(targets) < 10

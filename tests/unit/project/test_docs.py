@@ -6,11 +6,12 @@ import tomllib
 
 import pytest
 
+from tests.bench.__main__ import BENCHES
 from tests.support import ROOT, messages
 from tests.tools.pages import PAGES
 
 MANUAL = sorted(
-    page for folder in (".", "docs", "docs/guide", "recipes", "kernels") for page in (ROOT / folder).glob("*.md")
+    page for pattern in ("*.md", "docs/**/*.md", "recipes/*.md", "kernels/*.md") for page in ROOT.glob(pattern)
 )
 
 
@@ -55,13 +56,13 @@ def test_examples_for_clusters_say_how_many_gpus_of_a_host_they_use(page):
 
 
 def test_every_failure_message_has_advice():
-    rows = [row for row in PAGES["troubleshooting.md"]().splitlines() if re.search(r"\| *\|$", row)]
-    assert rows == [], "run python -m tests.tools.pages, and write the advice in docs/troubleshooting.md"
+    rows = [row for row in PAGES["reference/troubleshooting.md"]().splitlines() if re.search(r"\| *\|$", row)]
+    assert rows == [], "run python -m tests.tools.pages, and write the advice in docs/reference/troubleshooting.md"
     assert "the lighthouse cannot be started: ..." in messages.unlisted("")
 
 
 def test_quoted_messages_are_in_the_code():
-    page = (ROOT / "docs" / "troubleshooting.md").read_text()
+    page = (ROOT / "docs/reference/troubleshooting.md").read_text()
     assert messages.outdated(page + "| `a removed message` | advice |") == ["a removed message"]
 
 
@@ -72,4 +73,23 @@ def test_failure_messages_are_told_apart_from_other_strings():
 
 
 def test_every_option_is_described():
-    assert [row for row in PAGES["options.md"]().splitlines() if row.endswith("|  |")] == []
+    assert [row for row in PAGES["reference/options.md"]().splitlines() if row.endswith("|  |")] == []
+
+
+def test_pages_that_the_code_names_exist():
+    files = [path for folder in ("monarch_titan", "configs", "recipes") for path in (ROOT / folder).rglob("*.*")]
+    texts = (path.read_text() for path in files if path.suffix in (".py", ".toml", ".yaml"))
+    named = {name for text in texts for name in re.findall(r"docs/[\w/]+\.md", text)}
+    assert "docs/upgrading.md" in named
+    assert [name for name in named if not (ROOT / name).exists()] == []
+
+
+def test_only_the_upgrade_page_tells_what_has_changed_between_releases():
+    pages = [page for page in MANUAL if page.name not in ("upgrading.md", "CHANGELOG.md")]
+    history = re.compile(r"\b(since|before|until) (version |release )?0\.\d\.0", re.IGNORECASE)
+    assert [page.name for page in pages if history.search(page.read_text())] == []
+
+
+def test_a_page_cites_each_benchmark():
+    manual = "".join(page.read_text() for page in MANUAL if page.name != "CHANGELOG.md")
+    assert [name for name in BENCHES if not re.search(rf"make (bench-)?{name.replace('_', '-')}\b", manual)] == []

@@ -1,4 +1,4 @@
-"""The tests mirror the package, share code only through ``tests/support``, and the benchmarks can be imported."""
+"""The tests mirror the package, keep their tools apart, and the benchmarks can be imported."""
 
 import ast
 import importlib
@@ -39,3 +39,10 @@ def test_import_of_a_test_file_is_seen(code):
 def test_every_benchmark_can_be_imported():
     for module in pkgutil.iter_modules(tests.bench.__path__):
         importlib.import_module(f"tests.bench.{module.name}")
+
+
+def test_tests_and_their_tools_have_separate_folders():
+    tools = [ROOT / "tests" / name for name in ("simulators", "support", "tools", "bench")]
+    files = {path: any(map(path.is_relative_to, tools)) for path in (ROOT / "tests").rglob("*.py")}
+    misplaced = {path.name for path, is_tool in files.items() if is_tool == path.name.startswith(("test_", "conftest"))}
+    assert misplaced == {"tiny.py", "mistakes.py"}, "stored runs name the first; the second has tests that must fail"

@@ -86,3 +86,9 @@ def test_hosts_and_launchers_know_nothing_of_training():
     assert [name for name in files("host/", "launch/") if imported(name) & files("training/").keys()] == [
         "host/preload.py"
     ]
+
+
+def test_common_nouns_name_one_class_each():
+    classes = [node.name for _, node in nodes() if isinstance(node, ast.ClassDef)]
+    nouns = ("Order", "Job", "Attempt", "Outcome", "History", "Bucket", "Saved")
+    assert [noun for noun in nouns if classes.count(noun) > 1] == []

@@ -132,7 +132,6 @@ def test_replica_store_is_that_of_the_default_group():
         dist.destroy_process_group()
 
 
-@pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_stored_at_is_the_record_that_torch_writes(tmp_path):
     dcp.save({"weight": torch.ones(3)}, checkpoint_id=tmp_path, no_dist=True)
     [record] = dcp.FileSystemReader(tmp_path).read_metadata().storage_data.values()
@@ -140,7 +139,6 @@ def test_stored_at_is_the_record_that_torch_writes(tmp_path):
     assert upstream.stored_at(file.name, 0, file.stat().st_size) == record
 
 
-@pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_failed_checkpoint_hides_its_cause(tmp_path):
     (file := tmp_path / "file").touch()
     with pytest.raises(dcp.CheckpointException) as failure:

@@ -1,4 +1,4 @@
-"""The contract of ``tests/simulators/histories/lighthouse.py``: each script gets the same answers from it and from TorchFT."""
+"""The contract of the simulator's lighthouse: each script gets the same answers from it and from TorchFT."""
 
 import contextlib
 import functools

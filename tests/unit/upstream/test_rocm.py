@@ -39,7 +39,7 @@ def test_version_is_read_without_importing_torch(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize("fault", upstream.ROCM_FAULTS.values(), ids=upstream.ROCM_FAULTS)
 def test_manual_has_each_fault(fault: upstream.RocmFault):
-    page = (ROOT / "docs" / "gpus.md").read_text().replace("`", "")
+    page = (ROOT / "docs/reference/gpus.md").read_text().replace("`", "")
     major, minor = fault.fixed_in
     assert f"| [{major}.{minor}]({fault.source}) | {fault.effect} | {fault.workaround} |" in page
 
