@@ -7,27 +7,17 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import fcntl
-import multiprocessing
 import os
-import select
 import signal
-import struct
 import subprocess
 import time
-from collections import deque
 from collections.abc import Generator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 PREFIX = f"mt{os.getpid()}r"
 """Of the namespaces' names, then the number of who is in it."""
 SWITCH = f"{PREFIX}s"
 INTERFACE = "wire0"
-PACKET = 65000
-"""Bytes, at most, of one that goes a long way."""
-TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
-"""Of Linux: make an interface whose packets this process carries, without a header of its own."""
 
 
 def address(number: int | None = None) -> str:
@@ -100,32 +90,6 @@ def network(count: int, rate: str | None = None) -> Generator[list[str]]:
             ip("netns", "delete", name)
 
 
-@contextlib.contextmanager
-def far_apart(seconds: float) -> Generator[list[str]]:
-    """Two namespaces as in :func:`network`, between which a packet is under way for this long; no limit on the rate."""
-    names, carriers, lines = [f"{PREFIX}{number}" for number in range(2)], [], []
-    try:
-        for number, name in enumerate(names):
-            ip("netns", "add", name)
-            with ThreadPoolExecutor(1) as thread:  # which alone enters the namespace
-                lines.append(thread.submit(_tunnel, f"/run/netns/{name}").result())
-            ip("-n", name, "addr", "add", f"{address(number)}/24", "dev", INTERFACE)
-            ip("-n", name, "link", "set", INTERFACE, "mtu", str(PACKET), "txqueuelen", "10000", "up")
-            ip("-n", name, "link", "set", "lo", "up")
-        for ends in (lines, lines[::-1]):
-            carriers.append(multiprocessing.get_context("fork").Process(target=_carry, args=(*ends, seconds)))
-            carriers[-1].start()
-        yield names
-    finally:
-        for carrier in carriers:
-            carrier.kill()
-            carrier.join()
-        for line in lines:
-            os.close(line)
-        for name in names:
-            ip("netns", "delete", name)
-
-
 def divide(count: int, rate: str) -> None:
     """Have the namespaces of a :func:`network` from number ``count`` on reach the others over one line of this rate."""
     ip("-n", SWITCH, "link", "add", "bridge1", "type", "bridge")
@@ -136,26 +100,6 @@ def divide(count: int, rate: str) -> None:
     ip("-n", SWITCH, "link", "set", "bridge1", "up")
     for number in range(count, 2 * count):
         ip("-n", SWITCH, "link", "set", f"port{number}", "master", "bridge1")
-
-
-def _tunnel(namespace: str) -> int:
-    """The end of an interface of a namespace at which its packets can be read and written."""
-    enter(namespace)
-    end = os.open("/dev/net/tun", os.O_RDWR)
-    fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH", INTERFACE.encode(), IFF_TUN | IFF_NO_PI))
-    return end
-
-
-def _carry(source: int, target: int, seconds: float) -> None:
-    """Pass packets on, each after this long."""
-    under_way: deque[tuple[float, bytes]] = deque()
-    while True:
-        while under_way and under_way[0][0] <= time.monotonic():
-            os.write(target, under_way.popleft()[1])
-        wait = max(0.0, under_way[0][0] - time.monotonic()) if under_way else None
-        if select.select([source], [], [], wait)[0]:
-            packet = os.read(source, PACKET)
-            under_way.append((time.monotonic() + seconds, packet))
 
 
 def enter(path: str) -> None:

@@ -14,7 +14,7 @@ from monarch_titan.checkpoints.saved.previous import saved_run
 from monarch_titan.config.loader import load
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.training.checkpoints.rank_layout import RankLayout
-from tests.support import ROOT
+from tests.support import RELEASED_RUNS
 from tests.support.checkpoints import resume_point, save
 from tests.support.runs.released import unpack
 from tests.support.threads.run import ALONE, CHECKPOINTS, WITHOUT_PEERS
@@ -25,7 +25,7 @@ JOBS = [("released_jobs", commit) for commit in ("3c8985f", "f89a996", "84bb2be"
 @pytest.fixture
 def start(tmp_path, monkeypatch):
     def start(*options, job=JOBS[-1], damage=lambda _: None):
-        folder = unpack(ROOT / f"tests/integration/{job[0]}.tar.xz", tmp_path) / job[1]
+        folder = unpack(RELEASED_RUNS[3] / f"{job[0]}.tar.xz", tmp_path) / job[1]
         monkeypatch.chdir(folder)
         damage(folder / "run")
         return folder / "run", resume_point(load("run.toml", "training.steps=16", "dump_folder=run", *options))

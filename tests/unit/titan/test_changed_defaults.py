@@ -28,7 +28,7 @@ from monarch_titan.titan.configuration.changed_defaults import (
     run_defaults,
     with_version,
 )
-from tests.support import ROOT
+from tests.support import RELEASED_RUNS
 from tests.support.checkpoints import previous, seal
 from tests.support.runs.released import unpack
 
@@ -50,7 +50,7 @@ GPU_RECIPE = "llama3_8b_diloco"
 
 def released(commit: str, folder: Path) -> Path:
     archive, job, *_ = RELEASES[commit]
-    return unpack(ROOT / f"tests/integration/{archive}.tar.xz", folder) / job / "run"
+    return unpack(RELEASED_RUNS[3] / f"{archive}.tar.xz", folder) / job / "run"
 
 
 def start(run: Path, *options: str, file: str | Path = "llama3_debug", saves: int = 0):
