@@ -48,7 +48,7 @@ DEMO_READY := $(READY:%=%-demo)
 	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean test-nccl \
 	test-nccl-titan3 test-nccl-titan4 soak-nccl types-titan3 types-titan4 test-skypilot test-next test-pip-lines \
 	test-kernels test-titan3 test-recipes test-recipes-titan3 test-recipes-titan4 environments programs constraints python \
-	soak-histories test-histories test-rest test-quick test-unit
+	soak-histories test-histories
 
 demo: $(DEMO_READY)  ## train 3 small replicas, and kill one process
 	$(BIN)/monarch-titan demo
@@ -70,9 +70,6 @@ test: $(READY)  ## the unit tests and the main real runs, about 8 minutes on 2 c
 test-all:  ## all stages of CI with all their tests, for hours
 	RUNS=$(RUNS) .ci/run
 
-# What test leaves out on TorchTitan 0.3.
-test-rest: test-slow test-kernels test-titan3
-
 test-slow: $(READY)
 	$(PYTEST) $(PARALLEL) -m slow tests/unit
 
@@ -87,14 +84,6 @@ test-kernels: $(READY)
 # The real runs that test leaves out.
 test-titan3: kubernetes-programs
 	$(PYTEST) $(IN_PAIRS) --runs=$(RUNS) -m "not main_path" tests/integration
-
-# Unit tests and one real run, in which a replica dies twice.
-test-quick: $(READY)
-	$(PYTEST) $(PARALLEL) -m "not slow" tests/unit
-	$(PYTEST) tests/integration/test_methods.py -k after_the_last_committed_sample
-
-test-unit: $(READY)
-	$(PYTEST) $(PARALLEL) tests/unit
 
 # The wheel in an empty environment, or another form of the package: make test-installed SOURCE=git+file://localhost$PWD
 test-installed: $(if $(SOURCE),$(READY),wheel)

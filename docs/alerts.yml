@@ -1,4 +1,4 @@
-# Alerting rules for Prometheus over the metrics in reference/watching.md. Times and counts are to be adapted to the job.
+# Alerting rules for Prometheus over the controller's metrics. Times and counts are to be adapted to the job.
 groups:
   - name: monarch_titan
     rules:

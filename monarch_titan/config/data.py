@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 CHANGED_CHATS = (
     "chats: the run resumes at its row. Unlike in version 0.3.0, an answer that the chat template changes in later "
     "turns gets a sequence of its own, reasoning and a system column reach the model, and tool results, unwanted "
-    "answers and padding count in no loss; see docs/upgrading.md"
+    "answers and padding count in no loss; see CHANGELOG.md, Upgrading to 0.4.0"
 )
 
 

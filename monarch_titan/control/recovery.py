@@ -76,7 +76,7 @@ class RecoveryPolicy(Watched, metaclass=OldNames):
 
     outliers: Literal["leave_out", "skip", "report", "off"] | None = None
     """What to do about a replica whose loss, gradients, weights or optimizer are finite but far from its peers' and
-    from the run's baseline. Only ``skip`` drops data. Default: ``leave_out``."""
+    from the run's recent values. Only ``skip`` drops data. Default: ``leave_out``."""
 
     max_spike_steps: int = 100
     """With ``outliers = "skip"``: steps for which windows with a spike are repeated on the next data. If it lasts

@@ -23,7 +23,7 @@ MANY_REPLICAS = f"More than {diloco_cost.CHEAP_REPLICAS} replicas can cost more 
 
 ONLY_TIME = "This is time alone. Long windows also raise the loss (docs/reference/sync_steps.md)"
 
-ROUGH = "A rough figure: published speeds with experts on AMD differ widely (docs/reference/planning.md)"
+ROUGH = "A rough figure: published speeds with experts on AMD differ widely (docs/reference/benchmarks.md)"
 
 BAR_WIDTH = 24
 """Characters of the longest bar."""

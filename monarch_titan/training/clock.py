@@ -127,7 +127,7 @@ class Clock:
         return self.step >= self.last_step
 
     def hide_stops(self) -> None:
-        """Let ``training.user_loop.steps`` keep its value at an interruption, as under torchrun."""
+        """Let ``training.steps`` keep its value at an interruption, as under torchrun."""
         self.hides_stop = True
 
     def end_at(self, step: int, *, interrupted: bool) -> None:

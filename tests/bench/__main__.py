@@ -1,6 +1,6 @@
 """All that the documentation's figures come from, one after the other: ``make bench``, as root.
 
-Takes most of a day. What each prints is a table, and the same is in ``outputs/bench`` as JSON. One that fails does not
+Takes hours. What each prints is a table, and the same is in ``outputs/bench`` as JSON. One that fails does not
 keep the others from running.
 """
 

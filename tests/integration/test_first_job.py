@@ -55,7 +55,7 @@ def wait_for_all(run: TrainingRun, since: float) -> None:
 
 @pytest.mark.ci(3)
 def test_job_is_submitted_heals_stops_exports_and_continues(cluster: Cluster, tmp_path: Path) -> None:
-    dry_run, script, submit, kill, stop = (block for block in PAGES[SLURM_GUIDE] if not block.excused)
+    script, submit, dry_run, kill, stop = (block for block in PAGES[SLURM_GUIDE] if not block.excused)
     write_inputs(tmp_path)
     write_toml(tmp_path, script)
     (tmp_path / "controller.sh").write_text(script.text)

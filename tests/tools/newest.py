@@ -26,7 +26,7 @@ QUICK = (
     ("-m", "not slow", "--numprocesses", "logical", "--dist", "loadfile", "tests/unit"),
     ("tests/integration/test_methods.py", "-k", "after_the_last_committed_sample"),
 )
-"""As in ``make test-quick``."""
+"""The unit tests, and one real run in which a replica dies twice."""
 
 MOST_FAILURES = 30
 """After which a package is known to break the project."""

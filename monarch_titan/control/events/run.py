@@ -22,7 +22,7 @@ class RunStarted(Event):
     min_replicas: int
     ranks_per_replica: int
     steps: int
-    """Target number of inner steps per replica (``training.user_loop.steps``)."""
+    """Target number of inner steps per replica (``training.steps``)."""
     method: str
     """``none``, ``local_sgd`` or ``diloco``."""
     sync_steps: int

@@ -40,7 +40,7 @@ def overrides_to_resume(stored: dict[str, Any], *, saved: int, steps: int, resum
 
 
 def target_step(stored: dict[str, Any]) -> int | None:
-    """Return ``training.user_loop.steps``, if the file has it."""
+    """Return ``training.steps``, if the file has it."""
     return lookup(stored, "training.steps")
 
 

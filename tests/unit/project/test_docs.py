@@ -80,7 +80,7 @@ def test_pages_that_the_code_names_exist():
     files = [path for folder in ("monarch_titan", "configs", "recipes") for path in (ROOT / folder).rglob("*.*")]
     texts = (path.read_text() for path in files if path.suffix in (".py", ".toml", ".yaml"))
     named = {name for text in texts for name in re.findall(r"docs/[\w/]+\.md", text)}
-    assert "docs/upgrading.md" in named
+    assert "docs/reference/sync_steps.md" in named
     assert [name for name in named if not (ROOT / name).exists()] == []
 
 
