@@ -90,7 +90,7 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
 
 def _options_of_step(part: Path | None) -> dict[str, Any]:
     """Return the options that make a configuration read nothing but a step's folder."""
-    options: dict[str, Any] = {}
+    options: dict[str, Any] = {"torchtitan.moe_comm_backend": ""}  # it changes no weight, and may need a library
     if (model := saved_assets(part, MODEL)) is not None:
         options["torchtitan.model"] = str(model)
         options["torchtitan.revision"] = ""

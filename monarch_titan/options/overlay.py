@@ -111,11 +111,21 @@ def is_plain(value: Any) -> bool:
 def _rebuild(make: typing.Callable[..., T], values: dict[str, Any], given: SourcedValue, option: str) -> T:
     try:
         return make(**values)
-    except (ValueError, AssertionError) as error:
-        section = f"{option}: " if option else ""
-        raise ConfigError(
-            f"{section}{message_of(error)}", option=option, where=" and ".join(given.sources())
-        ) from error
+    except (ValueError, AssertionError) as error:  # it does not say which key is wrong, so each is left out in turn
+        message = f"{option}: {message_of(error)}" if option else message_of(error)
+        keys = [key for key in values if _accepts(make, {name: values[name] for name in values.keys() - {key}})]
+        if option and len(keys) == 1:
+            where = " and ".join(given.value[keys[0]].sources())
+            raise ConfigError(message, option=f"{option}.{keys[0]}", where=where) from error
+        raise ConfigError(message, option=option, where=" and ".join(given.sources())) from error
+
+
+def _accepts(make: typing.Callable[..., object], values: dict[str, Any]) -> bool:
+    try:
+        make(**values)
+    except (ValueError, AssertionError, TypeError):
+        return False
+    return True
 
 
 def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:

@@ -148,6 +148,7 @@ def test_replica_is_back_after_whatever_happens_to_its_job(cluster, run_on):
 def test_replica_on_two_nodes_survives_a_rank_of_the_second_and_its_controller(cluster, run_on):
     """The same command finds the same job."""
     wide = ("monarch.num_replicas=1", "monarch.hosts_per_replica=2", "monarch.procs_per_host=1")
+    wide += ("monarch.slurm.srun_arguments=['--nodes=2','--ntasks=2']",)  # as for the one srun of release 0.4.0
     fault = "monarch.faults.schedule=['SIGKILL replica 0 rank 1 at step 12']"
     with run_on(*wide, "training.steps=100000", "checkpoint.interval=5", SLOW, fault) as run:
         run.wait_for_step(0, 20)

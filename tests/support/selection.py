@@ -52,11 +52,16 @@ def pytest_collection_modifyitems(config, items):
 
 def _require_marked_cases(items):
     """Refuse a mark whose case has been renamed, with which its test would leave CI unnoticed."""
-    marks = [(item, mark.kwargs.get("case", "")) for item in items for mark in item.iter_markers("ci")]
+    marks = [(item, _case_of(**mark.kwargs)) for item in items for mark in item.iter_markers("ci")]
     matched = {item.function for item, case in marks if case in item.name}
     for item, case in marks:
         if item.function not in matched:
             raise pytest.UsageError(f"{item.originalname} has no case with {case!r} in its name.")
+
+
+def _case_of(case=""):
+    """Raise TypeError for any other keyword of the mark, with which all cases would enter CI."""
+    return case
 
 
 def _works_on(item, version):

@@ -224,3 +224,10 @@ def test_each_wrong_name_or_type_is_reported_once_with_its_place(mistakes):
     refused = {name for name, status in statuses(found).items() if status == "refused"}
     assert refused == {each.partition("=")[0] for each in mistakes.split()}
     assert [error.count("command line") for error in found.errors] == [1, 1, 1]
+
+
+def test_key_is_named_without_which_torchtitan_accepts_its_section(write):
+    file = write(NEW + "[checkpoint]\nenable = true\ninterval = 4\n")
+    result = validate_options(find(file, ["checkpoint.keep_latest_k=1"]))
+    assert [row.old for row in result.rows if row.status == "refused"] == ["checkpoint.keep_latest_k"]
+    assert result.errors[0].startswith("command line: checkpoint: We need to maintain at least 2")

@@ -18,10 +18,11 @@ from monarch_titan.launch.schedulers.slurm_commands import (
     GPU_ARGUMENT,
     NO_ANSWER,
     OWNS_JOB,
-    agent_step,
+    agent_command,
     device_counts,
-    on_one_node,
+    one_node_flags,
     run,
+    step_flags,
     write_epilog,
 )
 from monarch_titan.options.schedulers import Slurm as Options
@@ -59,7 +60,7 @@ EACH_NODE = """\
 trap : TERM
 steps=()
 for node in $(scontrol show hostnames "$SLURM_JOB_NODELIST"); do
-    {variables} srun --nodelist="$node" ${{SLURM_GPUS:+--gpus=$SLURM_GPUS_ON_NODE}} {arguments} &
+    {variables} srun {flags} --nodelist="$node" ${{SLURM_GPUS:+--gpus=$SLURM_GPUS_ON_NODE}} {agent} &
     steps+=($!)
 done
 code=0
@@ -168,12 +169,13 @@ class Slurm:
         ]
 
     def _script(self, hosts: int, command: Sequence[str], setup: str) -> str:
-        step = agent_step(self._options, command)
+        agent = agent_command(self._options, command)
         if hosts == 1:
-            agents = shlex.join(["exec", "srun", *step])
+            agents = shlex.join(["exec", "srun", *step_flags(self._options), *agent])
         else:
             variables = f"{HOST_INDEX}=${{#steps[@]}} {OWNS_JOB}=1"
-            agents = EACH_NODE.format(variables=variables, arguments=shlex.join([*on_one_node(self._folder), *step]))
+            flags = one_node_flags(self._options, self._folder)
+            agents = EACH_NODE.format(variables=variables, flags=shlex.join(flags), agent=shlex.join(agent))
         return "".join(f"{line}\n" for line in ("#!/bin/bash", setup, agents.rstrip()) if line)
 
     async def pending_reason(self, job: str) -> str:

@@ -39,12 +39,13 @@ class SlurmAllocation(NamedHosts):
 
     def _starter(self, name: str, host: str, index: int, command: Sequence[str]) -> list[str]:
         # SLURM may still count the step of an agent that was lost with its node, so steps overlap.
-        flags = [f"--job-name={name}", f"--nodelist={host}", "--overlap", *slurm_commands.on_one_node(self._folder)]
+        flags = [f"--job-name={name}", f"--nodelist={host}", "--overlap"]
+        flags += slurm_commands.one_node_flags(self._options, self._folder)
         # By itself, a step gets all GPUs of its node only if the job has requested them per node.
         gres = ",".join(f"{kind}:{count}" for kind, count in self._job.resources[host].items())
         if gres and not slurm_commands.GPU_ARGUMENT.search(" ".join(self._options.srun_arguments)):
             flags.append(f"--gres={gres}")
-        return ["srun", *flags, *slurm_commands.agent_step(self._options, command)]
+        return ["srun", *flags, *slurm_commands.agent_command(self._options, command)]
 
     def _environment(self, host: str, index: int) -> dict[str, str]:
         variables = {HOST_INDEX: str(index), HOST_NAME: host}

@@ -63,20 +63,25 @@ def device_counts(entries: Iterable[str]) -> dict[str, int]:
     return counts
 
 
-def agent_step(options: Options, command: Sequence[str]) -> list[str]:
-    """Return the arguments of ``srun`` that run an agent, in its container if it has one."""
+def step_flags(options: Options) -> list[str]:
+    """Return the flags of an ``srun`` that runs an agent."""
     # All ranks of a host are one SLURM task, so it is not pinned.
     # After sbatch --export=NONE, srun would not pass on what the script has exported.
-    flags = ["--cpu-bind=none", "--export=ALL", *options.srun_arguments]
-    return [*flags, *options.prefix, options.python or command[0], *command[1:]]
+    return ["--cpu-bind=none", "--export=ALL", *options.srun_arguments]
 
 
-def on_one_node(folder: Path) -> list[str]:
-    """Return the arguments of ``srun`` for one agent of a job with several. They need ``write_epilog``.
+def one_node_flags(options: Options, folder: Path) -> list[str]:
+    """Return those flags for one agent of a job with several. They need ``write_epilog``.
 
     Agents do not share a step: srun kills the tasks of all nodes if one has rebooted, even with ``--no-kill``.
+    The last value of a flag counts, so the user's numbers of nodes and tasks, which are those of the job, do no harm.
     """
-    return ["--nodes=1", "--ntasks=1", f"--task-epilog={folder / EPILOG}"]
+    return [f"--task-epilog={folder / EPILOG}", *step_flags(options), "--nodes=1", "--ntasks=1"]
+
+
+def agent_command(options: Options, command: Sequence[str]) -> list[str]:
+    """Return the command of an agent, in its container if it has one."""
+    return [*options.prefix, options.python or command[0], *command[1:]]
 
 
 def write_epilog(folder: Path) -> None:

@@ -16,6 +16,7 @@ from monarch_titan.titan.model.routing import has_known_routers
 from monarch_titan.titan.text.tokenizer import is_stock
 
 NO_EXPERTS = "the model has none of TorchTitan's experts"
+NO_EXPERT_PARALLELISM = "it needs a parallelism.expert_parallel_degree above 1"
 OWN_MODEL = "the model was built without it; choose it in the function that builds the model"
 
 
@@ -28,6 +29,8 @@ def unmet_choices(config: TrainerConfig) -> dict[str, str]:
         reasons["attn_backend"] = _lacks(model, "attn_backend", base.attn_backend)
     if base.moe_comm_backend:
         reason = _lacks(model, "moe_comm_backend", base.moe_comm_backend)
+        if reason == OWN_MODEL and installed.titan_options(config).ep == 1:
+            reason = NO_EXPERT_PARALLELISM
         reasons["moe_comm_backend"] = reason if _has(model, MoE.Config) else NO_EXPERTS
     for name, table in base.converters.items():
         if name.endswith("_experts") and table.get(ENABLE, True) and not _has(model, MoE.Config):

@@ -46,7 +46,19 @@ def apply_options(config: Any, given: SourcedValue) -> Any:
         check_converters(tables)
     config = apply(config, _with_model_only(_without_mode(given)))
     config.override.imports = [entry for entry in config.override.imports if not str(entry).startswith(STALE_OVERRIDES)]
+    _ignore_unusable_dispatcher(config)
     return config
+
+
+def _ignore_unusable_dispatcher(config: Any) -> None:
+    """Jobs that name a function, and a backend that needs expert parallelism, have trained without that backend."""
+    from monarch_titan.titan.v3.routers import use_standard_dispatchers
+
+    base = config.torchtitan
+    model = config.model_spec.model
+    is_chosen = base.moe_comm_backend and not (base.flavor or base.model) and hasattr(model, "traverse")
+    if is_chosen and config.parallelism.expert_parallel_degree == 1:
+        use_standard_dispatchers(model)
 
 
 def renamed_rows(base: Any, given: SourcedValue, rows: list[OptionStatus]) -> list[OptionStatus]:

@@ -11,6 +11,7 @@ import torch
 from torch.distributed.tensor import DTensor
 from torchtitan.models.common.config_utils import make_token_dispatcher_config
 from torchtitan.models.common.moe import TokenChoiceTopKRouter
+from torchtitan.models.common.token_dispatcher import LocalTokenDispatcher
 
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan.v3.padding import padding_in
@@ -72,3 +73,10 @@ def use_sigmoid(router: Any) -> None:
 def dispatcher_config(backend: str) -> type:
     """Return the class of configuration for a ``torchtitan.moe_comm_backend``. Raises ValueError."""
     return type(make_token_dispatcher_config(num_experts=1, top_k=1, comm_backend=backend))
+
+
+def use_standard_dispatchers(model: Any) -> None:
+    """Give all experts of a model's configuration the one dispatcher that works without expert parallelism."""
+    for _, dispatcher, parent, key in list(model.traverse(LocalTokenDispatcher.Config)):
+        sizes = {"num_experts": dispatcher.num_experts, "top_k": dispatcher.top_k}
+        setattr(parent, key, make_token_dispatcher_config(comm_backend="standard", **sizes))

@@ -359,10 +359,16 @@ def test_bad_file_is_one_line_with_its_place(write, text, where, message):
     assert str(error.value).startswith(f"{file}{where}: {message}")
 
 
-def test_section_of_two_sources_names_both(write):
+def test_section_of_two_sources_names_the_one_with_the_wrong_key(write):
     file = write(BASE + "[checkpoint]\nkeep_latest_k = 1\n")
-    with pytest.raises(ConfigError, match=f"^{re.escape(str(file))} and command line: checkpoint: "):
+    with pytest.raises(ConfigError, match=f"^{re.escape(str(file))}: checkpoint: "):
         load(file, "checkpoint.interval=3")
+
+
+def test_section_with_a_conflict_between_two_sources_names_both(write):
+    file = write(BASE + "[checkpoint]\ninitial_load_in_hf = true\n")
+    with pytest.raises(ConfigError, match=f"^{re.escape(str(file))} and command line: checkpoint: "):
+        load(file, "checkpoint.initial_load_model_only=false")
 
 
 def test_line_inside_the_second_of_two_items(write):

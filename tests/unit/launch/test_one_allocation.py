@@ -94,7 +94,7 @@ def test_dry_run_has_one_srun_for_each_node_with_its_devices_and_container(in_jo
         *["--gres=gpu:8,nic:2"] * 2,
         "--gres=gpu:8",
     ]
-    assert all(" -v apptainer exec a.sif py -m " in line for line in lines)
+    assert all(" -v --nodes=1 --ntasks=1 " in line and " apptainer exec a.sif py -m " in line for line in lines)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,9 @@ from monarch_titan import titan
 from monarch_titan.config.data import local_sources
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.recipes import available
+from monarch_titan.config.writer import load_for_export, to_toml
 from monarch_titan.errors import ConfigError
+from monarch_titan.estimate.job import measure
 from monarch_titan.options.overlay import paths
 from monarch_titan.options.sections import Base
 from monarch_titan.titan import installed
@@ -153,3 +155,18 @@ def test_start_names_a_kernel_that_the_model_will_not_use(base, option, value, r
 def test_unknown_choice_leaves_the_other_one_alone():
     result = loaded("deepseek_v3_debug", "torchtitan.moe_comm_backend=fast", "torchtitan.attn_backend=varlen")
     assert counts_as_applied(result, "attn_backend") and not counts_as_applied(result, "moe_comm_backend")
+
+
+@pytest.mark.titan3_only
+def test_dispatcher_without_expert_parallelism_gets_a_note_and_stops_no_export(tmp_path):
+    """Release 0.4.0 has ignored it, and has trained."""
+    job = "deepseek_v3_debug", "torchtitan.moe_comm_backend=deepep"
+    result = loaded(*job, "monarch.procs_per_host=1", "parallelism.expert_parallel_degree=1")
+    assert measure(result.config).worst.exchanged > 0
+    assert not counts_as_applied(result, "moe_comm_backend")
+    assert [note for note in result.notes if "moe_comm_backend" in note and "expert_parallel_degree above 1" in note]
+    parallel = loaded(*job, "monarch.procs_per_host=2", "parallelism.expert_parallel_degree=2").config
+    assert titan.unmet_choices(parallel) == {}
+    (tmp_path / "config.toml").write_text(to_toml(parallel))
+    assert "DeepEP" in repr(parallel.model_spec.model)
+    assert "DeepEP" not in repr(load_for_export(tmp_path / "config.toml").model_spec.model)
