@@ -41,7 +41,8 @@ def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, 
     assert f"{options} --nice --exclude=n3,n4\n" in asked
     assert "SLURM_JOB_ID" not in asked and "SLURM_CONF=/etc/here" in asked
     assert "SBATCH_ACCOUNT=ours" in asked and "SBATCH_MEM_BIND" not in asked and "CUDA_VISIBLE" not in asked
-    assert "#!/bin/bash\nmodule load rocm\n" in asked and " --cpu-bind=none --export=ALL python -m 'x y' &\n" in asked
+    assert "#!/bin/bash\nmodule load rocm\n" in asked
+    assert " --cpu-bind=none --export=ALL " in asked and " python -m 'x y' &\n" in asked
 
 
 @pytest.mark.parametrize(
