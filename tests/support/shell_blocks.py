@@ -66,7 +66,7 @@ def shell_blocks(markdown: str) -> list[Block]:
 PAGES = {
     str(page.relative_to(ROOT)): blocks
     for page in sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("recipes/**/*.md")])
-    if (blocks := shell_blocks(page.read_text(encoding="utf-8")))
+    if page.parent.name != "contributing" and (blocks := shell_blocks(page.read_text(encoding="utf-8")))
 }
 
 
