@@ -80,7 +80,7 @@ def peer_trains_on_while_a_returning_replica_compiles(folder, device):
 def pass_before_joining_skips_a_fatal_document(folder, device):
     rows = [json.dumps({"text": text}) for text in ["poison", *(f"document number {each}" for each in range(200))]]
     (folder / "a.jsonl").write_text("\n".join(rows), encoding="utf-8")
-    options = ("dataloader.dataset_path=a.jsonl", "training.steps=4", "monarch.procs_per_host=1", PEER_WAITS)
+    options = ("dataloader.dataset_path=a.jsonl", "training.steps=8", "monarch.procs_per_host=1", PEER_WAITS)
     options += ("monarch.recovery.backoff_seconds=0", "monarch.recovery.max_failures=5")
     with TrainingRun(folder, *options, config=_job(folder, "fragile_tokenizer"), environment=device) as run:
         assert run.finish() == 0, run.terminal()
