@@ -80,7 +80,9 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
     ignored = comments - {"checkpoint", "checkpointer", "monarch"}
     tables = {name: item for name, item in given.value.items() if name not in ignored}
     given = dataclasses.replace(given, value=tables)
-    for option, value in _options_of_step(part).items():
+    options = _options_of_step(part)
+    options["torchtitan.moe_comm_backend"] = ""  # it changes no weight, and may need a library
+    for option, value in options.items():
         given = merge(given, nested(option, with_source(value, given.source)))
     config = load_given(given).config
     if saved_assets(part, TOKENIZER) is not None:
@@ -90,7 +92,7 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
 
 def _options_of_step(part: Path | None) -> dict[str, Any]:
     """Return the options that make a configuration read nothing but a step's folder."""
-    options: dict[str, Any] = {"torchtitan.moe_comm_backend": ""}  # it changes no weight, and may need a library
+    options: dict[str, Any] = {}
     if (model := saved_assets(part, MODEL)) is not None:
         options["torchtitan.model"] = str(model)
         options["torchtitan.revision"] = ""

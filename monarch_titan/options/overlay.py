@@ -111,13 +111,18 @@ def is_plain(value: Any) -> bool:
 def _rebuild(make: typing.Callable[..., T], values: dict[str, Any], given: SourcedValue, option: str) -> T:
     try:
         return make(**values)
-    except (ValueError, AssertionError) as error:  # it does not say which key is wrong, so each is left out in turn
+    except (ValueError, AssertionError) as error:
         message = f"{option}: {message_of(error)}" if option else message_of(error)
-        keys = [key for key in values if _accepts(make, {name: values[name] for name in values.keys() - {key}})]
-        if option and len(keys) == 1:
-            where = " and ".join(given.value[keys[0]].sources())
-            raise ConfigError(message, option=f"{option}.{keys[0]}", where=where) from error
+        if option and (key := _refused_key(make, values)):
+            option = f"{option}.{key}"
+            given = given.value[key]
         raise ConfigError(message, option=option, where=" and ".join(given.sources())) from error
+
+
+def _refused_key(make: typing.Callable[..., object], values: dict[str, Any]) -> str:
+    """Return the only key without which a section accepts its values, or "". Its own error names none."""
+    keys = [key for key in values if _accepts(make, {name: values[name] for name in values.keys() - {key}})]
+    return keys[0] if len(keys) == 1 else ""
 
 
 def _accepts(make: typing.Callable[..., object], values: dict[str, Any]) -> bool:

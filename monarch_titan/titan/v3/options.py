@@ -51,7 +51,7 @@ def apply_options(config: Any, given: SourcedValue) -> Any:
 
 
 def _ignore_unusable_dispatcher(config: Any) -> None:
-    """Jobs that name a function, and a backend that needs expert parallelism, have trained without that backend."""
+    """Without expert parallelism, use the standard dispatcher. Such jobs have trained, so they are not refused."""
     from monarch_titan.titan.v3.routers import use_standard_dispatchers
 
     base = config.torchtitan
