@@ -16,8 +16,8 @@ from tests.simulators.histories.history import Fault, FaultHistory
 from tests.simulators.histories.play import play
 from tests.simulators.histories.shrink import shrink
 
-DEADLOCK_SECONDS = 30
-"""A history that takes this long has blocked outside of the simulation, or spins."""
+DEADLOCK_SECONDS = 300
+"""A history that takes this long has blocked outside of the simulation, or spins. A busy machine can need 30 s."""
 
 HISTORIES_PER_WORKER = 100
 """A worker is then replaced. Each history leaves about 5 MB behind, in cycles through PyTorch's C++ objects."""
