@@ -44,7 +44,11 @@ def test_bad_batch_ends_the_run_and_the_printed_option_skips_it(tmp_path):
         assert run.finish() == 1, run.terminal()
         last_line = run.terminal().splitlines()[-1]
         assert "the data fails each time at batch 12 of shard 1" in last_line
-        assert len(run.events(ReplicaFailed)) <= 8 and run.events(BatchesSkipped) == []
+        failed = [each.replica for each in run.events(ReplicaFailed)]
+        assert failed.index(0) <= 6, "after 4 failures and 2 on other hosts, replica 1 waits for its peer to try"
+        # The peer's first failure restarts both, so replica 1 may reach the batch again before the second.
+        assert failed.count(0) == 2 and failed[-1] == 0
+        assert run.events(BatchesSkipped) == []
     skip, saved = re.search(r"'(monarch.skip_data=\[(\d+),\d+\])'", last_line).groups()
     with TrainingRun(tmp_path, *options, skip, f"training.steps={int(saved) + 20}") as run:
         failures = len(run.events(ReplicaFailed))
