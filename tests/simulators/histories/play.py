@@ -19,6 +19,7 @@ import numpy
 
 from monarch_titan.config.loader import load
 from monarch_titan.control.copies import StateFault
+from monarch_titan.control.decision import Blame
 from monarch_titan.control.events import CheckpointSaved, CodeWarning, OuterStep, Quorum, ReplicasDiffer, SourceUsed
 from monarch_titan.control.reports import AtStep
 from monarch_titan.errors import RunFailed
@@ -41,6 +42,9 @@ STUCK_SECONDS = 1500
 """A run must get ahead within this time of its last fault. No fault lasts half as long."""
 
 SLOW_FACTOR = 3
+
+DEATHS_AT_A_BATCH = 3
+"""So many look like bad data, also if faults have caused them. The user then repeats the command."""
 
 SILENT_FAULTS = {"freeze", "kill_controller", "lose_host", "preempt", "cut_link", "break_sum"}
 """After these, a trainer may give up on a peer before the controller has told it why."""
@@ -144,6 +148,10 @@ class _Run(Watcher):
             self._strike = Strikes(cluster)
             self._kinds = Counter()
             self._finished = []
+            self._last_batches = {}
+            """The process of a replica -> the shard and the batch of its last forward pass."""
+            self._deaths = Counter()
+            """A shard and a batch -> the processes that have ended with it as their last."""
             self._outer_steps = {}
             """The process of a replica -> the last outer step that it has taken."""
             self._committed_step = plan.checkpoint.step
@@ -168,7 +176,7 @@ class _Run(Watcher):
         if error is not None:
             if not isinstance(error, RunFailed):
                 self._note_broken("error in the controller", "".join(traceback.format_exception(error)))
-            elif not (self._may_fail() or self._has_blocked_shard()):
+            elif not (self._may_fail() or self._has_blocked_shard() or self._looks_like_bad_data()):
                 self._note_broken("run failed", error)
             return False
         if not self._finished or self._result.broken:
@@ -185,6 +193,14 @@ class _Run(Watcher):
         if verdict is None or not str(self._cluster.error).startswith("all steps are trained"):
             return False
         return sum(self._begun[verdict.failure.shard, batch] for batch in verdict.failure.batches) > 1
+
+    def _looks_like_bad_data(self):
+        """Return whether the run has blamed a batch at which a crash loop has killed its replica again and again."""
+        verdict = self._cluster.controller.verdict
+        if verdict is None or verdict.blame is not Blame.DATA:
+            return False
+        deaths = sum(self._deaths[verdict.failure.shard, batch] for batch in verdict.failure.batches)
+        return deaths >= DEATHS_AT_A_BATCH
 
     def _may_fail(self):
         """Return whether "When all replicas fail" in docs/reference/failures.md allows the run to fail now."""
@@ -210,6 +226,7 @@ class _Run(Watcher):
         number = self._oracle.note_pass(read(replica.trainer), shard, batch)
         self._trace(f"    pass {number}: replica {replica.number} step {replica.step} shard {shard} batch {batch}")
         self._furthest = max(self._furthest, replica.step)
+        self._last_batches[replica] = shard, batch
         self.at_moment("forward", replica, (shard, batch))
         factor = SLOW_FACTOR if scheduler.now < replica.hosts.slow_until else 1
         scheduler.sleep(factor * self._history.timing.step * scheduler.random.uniform(0.98, 1.02))
@@ -278,6 +295,8 @@ class _Run(Watcher):
     def on_end(self, replica, cause):
         if self._cluster.is_over or replica in self._finished or replica.number is None:
             return
+        if replica in self._last_batches:
+            self._deaths[self._last_batches.pop(replica)] += 1
         others = [each for each in self._cluster.running() if each is not replica]
         if replica.has_state and not any(each.has_state for each in others):
             self._losses += 1

@@ -384,6 +384,23 @@ def test_replica_that_resumes_without_its_shard_loses_no_batch():
     assert holds(history).outcome == "data"
 
 
+def crash_loop(kills):
+    """Each process dies at the same batch, before its request for a quorum is reported. Spares give it other hosts."""
+    faults = [Fault("kill", 6, at="quorum", of=1) for _ in range(kills)]
+    return FaultHistory(options=PAIR | {"monarch.spares": 1}, faults=faults)
+
+
+def test_three_kills_at_one_batch_are_blamed_on_the_data_and_the_next_start_trains_it():
+    result = holds(crash_loop(3))
+    assert [each.blame for each in result.of(ReplicaFailed)] == ["", "", "data"]
+
+
+def test_oracle_notices_a_run_that_blames_the_data_after_two_kills(monkeypatch):
+    holds(crash_loop(2))
+    monkeypatch.setattr("monarch_titan.control.decision.REPEATS", 1)
+    assert "the data fails each time" in play(crash_loop(2)).broken["run failed"]
+
+
 def test_planted_outage_finds_a_run_that_ends_needlessly(monkeypatch):
     monkeypatch.setattr("monarch_titan.control.decision._is_excused", lambda *_: False)
     plant = Plant("storage", 15, at=("launched", "forward"), seconds=1800)
