@@ -387,7 +387,7 @@ def test_replica_that_resumes_without_its_shard_loses_no_batch():
 def crash_loop(kills):
     """Each process dies at the same batch, before its request for a quorum is reported. Spares give it other hosts."""
     faults = [Fault("kill", 6, at="quorum", of=1) for _ in range(kills)]
-    return FaultHistory(options=PAIR | {"monarch.spares": 1}, faults=faults)
+    return FaultHistory(options=PAIR | {"monarch.spares": 1, "torchtitan.config": "plain_job"}, faults=faults)
 
 
 def test_three_kills_at_one_batch_are_blamed_on_the_data_and_the_next_start_trains_it():
