@@ -45,9 +45,9 @@ def test_bad_batch_ends_the_run_and_the_printed_option_skips_it(tmp_path):
         last_line = run.terminal().splitlines()[-1]
         assert "the data fails each time at batch 12 of shard 1" in last_line
         failed = [each.replica for each in run.events(ReplicaFailed)]
-        assert failed.index(0) <= 6, "after 4 failures and 2 on other hosts, replica 1 waits for its peer to try"
+        assert failed.index(0) <= 6, "replica 1 then waits for its peer to try the batch"
         # The peer's first failure restarts both, so replica 1 may reach the batch again before the second.
-        assert failed.count(0) == 2 and failed[-1] == 0
+        assert failed.count(0) == 2 and failed[-1] == 0 and len(failed) <= 9
         assert run.events(BatchesSkipped) == []
     skip, saved = re.search(r"'(monarch.skip_data=\[(\d+),\d+\])'", last_line).groups()
     with TrainingRun(tmp_path, *options, skip, f"training.steps={int(saved) + 20}") as run:

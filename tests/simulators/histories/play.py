@@ -29,6 +29,7 @@ from monarch_titan.training.sync.comparison import StateDamaged
 from monarch_titan.training.sync.quorum import StateIsWrong
 from tests.simulators.histories import seams, tally
 from tests.simulators.histories.cluster import Cluster, Watcher
+from tests.simulators.histories.deaths import Deaths
 from tests.simulators.histories.faults import Strikes, Triggers
 from tests.simulators.histories.history import OPTIONS
 from tests.simulators.histories.oracle import Oracle
@@ -42,9 +43,6 @@ STUCK_SECONDS = 1500
 """A run must get ahead within this time of its last fault. No fault lasts half as long."""
 
 SLOW_FACTOR = 3
-
-DEATHS_AT_A_BATCH = 3
-"""So many look like bad data, also if faults have caused them. The user then repeats the command."""
 
 SILENT_FAULTS = {"freeze", "kill_controller", "lose_host", "preempt", "cut_link", "break_sum"}
 """After these, a trainer may give up on a peer before the controller has told it why."""
@@ -148,10 +146,7 @@ class _Run(Watcher):
             self._strike = Strikes(cluster)
             self._kinds = Counter()
             self._finished = []
-            self._last_batches = {}
-            """The process of a replica -> the shard and the batch of its last forward pass."""
-            self._deaths = Counter()
-            """A shard and a batch -> the processes that have ended with it as their last."""
+            self._deaths = Deaths(self._history.timing.report, is_local=self._history.is_local)
             self._outer_steps = {}
             """The process of a replica -> the last outer step that it has taken."""
             self._committed_step = plan.checkpoint.step
@@ -195,12 +190,11 @@ class _Run(Watcher):
         return sum(self._begun[verdict.failure.shard, batch] for batch in verdict.failure.batches) > 1
 
     def _looks_like_bad_data(self):
-        """Return whether the run has blamed a batch at which a crash loop has killed its replica again and again."""
+        """Return whether the run has blamed a batch that a crash loop has followed. The user repeats the command."""
         verdict = self._cluster.controller.verdict
         if verdict is None or verdict.blame is not Blame.DATA:
             return False
-        deaths = sum(self._deaths[verdict.failure.shard, batch] for batch in verdict.failure.batches)
-        return deaths >= DEATHS_AT_A_BATCH
+        return any(self._deaths.follow(verdict.failure.shard, batch) for batch in verdict.failure.batches)
 
     def _may_fail(self):
         """Return whether "When all replicas fail" in docs/reference/failures.md allows the run to fail now."""
@@ -226,7 +220,6 @@ class _Run(Watcher):
         number = self._oracle.note_pass(read(replica.trainer), shard, batch)
         self._trace(f"    pass {number}: replica {replica.number} step {replica.step} shard {shard} batch {batch}")
         self._furthest = max(self._furthest, replica.step)
-        self._last_batches[replica] = shard, batch
         self.at_moment("forward", replica, (shard, batch))
         factor = SLOW_FACTOR if scheduler.now < replica.hosts.slow_until else 1
         scheduler.sleep(factor * self._history.timing.step * scheduler.random.uniform(0.98, 1.02))
@@ -257,6 +250,7 @@ class _Run(Watcher):
             values = ((each.name, getattr(message, each.name)) for each in dataclasses.fields(message))
             shown = (f"{key}={value}" for key, value in values if key not in UNTRACED_FIELDS)
             self._trace(f"{name} {' '.join(shown)}")
+        self._deaths.note_sent(replica, message, self._scheduler.now)
         match message:
             case AtStep():
                 self._begun.update((message.shard, batch) for batch in message.batches)
@@ -295,8 +289,7 @@ class _Run(Watcher):
     def on_end(self, replica, cause):
         if self._cluster.is_over or replica in self._finished or replica.number is None:
             return
-        if replica in self._last_batches:
-            self._deaths[self._last_batches.pop(replica)] += 1
+        self._deaths.note_end(replica, self._scheduler.now)
         others = [each for each in self._cluster.running() if each is not replica]
         if replica.has_state and not any(each.has_state for each in others):
             self._losses += 1

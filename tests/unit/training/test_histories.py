@@ -384,10 +384,11 @@ def test_replica_that_resumes_without_its_shard_loses_no_batch():
     assert holds(history).outcome == "data"
 
 
-def crash_loop(kills):
+def crash_loop(kills, *, is_local=False):
     """Each process dies at the same batch, before its request for a quorum is reported. Spares give it other hosts."""
     faults = [Fault("kill", 6, at="quorum", of=1) for _ in range(kills)]
-    return FaultHistory(options=PAIR | {"monarch.spares": 1, "torchtitan.config": "plain_job"}, faults=faults)
+    options = PAIR | {"monarch.spares": 1, "torchtitan.config": "plain_job"}
+    return FaultHistory(options=options, faults=faults, is_local=is_local)
 
 
 def test_three_kills_at_one_batch_are_blamed_on_the_data_and_the_next_start_trains_it():
@@ -395,10 +396,15 @@ def test_three_kills_at_one_batch_are_blamed_on_the_data_and_the_next_start_trai
     assert [each.blame for each in result.of(ReplicaFailed)] == ["", "", "data"]
 
 
-def test_oracle_notices_a_run_that_blames_the_data_after_two_kills(monkeypatch):
-    holds(crash_loop(2))
-    monkeypatch.setattr("monarch_titan.control.decision.REPEATS", 1)
-    assert "the data fails each time" in play(crash_loop(2)).broken["run failed"]
+@pytest.mark.parametrize(
+    ("history", "name", "mistake"),
+    [(crash_loop(2), "REPEATS", 1), (crash_loop(3, is_local=True), "Incident.is_elsewhere_than", lambda *_: True)],
+    ids=["two kills", "one host"],
+)
+def test_oracle_notices_a_run_that_blames_the_data_too_early(monkeypatch, history, name, mistake):
+    holds(history)
+    monkeypatch.setattr(f"monarch_titan.control.decision.{name}", mistake)
+    assert "the data fails each time" in play(history).broken["run failed"]
 
 
 def test_planted_outage_finds_a_run_that_ends_needlessly(monkeypatch):
