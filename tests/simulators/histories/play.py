@@ -171,7 +171,7 @@ class _Run(Watcher):
         if error is not None:
             if not isinstance(error, RunFailed):
                 self._note_broken("error in the controller", "".join(traceback.format_exception(error)))
-            elif not (self._may_fail() or self._has_blocked_shard() or self._looks_like_bad_data()):
+            elif not (self._may_fail() or self._has_blocked_shard() or self._has_repeated_deaths()):
                 self._note_broken("run failed", error)
             return False
         if not self._finished or self._result.broken:
@@ -189,12 +189,14 @@ class _Run(Watcher):
             return False
         return sum(self._begun[verdict.failure.shard, batch] for batch in verdict.failure.batches) > 1
 
-    def _looks_like_bad_data(self):
-        """Return whether the run has blamed a batch that a crash loop has followed. The user repeats the command."""
-        verdict = self._cluster.controller.verdict
-        if verdict is None or verdict.blame is not Blame.DATA:
+    def _has_repeated_deaths(self):
+        """Return whether the faults have done what the blamed data or code would do. The user repeats the command."""
+        if (verdict := self._cluster.controller.verdict) is None:
             return False
-        return any(self._deaths.follow(verdict.failure.shard, batch) for batch in verdict.failure.batches)
+        failure = verdict.failure
+        if verdict.blame is Blame.DATA:
+            return any(self._deaths.follow(failure.shard, batch) for batch in failure.batches)
+        return verdict.blame is Blame.CODE and self._deaths.return_at(failure.step)
 
     def _may_fail(self):
         """Return whether "When all replicas fail" in docs/reference/failures.md allows the run to fail now."""

@@ -413,6 +413,14 @@ def test_planted_outage_finds_a_run_that_ends_needlessly(monkeypatch):
     assert "needless end" in play(FaultHistory(options=PLANTED | PAIR, plant=plant, timing=QUICK_START)).broken
 
 
+def test_two_kills_at_one_step_are_blamed_on_the_code_and_the_next_start_trains_it():
+    single = {"monarch.num_replicas": 1, "fault_tolerance.enable": False}
+    options = single | NO_COPIES | {"training.steps": 60, "checkpoint.interval": 30}
+    faults = [Fault("kill", 55, after=0.1), Fault("kill", 55, skip=24, after=0.1)]
+    result = holds(FaultHistory(options=options, faults=faults))
+    assert [each.blame for each in result.of(ReplicaFailed)] == ["", "code"]
+
+
 def test_failures_at_the_last_step_are_not_blamed_on_the_code_once_it_is_saved():
     history = FaultHistory(
         options={"monarch.num_replicas": 2, "fault_tolerance.semi_sync_method": "none", "training.steps": 18},
