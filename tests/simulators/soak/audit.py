@@ -88,7 +88,9 @@ class Audit(mt.Callback):
             local(dice.choice([parameter, optimizer.state[parameter]["exp_avg_sq"]]))[0] = WRONG
 
     def damage_sum(self, buffer):
-        """By chance, spoil a value of the sum that this rank has received."""
+        """By chance, spoil a value of the sum that this rank has received, and has not measured yet."""
         self._strikes += 1
         if random.Random(f"{self.trainer.context.ids()} {self._strikes}").random() < self._damage:
+            if buffer.buckets:
+                buffer._bucket_sums[0]()  # waits for it
             [*buffer.buckets, buffer.values][0][:1] = WRONG**2

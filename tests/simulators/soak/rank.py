@@ -161,14 +161,13 @@ class Rank:
         before(Memory, "allocate", at(Moment.COPY))
         before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
         before(Exchange, "sum", at(Moment.EXCHANGE))
-        before(SumBuffer, "_is_right", self._damage_sum)
+        # The buffer measures buckets when they arrive, and its own values in its check.
+        before(SumBuffer, "sum", lambda buffer, *_, **__: buffer.buckets and self._audit.damage_sum(buffer))
+        before(SumBuffer, "_is_right", lambda buffer: buffer.buckets or self._audit.damage_sum(buffer))
         before(Overlap, "_is_due", lambda overlap, index: self._in_backward(index))
         before(SharedData, "report_position", lambda *_: self._commit())
         for owner, name in ((files.Shares, "_write_share"), (files.Shares, "_link"), (RankManifest, "write")):
             before(owner, name, lambda *_: self._at(Moment.SAVE, (Kind.DISK_ERROR, Kind.SLOW_DISK)))
-
-    def _damage_sum(self, buffer):
-        self._audit.damage_sum(buffer)
 
     def _in_backward(self, buckets_sent):
         if buckets_sent > self._buckets_sent:
