@@ -57,12 +57,12 @@ class Deaths:
             self._repeated_steps.add(place.step)
         self._unpassed.add((replica.number, place.step))
 
-    def follow(self, shard, batch):
+    def repeat_at_batch(self, shard, batch):
         """Return whether a death at a batch has repeated on other hosts."""
         hosts = self._hosts[shard, batch]
         return any(sum(later != host for later in hosts[index:]) >= REPEATS for index, host in enumerate(hosts))
 
-    def return_at(self, step):
+    def repeat_at_step(self, step):
         """Return whether a replica has died at a step again, after it has trained earlier steps again."""
         return step in self._repeated_steps
 

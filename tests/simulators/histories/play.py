@@ -195,8 +195,8 @@ class _Run(Watcher):
             return False
         failure = verdict.failure
         if verdict.blame is Blame.DATA:
-            return any(self._deaths.follow(failure.shard, batch) for batch in failure.batches)
-        return verdict.blame is Blame.CODE and self._deaths.return_at(failure.step)
+            return any(self._deaths.repeat_at_batch(failure.shard, batch) for batch in failure.batches)
+        return verdict.blame is Blame.CODE and self._deaths.repeat_at_step(failure.step)
 
     def _may_fail(self):
         """Return whether "When all replicas fail" in docs/reference/failures.md allows the run to fail now."""
