@@ -421,6 +421,13 @@ def test_two_kills_at_one_step_are_blamed_on_the_code_and_the_next_start_trains_
     assert [each.blame for each in result.of(ReplicaFailed)] == ["", "code"]
 
 
+def test_oracle_accepts_that_the_code_is_blamed_for_two_kills_at_the_last_step():
+    """The second comes before the save is reported. The run has got ahead in between, so nothing else excuses it."""
+    result = play(draw(700246))
+    assert result.broken == {}
+    assert "code" in [each.blame for each in result.of(ReplicaFailed)]
+
+
 def test_failures_at_the_last_step_are_not_blamed_on_the_code_once_it_is_saved():
     history = FaultHistory(
         options={"monarch.num_replicas": 2, "fault_tolerance.semi_sync_method": "none", "training.steps": 18},
