@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -30,6 +31,9 @@ from tests.support.runs.harness import TrainingRun
 
 VARIABLE = "MONARCH_TEST_VARIABLE"
 """A site sets it to ``set`` on its hosts, in the way that its page names."""
+
+TCP_LISTEN = "0A"
+"""The state of a listening socket in /proc/net/tcp."""
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -67,8 +71,23 @@ async def _shell(command: str, **variables: str) -> str:
     return await asyncio.to_thread(subprocess.check_output, command, **options)
 
 
-def _check_host(agent: psutil.Process, log: Path) -> None:
+async def _started_worker(agent: psutil.Process) -> psutil.Process:
+    """Wait until an agent's worker listens. Until then the host has no trainers, and need not outlast SIGTERM."""
     (worker,) = (each for each in agent.children() if "monarch_titan.host.monarch_worker" in each.cmdline())
+    async with asyncio.timeout(120):
+        while not _listens(worker):
+            await asyncio.sleep(0.1)
+    return worker
+
+
+def _listens(worker: psutil.Process) -> bool:
+    """Return whether the worker's port is open in its network namespace, which psutil does not see."""
+    port = int(worker.cmdline()[-1].rpartition(":")[2])
+    sockets = "".join(table.read_text() for table in Path(f"/proc/{worker.pid}/net").glob("tcp*"))
+    return re.search(rf":{port:04X} \w+:0000 {TCP_LISTEN} ", sockets) is not None
+
+
+def _check_host(worker: psutil.Process, log: Path) -> None:
     assert os.path.samefile(f"/proc/{worker.pid}/cwd", "."), "the working directory"
     assert worker.environ().get(VARIABLE) == "set", "the environment"
     assert all(log.samefile(f"/proc/{worker.pid}/fd/{number}") for number in (1, 2)), "the log"
@@ -117,7 +136,7 @@ async def _control(site: Site, folder: Path) -> None:
         agents = agents_of(folder)
         assert len(agents) == site.hosts
         for agent in agents:
-            _check_host(agent, folder / "hosts/replica0.log")
+            _check_host(await _started_worker(agent), folder / "hosts/replica0.log")
         await _check_sigterm(site, hosts, lent[0].number, agents[-1])
         await hosts.release()
         await _check_nothing_left(site, folder)
