@@ -6,14 +6,17 @@ from dataclasses import dataclass, field
 from monarch_titan.control.events import CheckpointSaved
 from monarch_titan.control.reports import AtStep, QuorumRequested
 
+# The numbers of "Who is to blame" in docs/reference/failures.md.
 REPEATS = 2
-"""Deaths on other hosts after which docs/reference/failures.md blames the data."""
+LONG_REPLAY = 20
 
 
 @dataclass
 class _Place:
     """Where a process is."""
 
+    replica: int
+    host: object
     first_step: int
     step: int = 0
     samples: list = field(default_factory=list)
@@ -34,11 +37,12 @@ class Deaths:
         self._under_way = deque()
         self._places = {}
         self._ended = set()
-        self._hosts = defaultdict(list)
-        """A shard and a batch -> the host of each death there."""
-        self._unpassed = set()
-        """The replica and the step of each death whose step no replica has got past since."""
-        self._repeated_steps = set()
+        self._last = {}
+        """A replica's number -> the place of its last death, or None if that was before its first step."""
+        self._at_sample = defaultdict(list)
+        """A shard and a batch -> the deaths there since it was last trained."""
+        self._at_step = defaultdict(list)
+        """A step -> the deaths there since a replica has last got past it."""
 
     def note_sent(self, replica, message, now):
         self._under_way.append((now + self._report_seconds, replica, message))
@@ -49,34 +53,48 @@ class Deaths:
             if sender not in self._ended:
                 self._receive(sender, message)
         self._ended.add(replica)
-        if (place := self._places.pop(replica, None)) is None:
+        place = self._last[replica.number] = self._places.pop(replica, None)
+        if place is None:
             return
+        self._at_step[place.step].append(place)
         for sample in place.samples:
-            self._hosts[sample].append(replica.number if self._is_local else replica.hosts.host.name)
-        if (replica.number, place.step) in self._unpassed and place.first_step < place.step:
-            self._repeated_steps.add(place.step)
-        self._unpassed.add((replica.number, place.step))
+            self._at_sample[sample].append(place)
 
-    def repeat_at_batch(self, shard, batch):
-        """Return whether a death at a batch has repeated on other hosts."""
-        hosts = self._hosts[shard, batch]
-        return any(sum(later != host for later in hosts[index:]) >= REPEATS for index, host in enumerate(hosts))
+    def repeat_at_batch(self, number):
+        """Return whether deaths have followed the batch of this replica's last death to other hosts."""
+        last = self._last.get(number)
+        at_samples = [self._at_sample[sample] for sample in last.samples] if last else []
+        return any(sum(later.host != each[0].host for later in each[1:]) >= REPEATS for each in at_samples)
 
-    def repeat_at_step(self, step):
-        """Return whether a replica has died at a step again, after it has trained earlier steps again."""
-        return step in self._repeated_steps
+    def repeat_at_step(self, number):
+        """Return whether a replica has died again at the step of this one's last death, after enough replayed steps."""
+        last = self._last.get(number)
+        replays = defaultdict(list)
+        for death in self._at_step[last.step] if last else []:
+            replays[death.replica].append(death.step - death.first_step)
+        repeats = [each[1:] for each in replays.values()]
+        return any(max(each, default=0) >= LONG_REPLAY or sum(map(bool, each)) >= REPEATS for each in repeats)
 
     def _receive(self, sender, message):
         match message:
             case AtStep():
-                place = self._places.setdefault(sender, _Place(first_step=message.step))
+                host = sender.number if self._is_local else sender.hosts.host.name
+                place = self._places.setdefault(sender, _Place(sender.number, host, first_step=message.step))
                 place.step = message.step
                 place.samples = [(message.shard, batch) for batch in message.batches]
-                self._note_passed(message.step - 1)
+                self._forget_steps(message.step - 1)
+                self._forget_batches(message.shard, message.batches.start - 1)
             case QuorumRequested() if sender in self._places:
                 self._places[sender].samples = []
             case CheckpointSaved():
-                self._note_passed(message.step)
+                self._forget_steps(message.step)
 
-    def _note_passed(self, passed):
-        self._unpassed = {(replica, step) for replica, step in self._unpassed if step > passed}
+    def _forget_steps(self, passed):
+        for step, deaths in self._at_step.items():
+            if step <= passed:
+                deaths.clear()
+
+    def _forget_batches(self, shard, trained):
+        for (its_shard, batch), deaths in self._at_sample.items():
+            if its_shard == shard and batch <= trained:
+                deaths.clear()

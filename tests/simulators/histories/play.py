@@ -20,7 +20,15 @@ import numpy
 from monarch_titan.config.loader import load
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.decision import Blame
-from monarch_titan.control.events import CheckpointSaved, CodeWarning, OuterStep, Quorum, ReplicasDiffer, SourceUsed
+from monarch_titan.control.events import (
+    CheckpointSaved,
+    CodeWarning,
+    OuterStep,
+    Quorum,
+    ReplicaFailed,
+    ReplicasDiffer,
+    SourceUsed,
+)
 from monarch_titan.control.reports import AtStep
 from monarch_titan.errors import RunFailed
 from monarch_titan.prepare import prepare
@@ -147,6 +155,8 @@ class _Run(Watcher):
             self._kinds = Counter()
             self._finished = []
             self._deaths = Deaths(self._history.timing.report, is_local=self._history.is_local)
+            self._has_repeated_deaths = False
+            """Whether the faults have done what the blamed data or code would do. The user repeats the command."""
             self._outer_steps = {}
             """The process of a replica -> the last outer step that it has taken."""
             self._committed_step = plan.checkpoint.step
@@ -171,7 +181,7 @@ class _Run(Watcher):
         if error is not None:
             if not isinstance(error, RunFailed):
                 self._note_broken("error in the controller", "".join(traceback.format_exception(error)))
-            elif not (self._may_fail() or self._has_blocked_shard() or self._has_repeated_deaths()):
+            elif not (self._may_fail() or self._has_blocked_shard() or self._has_repeated_deaths):
                 self._note_broken("run failed", error)
             return False
         if not self._finished or self._result.broken:
@@ -188,15 +198,6 @@ class _Run(Watcher):
         if verdict is None or not str(self._cluster.error).startswith("all steps are trained"):
             return False
         return sum(self._begun[verdict.failure.shard, batch] for batch in verdict.failure.batches) > 1
-
-    def _has_repeated_deaths(self):
-        """Return whether the faults have done what the blamed data or code would do. The user repeats the command."""
-        if (verdict := self._cluster.controller.verdict) is None:
-            return False
-        failure = verdict.failure
-        if verdict.blame is Blame.DATA:
-            return any(self._deaths.repeat_at_batch(failure.shard, batch) for batch in failure.batches)
-        return verdict.blame is Blame.CODE and self._deaths.repeat_at_step(failure.step)
 
     def _may_fail(self):
         """Return whether "When all replicas fail" in docs/reference/failures.md allows the run to fail now."""
@@ -245,6 +246,9 @@ class _Run(Watcher):
 
     def on_logged(self, event):
         self._result.events.append(event)
+        if isinstance(event, ReplicaFailed) and self._cluster.controller.verdict is None:
+            repeats = {Blame.DATA.value: self._deaths.repeat_at_batch, Blame.CODE.value: self._deaths.repeat_at_step}
+            self._has_repeated_deaths = event.blame in repeats and repeats[event.blame](event.replica)
 
     def on_message(self, message, replica):
         name = type(message).__name__

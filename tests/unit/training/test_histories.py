@@ -421,6 +421,15 @@ def test_two_kills_at_one_step_are_blamed_on_the_code_and_the_next_start_trains_
     assert [each.blame for each in result.of(ReplicaFailed)] == ["", "code"]
 
 
+def test_oracle_notices_a_run_that_blames_the_code_after_a_short_replay(monkeypatch):
+    options = SHORT | NO_COPIES | {"monarch.num_replicas": 1, "fault_tolerance.enable": True, "training.steps": 8}
+    faults = [Fault("kill", 8, after=0.1), Fault("kill", 8, at="CheckpointSaved")]
+    history = FaultHistory(options=options, faults=faults, timing=Timing(start=3.0))
+    holds(history)
+    monkeypatch.setattr("monarch_titan.control.decision.LONG_REPLAY", 1)
+    assert "the code fails each time" in play(history).broken["run failed"]
+
+
 def test_oracle_accepts_that_the_code_is_blamed_for_two_kills_at_the_last_step():
     """The second comes before the save is reported. The run has got ahead in between, so nothing else excuses it."""
     result = play(draw(700246))
