@@ -11,11 +11,22 @@ from tests.support import ROOT
 pytestmark = pytest.mark.integration
 
 
+def soak(first, count):
+    """Return the output of these seeds, which have to keep all promises."""
+    command = [sys.executable, "-m", "tests.simulators.soak", f"--first={first}", f"--count={count}", "--parallel=2"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=880, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr[-2000:]
+    return done.stdout
+
+
 @pytest.mark.timeout(900)
 @pytest.mark.ci(3)
 def test_random_failures_break_no_promise():
-    command = [sys.executable, "-m", "tests.simulators.soak", "--first", "4", "--count", "2", "--parallel", "2"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=880, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr[-2000:]
-    assert int(re.search(r"2 schedules, (\d+) failures", done.stdout)[1]) >= 20, done.stdout
-    assert "windows of slow replicas" in done.stdout
+    output = soak(4, 2)
+    assert int(re.search(r"2 schedules, (\d+) failures", output)[1]) >= 20, output
+    assert "windows of slow replicas" in output
+
+
+@pytest.mark.timeout(900)
+def test_damage_to_a_bucket_is_found_as_a_wrong_sum():
+    assert "wrong sums" in soak(700012, 1)

@@ -161,7 +161,7 @@ class Rank:
         before(Memory, "allocate", at(Moment.COPY))
         before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
         before(Exchange, "sum", at(Moment.EXCHANGE))
-        # The buffer measures buckets when they arrive, and its own values in its check.
+        # The buffer measures buckets at the start of its sum, and its own values in its check.
         before(SumBuffer, "sum", lambda buffer, *_, **__: buffer.buckets and self._audit.damage_sum(buffer))
         before(SumBuffer, "_is_right", lambda buffer: buffer.buckets or self._audit.damage_sum(buffer))
         before(Overlap, "_is_due", lambda overlap, index: self._in_backward(index))
