@@ -23,6 +23,11 @@ class _Place:
     """Those that are in training, as a shard and a batch."""
 
 
+def _prove_the_code(replays):
+    """Return whether repeats at a step blame the code, given the number of steps that each has trained again."""
+    return any(steps >= LONG_REPLAY for steps in replays) or sum(steps > 0 for steps in replays) >= REPEATS
+
+
 class Deaths:
     """Places each death by the reports of that process that have reached the controller.
 
@@ -37,7 +42,7 @@ class Deaths:
         self._under_way = deque()
         self._places = {}
         self._ended = set()
-        self._last = {}
+        self._last_deaths = {}
         """A replica's number -> the place of its last death, or None if that was before its first step."""
         self._at_sample = defaultdict(list)
         """A shard and a batch -> the deaths there since it was last trained."""
@@ -53,27 +58,26 @@ class Deaths:
             if sender not in self._ended:
                 self._receive(sender, message)
         self._ended.add(replica)
-        place = self._last[replica.number] = self._places.pop(replica, None)
+        place = self._last_deaths[replica.number] = self._places.pop(replica, None)
         if place is None:
             return
         self._at_step[place.step].append(place)
         for sample in place.samples:
             self._at_sample[sample].append(place)
 
-    def repeat_at_batch(self, number):
+    def repeat_at_batch(self, replica_number):
         """Return whether deaths have followed the batch of this replica's last death to other hosts."""
-        last = self._last.get(number)
+        last = self._last_deaths.get(replica_number)
         at_samples = [self._at_sample[sample] for sample in last.samples] if last else []
         return any(sum(later.host != each[0].host for later in each[1:]) >= REPEATS for each in at_samples)
 
-    def repeat_at_step(self, number):
+    def repeat_at_step(self, replica_number):
         """Return whether a replica has died again at the step of this one's last death, after enough replayed steps."""
-        last = self._last.get(number)
+        last = self._last_deaths.get(replica_number)
         replays = defaultdict(list)
         for death in self._at_step[last.step] if last else []:
             replays[death.replica].append(death.step - death.first_step)
-        repeats = [each[1:] for each in replays.values()]
-        return any(max(each, default=0) >= LONG_REPLAY or sum(map(bool, each)) >= REPEATS for each in repeats)
+        return any(_prove_the_code(each[1:]) for each in replays.values())
 
     def _receive(self, sender, message):
         match message:
