@@ -38,6 +38,7 @@ from monarch_titan.commands.arguments import (
     reexec_in_utf8,
     write_new,
 )
+from monarch_titan.commands.imports import importing_libraries
 from monarch_titan.commands.recipes import add_recipe_commands
 from monarch_titan.commands.runs import add_run_commands
 from monarch_titan.errors import ConfigError
@@ -141,9 +142,9 @@ def manifests(options: argparse.Namespace) -> int:
 
     Pipe them to: kubectl apply -f -
     """
-    from monarch_titan.commands.preflight import kubernetes_manifests
-
     with _loaded_config(options, hardware="monarch.scheduler=kubernetes") as config:
+        from monarch_titan.commands.preflight import kubernetes_manifests
+
         print(kubernetes_manifests(config, storage=options.storage), end="")
     return 0
 
@@ -217,7 +218,8 @@ def check(options: argparse.Namespace) -> int:
             from monarch_titan.commands.preflight import check_hosts
 
             return check_hosts(config, options.output)
-    from monarch_titan.gpu_check.check import check
+    with importing_libraries():
+        from monarch_titan.gpu_check.check import check
 
     return check(options.accelerators, options.output, table=options.table)
 
@@ -226,28 +228,27 @@ def convert(options: argparse.Namespace) -> int:
     """Convert an older TOML file for the installed TorchTitan."""
     from monarch_titan.config.convert import convert
 
-    write_new(options.output, convert(options.old))
+    with importing_libraries():
+        text = convert(options.old)
+    write_new(options.output, text)
     return 0
 
 
 def demo(options: argparse.Namespace) -> int:
-    """Train three small replicas, kill one and watch it heal."""
+    """Train three small replicas, kill one and watch it heal.
+
+    This is configs/local.toml with one rank per replica and short batches. With checkpoints, or with options that may
+    depend on that size, such as parallelism.*, it has the file's two ranks and its batches.
+    """
     if not options.gpu:
         upstream.hide_accelerators()
-    from monarch_titan.config.loader import find, load
+    from monarch_titan.commands.demo import FILE, demo_config
+    from monarch_titan.config.loader import find
     from monarch_titan.host.forkserver_early import early_server_for
 
-    path = Path(__file__).with_name("configs") / "local.toml"
-    with early_server_for(find(path, options.overrides)):
-        config = load(path, *options.overrides)
-        replica = min(1, config.monarch.num_replicas - 1)
-        rank = min(1, config.monarch.ranks_per_replica - 1)
-        step = installed.titan_options(config).steps // 2
-        if options.damage:
-            config.monarch.callbacks.append("monarch_titan.training.outliers.demo.Damage")
-            config.monarch.callback_options["Damage"] = {"replica": replica, "rank": rank, "step": step}
-        else:
-            config.monarch.faults.schedule = [f"SIGKILL replica {replica} rank {rank} at step {step}"]
+    with early_server_for(find(FILE, options.overrides)):
+        with _loading_line(), importing_libraries():
+            config = demo_config(options.overrides, damage=options.damage)
         from monarch_titan.monitor.report import equal_models, print_report
 
         def print_end(console: Console, summary: RunSummary) -> None:
@@ -327,8 +328,9 @@ def completion(options: argparse.Namespace) -> int:
 
 def _train_as_rank(options: argparse.Namespace) -> int:
     """Train as one of torchrun's ranks."""
-    titan.install_cpu_device()  # before TorchTitan is imported
-    installed.compat().start_logging()
+    with importing_libraries():
+        titan.install_cpu_device()  # before TorchTitan is imported
+        installed.compat().start_logging()
     with _loaded_config(options, notes=os.environ.get("RANK") == "0") as config:
         trainer = config.build()
         try:
@@ -361,7 +363,7 @@ def _loaded_config(
     if hardware and names_model(given):
         given = find(options.config, [*options.overrides, hardware])
     with early_server_for(given) if trains else contextlib.nullcontext():
-        with _loading_line():
+        with _loading_line(), importing_libraries():
             loaded = load_given(given)
         for row in loaded.rows:
             if row.status == "not applied" and row.reason != NO_EFFECT:
@@ -452,7 +454,7 @@ def _parser() -> argparse.ArgumentParser:
     command.add_argument("-o", "--output", **output)
     add_recipe_commands(commands)
     command = add(commands, demo)
-    command.add_argument("--gpu", action="store_true", help="train on six GPUs instead of the CPU")
+    command.add_argument("--gpu", action="store_true", help="train on three GPUs instead of the CPU")
     command.add_argument("--damage", action="store_true", help="give one replica wrong weights instead of killing it")
     overrides(command, "option overrides, such as training.steps=100")
     command = add(commands, chaos)

@@ -30,6 +30,7 @@ from monarch_titan.checkpoints.folder.files import (
 from monarch_titan.checkpoints.folder.retention import holding
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.commands.arguments import PROGRAM, source_options
+from monarch_titan.commands.imports import importing_libraries
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime import shared_files
@@ -130,7 +131,7 @@ def _export_for_torchtitan(run: Path, options: argparse.Namespace, holds: contex
     target = options.output or found.plain_checkpoints / checkpoint.name
     if shared_files.names_in(target):
         raise ConfigError(f"--output must be given for another export, because there is one in {target}.")
-    with upstream.quiet_libraries():
+    with upstream.quiet_libraries(), importing_libraries():
         from monarch_titan.checkpoints.resume.way_out import hand_over
 
     point = own_step(found, step_of(checkpoint))
@@ -156,8 +157,9 @@ def _exportable_of_run(file: Path, run: RunFolder, checkpoint: Path | None) -> A
 
 def _export_url(url: str, options: argparse.Namespace) -> None:
     """Export a step in a bucket. Its small files decide whether the large ones are downloaded."""
-    from monarch_titan.checkpoints.bucket.download import download_weights
-    from monarch_titan.titan.hf.export import weight_files
+    with importing_libraries():
+        from monarch_titan.checkpoints.bucket.download import download_weights
+        from monarch_titan.titan.hf.export import weight_files
 
     plans: dict[Path, Export] = {}
 
@@ -192,7 +194,7 @@ def _require_whole(checkpoint: Path, name: str) -> None:
 
 def _verify(checkpoint: Path) -> list[RankManifest]:
     """Verify the files that an export reads, and the sizes of the others. Raises CheckpointCorrupt."""
-    with upstream.quiet_libraries():
+    with upstream.quiet_libraries(), importing_libraries():
         from monarch_titan.titan.hf.export import weight_files
 
     verified(checkpoint, read=lambda name: not is_large(name))  # these tell where the weights are
@@ -217,7 +219,7 @@ def _exportable(file: Path, checkpoint: Path | None) -> Any:
     from monarch_titan.config.writer import load_for_export
 
     shared_files.read_file(file)  # outlasts a short error
-    with upstream.quiet_libraries():
+    with upstream.quiet_libraries(), importing_libraries():
         config = load_for_export(file, checkpoint)
     from monarch_titan.titan.hf.export import require_exportable
 

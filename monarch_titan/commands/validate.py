@@ -12,6 +12,7 @@ from rich.text import Text
 
 from monarch_titan import titan, versions
 from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.commands.imports import importing_libraries
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, load_given
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, options_in
@@ -93,7 +94,8 @@ def validate_options(given: SourcedValue) -> Validation:
             rows = legacy.translate(given).rows
         else:
             rows = applied_rows(given)
-        loaded = load_given(given)
+        with importing_libraries():
+            loaded = load_given(given)
     except ConfigError as error:
         # The translation of a legacy file has refused all its unknown keys at once.
         known = [ConfigError(row.reason, option=row.old, where=row.where) for row in rows if row.status == "refused"]

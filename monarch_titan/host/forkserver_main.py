@@ -257,7 +257,6 @@ def preload(modules: Sequence[str]) -> None:
             raise ForkServerError(f"import of {name} failed: {message_of(error)}") from error
     if obstacle := _obstacle_to_forks():
         raise ForkServerError(f"importing {', '.join(modules)} {obstacle}")
-    gc.collect()
     gc.freeze()  # the collector would write to, and so unshare, the memory that procs inherit
     gc.enable()
 

@@ -188,6 +188,25 @@ def test_demo_kills_a_rank_that_exists_before_the_last_outer_step(outcome):
     assert fault.step < config.training.steps - config.fault_tolerance.sync_steps
 
 
+@pytest.mark.parametrize(
+    ("overrides", "size"),
+    [
+        ([], (3, 1, 1, 64)),
+        (["training.steps=80", "monarch.num_replicas=4", "dump_folder=elsewhere"], (4, 1, 1, 64)),
+        (["monarch.procs_per_host=2"], (3, 2, 1, 64)),
+        (["checkpoint.enable=true"], (3, 2, 2, 128)),
+        (["parallelism.tensor_parallel_degree=2"], (3, 2, 2, 128)),
+        (["training.seq_len=256"], (3, 2, 2, 256)),
+    ],
+    ids=str,
+)
+def test_demo_is_small_unless_a_checkpoint_or_an_option_may_need_the_size_of_its_file(outcome, overrides, size):
+    runs = outcome()
+    assert main(["demo", *overrides]) == 0
+    monarch, training = runs[0].monarch, runs[0].training
+    assert (monarch.num_replicas, monarch.procs_per_host, training.local_batch_size, training.seq_len) == size
+
+
 def test_demo_takes_overrides(outcome):
     runs = outcome()
     assert main(["demo", "training.steps=80"]) == 0

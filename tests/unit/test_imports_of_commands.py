@@ -1,0 +1,44 @@
+"""A command collects no garbage while it imports the libraries, and otherwise behaves as Python does."""
+
+import gc
+import subprocess
+import sys
+
+import pytest
+
+from monarch_titan import upstream
+from monarch_titan.commands.imports import importing_libraries
+
+COMMAND = """
+import gc, sys
+from monarch_titan import __main__
+from monarch_titan.config import loader
+from monarch_titan.errors import ConfigError
+
+def load_given(given):
+    sys.kept = open("notes", "w")
+    sys.kept.write(f"collects while loading: {gc.isenabled()}")
+    raise ConfigError("enough")
+
+loader.load_given = load_given
+try:
+    __main__.run()
+finally:
+    print(gc.isenabled(), gc.get_freeze_count() > 0)
+"""
+
+
+@pytest.mark.parametrize("command", ["validate", "manifests"])
+def test_command_pauses_the_collector_and_still_flushes_a_file_of_that_time(tmp_path, command):
+    (tmp_path / "job.toml").touch()
+    arguments = [sys.executable, "-c", COMMAND, command, "job.toml"]
+    done = subprocess.run(arguments, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 2 and done.stdout.endswith("True True\n"), done.stderr
+    assert (tmp_path / "notes").read_text() == "collects while loading: False"
+
+
+def test_program_that_calls_a_command_keeps_its_collector(monkeypatch):
+    monkeypatch.setattr(upstream, "ends_with_its_run", False)
+    monkeypatch.setattr(gc, "freeze", lambda: pytest.fail("the program's garbage would stay"))
+    with importing_libraries():
+        assert gc.isenabled()
