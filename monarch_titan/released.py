@@ -16,7 +16,7 @@ from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 from typing import Any
 
-VERSION = "0.5.0"
+VERSION = "0.6.0"
 """The same as in pyproject.toml."""
 
 MOVED = {

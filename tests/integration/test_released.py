@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -21,7 +22,11 @@ RELEASED = ["released_run.tar.xz", "released_run_2.tar.xz", "released_run_3.tar.
 third has two ranks per replica, copies in host memory and healing within a window."""
 
 ARCHIVES = RELEASED_RUNS[versions.torchtitan()]
-JOBS = {"1baaa91d": ARCHIVES / "released_format_3_jobs.tar.xz", "11c887a7": ARCHIVES / "released_format_4_jobs.tar.xz"}
+JOBS = {
+    "1baaa91d": ARCHIVES / "released_format_3_jobs.tar.xz",
+    "11c887a7": ARCHIVES / "released_format_4_jobs.tar.xz",
+    "5b9aeb1b": ARCHIVES / "released_0.5.0_jobs.tar.xz",
+}
 """Commit -> the jobs that it wrote on the installed version of TorchTitan. The files' times keep their order."""
 
 
@@ -71,7 +76,7 @@ def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
 
 @pytest.mark.parametrize("commit", JOBS)
 @pytest.mark.both_versions
-@pytest.mark.ci(4)
+@pytest.mark.ci(4, case="5b9aeb1b")
 def test_chats_are_reported_and_keep_their_losses(
     commit: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -82,15 +87,22 @@ def test_chats_are_reported_and_keep_their_losses(
     assert_continues_with_its_losses(job, 24)
 
 
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[s3.Server]:
+    with s3.serving(tmp_path_factory.mktemp("s3")) as server:
+        yield server
+
+
 @pytest.mark.parametrize("commit", JOBS)
 @pytest.mark.parametrize("with_folder", [False, True], ids=["alone", "with_folder"])
 @pytest.mark.both_versions
-@pytest.mark.ci(4, case="alone")
+@pytest.mark.ci(4, case="alone-1baaa91d")  # layout 1
+@pytest.mark.ci(4, case="alone-11c887a7")  # layout 2
 def test_bucket_keeps_its_losses_and_its_step(
     commit: str,
     with_folder: bool,
     tmp_path: Path,
-    tmp_path_factory: pytest.TempPathFactory,
+    server: s3.Server,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """The job's ``objects`` are those of its bucket.
@@ -106,10 +118,11 @@ def test_bucket_keeps_its_losses_and_its_step(
         assert "step 8 of 8, loss " in capsys.readouterr().out
     else:
         shutil.rmtree(job / "run")
-    with s3.serving(tmp_path_factory.mktemp("s3")) as server:
-        for file in filter(Path.is_file, objects.rglob("*")):  # a new server fails parallel uploads
-            server.files.pipe_file(f"{url}/{file.relative_to(objects)}", file.read_bytes())
-        released = server.files.cat([path for path in server.files.find(url) if "/step-8." in path])
-        run = assert_continues_with_its_losses(job, 24)
-        assert run.events(CheckpointUploaded)[-1].step == 24
-        assert server.files.cat(list(released)) == released != {}
+    if earlier := server.files.find(url):  # of another case
+        server.files.rm(earlier)
+    for file in filter(Path.is_file, objects.rglob("*")):  # a new server fails parallel uploads
+        server.files.pipe_file(f"{url}/{file.relative_to(objects)}", file.read_bytes())
+    released = server.files.cat([path for path in server.files.find(url) if "/step-8." in path])
+    run = assert_continues_with_its_losses(job, 24)
+    assert run.events(CheckpointUploaded)[-1].step == 24
+    assert server.files.cat(list(released)) == released != {}

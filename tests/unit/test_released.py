@@ -1,4 +1,7 @@
-"""Programs, files and commands of commits 3c8985f, f89a996, 84bb2be, d2270ae, 1baaa91d and 11c887a7 keep working."""
+"""Programs, files and commands of the released commits keep working.
+
+These are 3c8985f, f89a996, 84bb2be, d2270ae, 1baaa91d, 11c887a7 and 5b9aeb1b.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from monarch_titan.config.sources import parse
 from monarch_titan.control import events
 from monarch_titan.launch.contracts import Scheduler
 from monarch_titan.monitor.summary import RunSummary
-from monarch_titan.options import sections
+from monarch_titan.options import schedulers, sections
 from monarch_titan.options.overlay import apply
 from monarch_titan.released import RENAMED
 
@@ -108,7 +111,7 @@ SUMMARY = """all_failures data_ended elapsed failures finished lighthouse_failur
     readings all_hours fallbacks hosts hours losses outage skipped_validations sync_steps validations"""
 EVENTS = {
     "RunStarted": """dump_folder num_replicas min_replicas ranks_per_replica steps method sync_steps device versions
-        spares rank_tokens notes exportable run_id start_id""",
+        spares rank_tokens notes exportable run_id start_id warnings""",
     "LighthouseStarted": "address attempt pid host",
     "LighthouseFailed": "cause",
     "Resumed": "step outer_step replicas ignored notes",
@@ -156,7 +159,7 @@ EVENTS = {
     "ReplicaSlow": "replica outer_step seconds others cause",
     "ReplicaReplaced": "replica speed windows",
     "WriteFailed": "replica step error again",
-    "ReplicaFailed": "replica attempt rank step cause log action last_lines",
+    "ReplicaFailed": "replica attempt rank step cause log action last_lines blame awaits_peer",
     "ReplicaLost": "replica failures cause",
     "ReplicaLeft": "replica attempt moves",
     "Scaled": "from_replicas to_replicas reason",
@@ -177,6 +180,7 @@ EVENTS = {
     "CodeWarning": "reason",
     "ValidationSkipped": "replica step error is_share",
     "DataWarning": "reason where",
+    "GpusIdle": "host gpus ranks",
 }
 GROUPS = {
     "cluster": "kubernetes local skypilot slurm",
@@ -237,11 +241,12 @@ COMMANDS = [
     "demo --damage",
     "branch outputs new --step 8",
     "plan FILE --repair-days 2",
+    "export outputs --for-torchtitan --step 8 -o folder",
 ]
 RECIPES = """deepseek_v3_16b_float8 deepseek_v3_671b_float8 deepseek_v3_debug deepseek_v3_debug_float8 diloco_case_study
     gpt_oss_120b_diloco gpt_oss_20b_diloco gpt_oss_debug llama3_405b llama3_70b_diloco llama3_8b_diloco
     llama3_debug qwen3_30b_a3b_diloco qwen3_32b_diloco qwen3_debug qwen3_moe_debug smollm2_135m
-    deepseek_v3_671b_float8_1024"""
+    deepseek_v3_671b_float8_1024 deepseek_v3_16b_float8_mi325x llama3_8b_mi325x"""
 
 
 @pytest.mark.parametrize("module", NAMES)
@@ -297,6 +302,10 @@ def test_methods_that_a_scheduler_of_another_package_needs():
     """Such a scheduler has only these, so the protocol must not gain any."""
     names = {name for name in vars(Scheduler) if not name.startswith("_")}
     assert names == {"requests_gpus", "submit", "pending_reason", "seconds_left", "cancel", "dry_run"}
+
+
+def test_names_of_schedulers():
+    assert {"local", "slurm", "allocation", "ssh", "kubernetes", "skypilot", "monarch"} <= set(schedulers.BUILT_IN)
 
 
 def test_summary_of_a_run():
