@@ -21,8 +21,9 @@ AMD_DRIVER ?= /dev/kfd
 MINUTES ?= 10
 # Of a measurement, as in: make bench-overlap ARGUMENTS="--rounds 8"
 ARGUMENTS ?=
-# The tests with real processes that a stage runs: all, ci (those with that mark), or rest.
+# The tests that a stage runs: all, ci, or rest. See docs/contributing/tests.md.
 RUNS ?= all
+IN_CI := $(filter ci,$(RUNS))
 # The tested versions of each environment's packages. Empty: the newest that pip finds.
 CONSTRAINTS ?= .ci/constraints
 PROGRAMS := $(CURDIR)/build/programs
@@ -40,9 +41,13 @@ FILES := --dist loadfile --no-loadscope-reorder
 PARALLEL := --numprocesses logical --maxprocesses 8 $(FILES)
 # Tests with real processes run two at a time, because some of them count seconds.
 IN_PAIRS := --numprocesses 2 $(FILES)
+# The real run of test.
+MAIN_PATH := tests/integration/test_faults.py
 READY := $(VENV)/.ready
 # The same environment with only what the demo needs.
 DEMO_READY := $(READY:%=%-demo)
+# The environments for the stand-in of CUDA. CI has only that of TorchTitan 0.4.
+CUDA_BUILDS := $(VENV4)/.ready $(if $(IN_CI),,$(VENV_CUDA)/.ready)
 
 .PHONY: help demo test test-all test-slow test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
 	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean test-nccl \
@@ -63,27 +68,28 @@ picture: $(READY)
 	$(BIN)/monarch-titan demo dump_folder=build/picture
 	$(BIN)/python -m tests.bench.picture build/picture/events.jsonl .assets/demo.svg
 
-test: $(READY)  ## the unit tests and the main real runs, about 8 minutes on 2 cores
-	$(PYTEST) $(PARALLEL) -m "not slow" tests/unit
-	$(PYTEST) $(IN_PAIRS) -m main_path tests/integration
+test: $(READY)  ## the quick unit tests and a real run with seven faults, about 6 minutes on 2 slow cores
+	$(PYTEST) $(PARALLEL) -m "not slow" $(MAIN_PATH) tests/unit
 
 test-all:  ## all stages of CI with all their tests, for hours
 	RUNS=$(RUNS) .ci/run
 
 test-slow: $(READY)
-	$(PYTEST) $(PARALLEL) -m slow tests/unit
+	$(PYTEST) $(PARALLEL) --runs=$(RUNS) -m slow tests/unit
 
 test-histories: $(READY) $(VENV4)/.ready  ## simulated failures, after a change of training/ or control/
+	$(VENV4)/bin/python -m tests.simulators.histories --first 50 --count $(if $(IN_CI),16,25)
+ifndef IN_CI
 	$(BIN)/python -m tests.simulators.histories --first 0 --count 50
 	$(BIN)/python -m tests.simulators.histories --planted --first 0 --count 15
-	$(VENV4)/bin/python -m tests.simulators.histories --first 50 --count 25
+endif
 
 test-kernels: $(READY)
-	$(PYTEST) $(PARALLEL) tests/kernels
+	$(PYTEST) $(PARALLEL) --runs=$(RUNS) tests/kernels
 
 # The real runs that test leaves out.
-test-titan3: kubernetes-programs
-	$(PYTEST) $(IN_PAIRS) --runs=$(RUNS) -m "not main_path" tests/integration
+test-titan3: $(if $(IN_CI),$(READY),kubernetes-programs)
+	$(PYTEST) $(IN_PAIRS) --runs=$(RUNS) --ignore $(MAIN_PATH) tests/integration
 
 # The wheel in an empty environment, or another form of the package: make test-installed SOURCE=git+file://localhost$PWD
 test-installed: $(if $(SOURCE),$(READY),wheel)
@@ -93,13 +99,13 @@ test-pip-lines: $(READY)
 	$(PYTEST) tests/installed/test_pip_lines.py
 
 # Some of these tests compare with TorchTitan 0.3, or continue its checkpoints.
-test-titan4: $(READY) $(VENV4)/.ready
+test-titan4: kubernetes-programs $(VENV4)/.ready
 	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python $(VENV4)/bin/python -m pytest $(IN_PAIRS) --runs=$(RUNS) \
 		tests/integration tests/titan4 tests/unit
 
 # Torch's NCCL backend and NCCL's own library on a stand-in for CUDA; the GPU recipes on it, as on AMD's MI325X.
-test-nccl test-recipes: $(VENV_CUDA)/.ready $(VENV4)/.ready
-	$(MAKE) --jobs 2 --output-sync $@-titan3 $@-titan4
+test-nccl test-recipes: $(CUDA_BUILDS)
+	$(MAKE) --jobs 2 --output-sync $(if $(IN_CI),,$@-titan3) $@-titan4
 
 test-nccl-%: TESTS := tests/gpu/nccl
 test-recipes-%: TESTS := tests/gpu/recipes
@@ -156,9 +162,9 @@ test-next: $(VENV)-next/.newest $(VENV4)-next/.newest
 	$(VENV4)-next/bin/python -m pytest tests/gpu/nccl
 	$(VENV)-next/bin/python -m tests.simulators.soak --minutes $(MINUTES)
 
-# With kernels for GPUs, which other installations compile on first use.
+# With kernels for GPUs, which other installations compile on first use. It takes turns with the environments' builds.
 wheel: $(READY)
-	$(BIN)/python -m build --wheel --config-setting gpus=all --outdir dist .
+	flock setup.py $(BIN)/python -m build --wheel --config-setting gpus=all --outdir dist .
 
 lint: $(READY)  ## ruff and codespell
 	$(BIN)/python -m pip check
@@ -191,8 +197,7 @@ python:
 	@$(or $(PYTHON),false) $(IS_SUPPORTED) || \
 		{ echo "monarch_titan needs Python 3.11, 3.12 or 3.13: make PYTHON=/path/to/python3" >&2; exit 1; }
 
-environments:
-	$(MAKE) --jobs 3 --output-sync $(READY) $(VENV4)/.ready $(VENV_CUDA)/.ready
+environments: $(READY) $(CUDA_BUILDS)
 
 # Arguments: the name of the constraints file, torch, and the package's extras with other packages.
 # Nothing is compiled to bytecode: Python does that when it imports, and all of it would take longer than the rest.
@@ -216,7 +221,7 @@ $(DEMO_READY) $(READY): $(SOURCES) | python
 	$(call install,titan3,"torch==$(TORCH)",".[$(EXTRAS)]")
 	@touch $(DEMO_READY)
 
-$(VENV4)/.ready: EXTRAS := titan4,cpu,float8,flux,s3
+$(VENV4)/.ready: EXTRAS := titan4,cpu,float8,flux,kubernetes,s3
 $(VENV4)/.ready: $(SOURCES) | python
 	$(call install,titan4,"torch==$(TORCH4)",".[$(EXTRAS)]" $(TEST_TOOLS))
 

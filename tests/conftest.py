@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import re
 import shutil
@@ -21,14 +22,11 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
-        gc.set_threshold(20_000)
+        atexit.register(gc.unfreeze)  # or Triton reports its objects as leaked
+        gc.set_threshold(100_000)
         gc.enable()
         if (torch := sys.modules.get("torch")) is not None:
             torch.set_num_threads(1)  # on small tensors, further threads only spin
-
-
-def pytest_sessionfinish():
-    gc.unfreeze()  # or Triton reports its objects as leaked at exit
 
 
 @pytest.fixture(scope="session")

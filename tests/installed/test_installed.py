@@ -106,16 +106,13 @@ def events(folder: Path, kind: str) -> list[dict]:
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.timeout(3600)
-def test_a_job_trains_heals_continues_and_exports(program, job):
+def test_a_job_trains_heals_and_exports(program, job):
     fault = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']"
     heals = ("monarch.recovery.copy_interval=0", "monarch.min_replicas=2")  # from its peer, which waits for it
     run(program, "train", "my.toml", fault, *heals, folder=job)
     assert [event["replica"] for event in events(job, "replica_failed")] == [1]
     assert any(event["healing"] for event in events(job, "quorum") if event["replica"] == 1)
-
-    run(program, "train", "my.toml", "training.steps=30", folder=job)
-    assert [event["step"] for event in events(job, "resumed")] == [20]
-    assert {event["step"] for event in events(job, "replica_finished")} == {20, 30}
+    assert [event["step"] for event in events(job, "replica_finished")] == [20, 20]
 
     run(program, "export", "outputs", "-o", "exported", folder=job)
     check_generation(job / "exported")

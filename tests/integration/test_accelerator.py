@@ -148,7 +148,6 @@ def test_the_device_refuses_what_a_gpu_does(device: dict[str, str]) -> None:
     subprocess.run([sys.executable, "-c", STRICT], env={**os.environ, **device}, check=True, timeout=60)
 
 
-@pytest.mark.ci(3)
 def test_check_tells_what_is_wrong_with_a_machine(tmp_path: Path, device: dict[str, str]) -> None:
     """The two that are sound train."""
     ill = {**device, "SIM_DEVICES": "4", "SIM_WRONG": "1", "SIM_SLOW": "2", "OMP_NUM_THREADS": "1"}
@@ -173,7 +172,6 @@ def test_check_tells_what_is_wrong_with_a_machine(tmp_path: Path, device: dict[s
     assert told["logs"]["run.log"]
 
 
-@pytest.mark.ci(3)
 def test_ranks_that_die_at_any_moment_heal_on_devices_of_their_own(tmp_path: Path, device: dict[str, str]) -> None:
     """Two replicas of two ranks and a spare. A tensor on another device than its rank's would end one of them."""
     locks = tmp_path / "locks"

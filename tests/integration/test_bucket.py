@@ -66,7 +66,6 @@ def save(run, step, *, replicas=(0, 1), shares=1, size=1000, **seal):
     return parts[0]
 
 
-@pytest.mark.ci(3)
 def test_run_outlasts_the_server_and_continues_without_its_folder(server, url, tmp_path, capsys):
     """The first run is not interrupted. The second has only the bucket, where the last step is damaged."""
     options = ("monarch.num_replicas=2", "monarch.min_replicas=2", f"checkpoint.folder={url}", "checkpoint.interval=10")

@@ -37,7 +37,6 @@ def bucket(monkeypatch):
     server.stop()
 
 
-@pytest.mark.ci(3)
 def test_run_continues_from_the_bucket_with_the_losses_of_its_folder(bucket, tmp_path):
     def train(first_step, steps, *options):
         holds = {step: tmp_path / f"hold-{step + 1}" for step in range(first_step + 2, steps, 2)}

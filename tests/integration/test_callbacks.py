@@ -16,7 +16,6 @@ PLAN = {"slower": 2, "saves": 5, "ends": 12}
 """At which outer step one replica asks for what; all do it at the next one."""
 
 
-@pytest.mark.ci(3)
 def test_decisions_are_taken_together_and_state_is_healed(tmp_path: Path) -> None:
     options = (
         "monarch.callbacks=['tests.support.in_trainers.own_callback.Plan']",

@@ -15,7 +15,6 @@ pytestmark = pytest.mark.integration
 SHORT = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps=10")
 
 
-@pytest.mark.ci(3)
 def test_suggested_command_continues_with_a_note_and_another_model_is_refused(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *SHORT, "lr_scheduler.warmup_steps=2", "lr_scheduler.total_steps=10") as run:
         assert run.finish() == 0, run.terminal()

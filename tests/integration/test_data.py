@@ -47,7 +47,7 @@ def wait_for_window(run: TrainingRun, replica: int, after: float = 0.0) -> None:
     run.wait_for(OuterStep, lambda e: e.replica == replica and e.committed and e.contributed and e.time > after)
 
 
-@pytest.mark.ci(4)
+@pytest.mark.both_versions
 def test_mixture_keeps_its_shares_through_a_kill_a_scale_and_a_resume(tmp_path: Path) -> None:
     texts = {name: documents(name, range(60_000)) for name in "abc"}
     (tmp_path / "a.jsonl").write_bytes(jsonl(texts["a"]))

@@ -43,7 +43,6 @@ procs_per_host = 1
 LOCAL = ["training.dataset=local_text", "model.hf_assets_path=byte_tokenizer"]
 
 
-@pytest.mark.ci(3)
 def test_legacy_file_and_a_monarch_section(tmp_path: Path) -> None:
     file = tmp_path / "old.toml"
     file.write_text(LEGACY + MONARCH)

@@ -19,7 +19,7 @@ from monarch_titan.control.events import (
 from tests.support.runs.harness import TrainingRun, kill
 from tests.support.runs.scaling import scale
 
-pytestmark = [pytest.mark.integration, pytest.mark.ci(3)]
+pytestmark = pytest.mark.integration
 
 ELASTIC = (
     "monarch.num_replicas=2",

@@ -83,7 +83,6 @@ def test_all_doors_lead_to_the_same_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("form", entry_point.FORMS)
-@pytest.mark.ci(3, case="file")
 def test_entry_point_of_torchtitan_trains_a_users_job(tmp_path: Path, form: str, monkeypatch) -> None:
     entry_point.trains_through_a_kill(tmp_path, form, monkeypatch)
 

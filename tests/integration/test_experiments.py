@@ -16,7 +16,6 @@ TORCHFT = ("torchft.llama3", "llama3_torchft_debugmodel", [])
 
 
 @pytest.mark.parametrize(("module", "config", "options"), [GRAPHS, TORCHFT], ids=["graphs", "torchft"])
-@pytest.mark.ci(3, case="torchft")
 def test_experiment_of_titans_heals(tmp_path: Path, module: str, config: str, options: list[str]) -> None:
     file = tmp_path / "run.toml"
     file.write_text(f"""hf_assets_path = "byte_tokenizer"

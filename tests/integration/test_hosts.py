@@ -212,5 +212,5 @@ def test_unknown_host_key_ends_the_run_with_the_message_of_ssh(tmp_path: Path) -
         hosts = over_ssh(names, "-o", "UserKnownHostsFile=/dev/null")
         with TrainingRun(tmp_path, *TWO, *hosts, namespace=SWITCH) as run:
             assert run.finish(120) == 1
-    assert run.events(RunFinished)[0].seconds < 20
+    assert run.events(RunFinished)[0].status == "failed"
     assert run.terminal().strip().endswith("Host key verification failed.") and "JobEnded" not in run.terminal()

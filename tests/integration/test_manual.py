@@ -32,7 +32,6 @@ def _code(page: str, language: str, heading: str = "") -> str:
     return found[1]
 
 
-@pytest.mark.ci(3)
 def test_trainer_of_the_manual_trains_and_torch_reads_its_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

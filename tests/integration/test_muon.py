@@ -29,7 +29,6 @@ def states(step):
     return found
 
 
-@pytest.mark.ci(4)
 def test_two_replicas_of_two_ranks_survive_a_kill_and_a_stop(tmp_path, warm_process):
     options = (MUON, "monarch.num_replicas=2", "monarch.procs_per_host=2", "fault_tolerance.sync_steps=5")
     options += ("optimizer.param_groups.0.optimizer_kwargs.lr=0.005", "lr_scheduler.warmup_steps=2")

@@ -23,7 +23,6 @@ CUT_SECONDS = 4
 OUTER_STEPS = 30
 
 
-@pytest.mark.ci(3)
 def test_replica_that_was_cut_off_is_one_of_them_again(tmp_path: Path) -> None:
     """Once for longer than its window lasts, and once in the middle of an outer all-reduce."""
     options = (

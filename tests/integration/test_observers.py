@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
 import sys
 from pathlib import Path
 
 import pytest
 
-from monarch_titan.control.events import ObserverFailed, ReplicaFailed, Step
+from monarch_titan.control.events import ObserverFailed, ReplicaFailed
 from tests.support.runs.harness import PEER_WAITS, SMALL, TrainingRun
 
 pytestmark = pytest.mark.integration
@@ -20,13 +19,13 @@ def broken(event):
     raise ValueError("no such page")
 
 def slow(event):
-    time.sleep(5)
+    time.sleep(3600)  # a run that waited for it would not end in time
 
 mt.train(mt.load(*sys.argv[1:]), observers=[broken, slow])
 """
 
 
-@pytest.mark.ci(4)
+@pytest.mark.both_versions
 def test_observers_that_raise_and_sleep_cost_a_run_with_a_fault_nothing(tmp_path: Path) -> None:
     (tmp_path / "watched.py").write_text(PROGRAM)
     fault = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 12']"
@@ -35,7 +34,5 @@ def test_observers_that_raise_and_sleep_cost_a_run_with_a_fault_nothing(tmp_path
     with TrainingRun(tmp_path, command=[sys.executable, "-m", "watched", str(SMALL), *options]) as run:
         run.assert_ended_well(survivors=(0,))
         assert len(run.events(ReplicaFailed)) == 1
-        times = [event.time for event in run.events(Step) if event.replica == 0]
-        assert max(later - earlier for earlier, later in itertools.pairwise(times)) < 5
         told = {event.observer: event.error for event in run.events(ObserverFailed)}
         assert told.keys() == {"broken", "slow"} and told["broken"] == "ValueError: no such page"

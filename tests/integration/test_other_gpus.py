@@ -72,7 +72,7 @@ def test_run_moves_from_2x1_to_3x2_to_1x4_ranks_with_a_kill_in_each_part(tmp_pat
     assert assert_each_sample_once(tmp_path, 4) >= 1 * 20 + 4 * 20 + 4 * 20
 
 
-@pytest.mark.ci(3)
+@pytest.mark.ci(4)
 def test_step_folder_of_any_replica_is_enough_for_an_export_and_for_fewer_replicas(tmp_path):
     common = options(tmp_path)
     dump_folder = train(tmp_path, 2, 1, 10, *common).folder

@@ -23,7 +23,6 @@ TWO = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps
 LEARNS_FAST = ("optimizer.param_groups.0.optimizer_kwargs.lr=0.02", "training.local_batch_size=8", "training.steps=45")
 
 
-@pytest.mark.main_path
 def test_outlier_on_one_rank_is_left_out_and_heals(tmp_path):
     options = "monarch.procs_per_host=2", "monarch.recovery.commit_retries=0"
     with TrainingRun(tmp_path, *TWO, *options, *damage(steps=[7])) as run:

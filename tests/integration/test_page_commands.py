@@ -71,7 +71,7 @@ RUN_HERE = [
 
 
 @pytest.mark.parametrize("page", RUN_HERE)
-@pytest.mark.ci(3, case="[README.md]")
+@pytest.mark.ci(4, case="[README.md]")
 def test_blocks_run(page: str, tmp_path: Path) -> None:
     write_inputs(tmp_path)
     for block in PAGES[page]:

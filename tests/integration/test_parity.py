@@ -34,10 +34,11 @@ TWO = ("monarch.num_replicas=2", PEER_WAITS, "fault_tolerance.sync_steps=4", "mo
 
 
 @pytest.fixture(scope="module")
-def under_torchrun(tmp_path_factory):
-    """Project -> the notes of its rank."""
-    folders = {name: tmp_path_factory.mktemp(name) for name in PROJECTS}
-    projects = json.dumps({str(folders[name]): patterns for name, patterns in PROJECTS.items()})
+def under_torchrun(request, tmp_path_factory):
+    """Project -> the notes of its rank, for the projects of the selected tests."""
+    names = [item.callspec.params["name"] for item in request.session.items if "under_torchrun" in item.fixturenames]
+    folders = {name: tmp_path_factory.mktemp(name) for name in names}
+    projects = json.dumps({str(folder): PROJECTS[name] for name, folder in folders.items()})
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     variables = os.environ | {"PYTHONPATH": PATH, "OMP_NUM_THREADS": "1"}
     command = [*torchrun, "-m", "tests.support.parity.torchrun", projects]
@@ -77,7 +78,6 @@ def test_one_replica_has_the_batches_losses_weights_and_calls_of_torchrun(under_
 
 
 @pytest.mark.parametrize("name", PROJECTS)
-@pytest.mark.ci(3, case="subclasses")
 @pytest.mark.ci(4, case="bare_loop")
 def test_two_replicas_average_other_data_and_keep_the_users_state_through_a_kill(tmp_path, name):
     (tmp_path / "kill").touch()

@@ -31,7 +31,6 @@ def sources(run):
     return [event.source for event in run.events(SourceUsed)]
 
 
-@pytest.mark.ci(3)
 def test_own_copy_and_checkpoint(tmp_path):
     options = ("monarch.num_replicas=1", "monarch.procs_per_host=2", "checkpoint.interval=10", "training.steps=20")
     faults = ("dataloader.shard=0", "dataloader.faults=['raise at batch 14', 'raise at batch 1', 'raise at batch 0']")

@@ -10,7 +10,7 @@ from monarch_titan.control.events import OuterStep, Quorum, ReplicaFailed, Step
 from tests.support.runs.harness import NO_COPIES, TrainingRun
 from tests.support.runs.rejoins import kill_and_await_return
 
-pytestmark = [pytest.mark.integration, pytest.mark.ci(3)]
+pytestmark = pytest.mark.integration
 
 INTERVAL = 50
 

@@ -50,7 +50,6 @@ def test_two_replicas_keep_their_losses_and_log_the_average(tmp_path, function):
     assert (len(norms[3]), len(norms[4])) == (2, 1)
 
 
-@pytest.mark.ci(3)
 def test_drawn_seed_is_that_of_config_toml_in_all_replicas(tmp_path):
     events = command(tmp_path, "drawn_seed", "monarch.procs_per_host=2")
     seed = tomllib.loads((tmp_path / "run" / "config.toml").read_text())["debug"]["seed"]

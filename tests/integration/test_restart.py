@@ -70,7 +70,7 @@ def test_run_killed_as_a_whole_ends_as_if_it_had_not_been(
         assert run.left_over() == []
 
 
-@pytest.mark.ci(4)
+@pytest.mark.both_versions
 def test_damaged_checkpoint_is_passed_over_and_whoever_has_none_heals(again: Callable[..., TrainingRun]) -> None:
     run = again()
     shutil.rmtree(run.folder / "replica_1" / "checkpoint")

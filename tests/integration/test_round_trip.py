@@ -108,7 +108,6 @@ def test_synchronous_replicas_keep_the_batches_and_the_loss_curve(projects, tmp_
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.ci(3, case="llama3")
 def test_kill_in_a_synchronous_replica_changes_no_batch(projects, tmp_path, family):
     project = projects(family)
     assert project.round_trip(tmp_path, SYNCHRONOUS, KILL, NO_COPIES).events(ReplicaFailed)

@@ -56,7 +56,7 @@ def ranks_of(config):
 
 
 @pytest.mark.parametrize(("module", "function"), list(shipped()))
-@pytest.mark.ci(3, 4, case="sample:")
+@pytest.mark.ci(4, case="sample:")
 def test_validate_answers(module, function, record_property):
     options = [f"torchtitan.module={module}", f"torchtitan.config={function}", "monarch.scheduler=slurm"]
     with contextlib.suppress(ConfigError):

@@ -31,7 +31,6 @@ FSDP = "monarch.callbacks=[monarch_titan.Callback]"
         ("gpt_oss", "torchtitan.train_from_scratch=false"),
     ],
 )
-@pytest.mark.ci(4, case="qwen3_moe")
 def test_losses_and_exported_weights_are_those_with_fsdp(train, tmp_path, model, option):  # noqa: F811
     steps, plain = train("plain", model, option)
     assert plain and len(steps) == 4

@@ -57,7 +57,6 @@ def test_exclusive_job_can_access_gpus_only_if_it_requests_them(cluster, tmp_pat
     assert int((tmp_path / "count").read_text()) == gpus
 
 
-@pytest.mark.ci(3)
 def test_documented_example_avoids_a_bad_node_and_gives_each_rank_a_gpu(cluster, environment, tmp_path):
     example = re.search(
         r"```toml\n(.*?)```", (ROOT / "docs/reference/clusters.md").read_text().partition("## SLURM")[2], re.DOTALL

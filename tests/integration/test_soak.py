@@ -20,7 +20,6 @@ def soak(first, count):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.ci(3)
 def test_random_failures_break_no_promise():
     output = soak(4, 2)
     assert int(re.search(r"2 schedules, (\d+) failures", output)[1]) >= 20, output

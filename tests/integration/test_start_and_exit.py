@@ -37,7 +37,6 @@ def watched(folder, *overrides: str) -> TrainingRun:
     return TrainingRun(folder, command=command, warm=False)
 
 
-@pytest.mark.ci(3)
 def test_trainers_are_forks_of_the_first_server_and_do_not_sleep_at_the_end(tmp_path):
     with watched(tmp_path, *SHORT) as run:
         run.wait_for(ReplicaStarted)
@@ -103,7 +102,6 @@ AGENTS = (
 
 
 @pytest.mark.parametrize("scheduler", [(), AGENTS], ids=["local", "agents"])
-@pytest.mark.ci(3, case="agents")
 def test_fork_server_that_cannot_preload_is_shown_in_the_terminal(tmp_path, scheduler):
     (tmp_path / "sitecustomize.py").write_text(THREAD_AT_IMPORT)
     options = ("monarch.num_replicas=1", "training.steps=2", *scheduler)

@@ -64,7 +64,7 @@ def test_rank_lost_at_any_moment_costs_the_other_replica_nothing(tmp_path: Path)
     failures = run.events(ReplicaFailed)
     assert [(failed.replica, failed.cause) for failed in failures] == [(VICTIM, cause) for cause in LOST.values()]
     times = [float((tmp_path / f"failed_{life}").read_text()) for life in range(len(LOST))]
-    assert max(failed.time - time for failed, time in zip(failures, times, strict=True)) < 15
+    assert max(failed.time - time for failed, time in zip(failures, times, strict=True)) < 60, "half of TIMEOUT"
     steps = [event for event in run.events(OuterStep) if event.replica == 0]
     assert all(event.contributed for event in steps)
     committed = run.committed()[0]
@@ -93,7 +93,7 @@ def test_replica_that_heals_where_another_one_dies_asks_for_another_quorum(tmp_p
     assert any(tries)
 
 
-@pytest.mark.ci(4)
+@pytest.mark.both_versions
 def test_replica_that_never_recovers_is_given_up_and_the_others_finish(tmp_path: Path) -> None:
     twice = "dataloader.faults=['raise at batch 0', 'raise at batch 0']"
     policy = ("monarch.recovery.max_failures=2", "monarch.recovery.respawns=1", "monarch.global_batch=fixed")

@@ -17,7 +17,7 @@ from monarch_titan.control.events import CodeWarning, ReplicaFailed, RunEnding, 
 from tests.support.runs.harness import SMALL, TrainingRun
 from tests.support.runs.sigterm import ENDLESS, assert_read_once, saved_steps, terminate
 
-pytestmark = [pytest.mark.integration, pytest.mark.ci(3)]
+pytestmark = pytest.mark.integration
 
 PAUSE_SECONDS = 40
 """Longer than Monarch's default timeouts."""

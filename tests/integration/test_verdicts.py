@@ -14,7 +14,6 @@ pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
 PAIR = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "checkpoint.interval=10")
 
 
-@pytest.mark.ci(3)
 def test_crash_at_a_step_saves_the_step_before_refuses_a_retry_and_resumes_after_the_repair(tmp_path):
     options = *PAIR, "training.steps=30", "monarch.recovery.copy_interval=1", *mistake("abort", step=18)
 

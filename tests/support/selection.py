@@ -20,7 +20,7 @@ def pytest_addoption(parser):
         "--runs",
         choices=("all", "ci", "rest"),
         default="all",
-        help="the tests with real processes to run: all, those with the mark ci, or the rest",
+        help="the tests to run: all, those of CI, or the rest",
     )
 
 
@@ -53,9 +53,9 @@ def pytest_collection_modifyitems(config, items):
 def _require_marked_cases(items):
     """Refuse a mark whose case has been renamed, with which its test would leave CI unnoticed."""
     marks = [(item, _case_of(**mark.kwargs)) for item in items for mark in item.iter_markers("ci")]
-    matched = {item.function for item, case in marks if case in item.name}
+    matched = {(item.function, case) for item, case in marks if case in item.name}
     for item, case in marks:
-        if item.function not in matched:
+        if (item.function, case) not in matched:
             raise pytest.UsageError(f"{item.originalname} has no case with {case!r} in its name.")
 
 
@@ -73,7 +73,8 @@ def _works_on(item, version):
 
 
 def _is_wanted(item, version, runs):
-    in_ci = not item.get_closest_marker("integration") or _is_in_ci(item, version)
+    is_plain_unit_test = not (item.get_closest_marker("integration") or item.get_closest_marker("ci"))
+    in_ci = is_plain_unit_test or _is_in_ci(item, version)
     return {"all": True, "ci": in_ci, "rest": not in_ci}[runs]
 
 

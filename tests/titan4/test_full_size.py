@@ -17,6 +17,7 @@ def device():
         yield found
 
 
+@pytest.mark.ci(4)
 def test_llama_8b_on_4_replicas_of_8_gpus():
     expected.llama_8b()
 

@@ -131,6 +131,7 @@ def test_killed_run_continues_bit_for_bit(tmp_path):
     assert resumed == uninterrupted
 
 
+@pytest.mark.ci(4)
 def test_spare_takes_over_a_folder_and_replicas_join_and_leave(tmp_path):
     options = (
         *("monarch.max_replicas=3", "monarch.spares=1", "training.steps=10000", "dataloader.batch_seconds=0.1"),
@@ -251,5 +252,6 @@ def test_torchrun_trains_a_file_until_its_data_ends(tmp_path):
 
 
 @pytest.mark.parametrize("form", entry_point.FORMS)
+@pytest.mark.ci(4, case="file")
 def test_entry_point_of_torchtitan_trains_a_users_job(tmp_path, form, monkeypatch):
     entry_point.trains_through_a_kill(tmp_path, form, monkeypatch)

@@ -1,13 +1,18 @@
 """Fixtures of several unit tests."""
 
+import copy
+import functools
+import importlib.metadata
 import os
 import signal
+import sys
 
 import pytest
 import torch.distributed as dist
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.bucket import objects, owner, transfers
+from monarch_titan.config import recipes
 from monarch_titan.runtime import shared_files
 from tests.simulators.object_store import ObjectStore
 from tests.support.stores import new_store  # noqa: F401
@@ -18,6 +23,45 @@ def _impatient_reads(monkeypatch):
     """An I/O error or a missing file is given up at once, unless a test asks for the real limits."""
     monkeypatch.setattr(shared_files, "READ_RETRY_SECONDS", 0)
     monkeypatch.setattr(shared_files, "VISIBLE_SECONDS", 0)
+
+
+@functools.cache
+def _version(name, _path, read=importlib.metadata.version):
+    return read(name)
+
+
+@pytest.fixture(autouse=True)
+def _versions_are_read_once(monkeypatch):
+    """Each command reads those of 40 packages."""
+    monkeypatch.setattr(importlib.metadata, "version", lambda name: _version(name, tuple(sys.path)))
+
+
+@functools.cache
+def _published_recipe(name, choices, compose=recipes.compose):
+    return compose(name, dict(choices))
+
+
+@pytest.fixture(autouse=True)
+def _recipes_are_composed_once(monkeypatch):
+    """Hydra takes 0.2 s for each. ``test_recipes.py`` does without this, and so does a test with its own recipes."""
+    compose = recipes.compose
+
+    def composed(name, choices=recipes.NO_CHOICES):
+        if recipes.search_path() != [recipes.PUBLISHED.resolve()]:
+            return compose(name, choices)
+        return copy.deepcopy(_published_recipe(name, tuple(choices.items())))
+
+    monkeypatch.setattr(recipes, "compose", composed)
+
+
+@pytest.fixture
+def one_core():
+    """The test's threads share a core. The simulator's threads take turns, and a change of cores costs each turn."""
+    cores = sorted(os.sched_getaffinity(0))
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    os.sched_setaffinity(0, {cores[worker % len(cores)]})
+    yield
+    os.sched_setaffinity(0, cores)
 
 
 @pytest.fixture

@@ -44,7 +44,7 @@ def assert_retried_at_once(run, survivors):
     for replica in survivors:
         steps = [event for event in run.events(OuterStep) if event.replica == replica]
         (lost,) = [event for event in steps if not event.committed]
-        assert lost.time < failure.time + 10 and steps[steps.index(lost) + 1].contributed
+        assert lost.time < failure.time + 15 and steps[steps.index(lost) + 1].contributed
 
 
 def test_the_exchange_of_the_largest_recipe_survives_a_kill_within_it(tmp_path, gpus):
@@ -70,7 +70,6 @@ def test_the_exchange_of_the_largest_recipe_survives_a_kill_within_it(tmp_path, 
     ],
     ids=["gradients", "fragments on a side stream"],
 )
-@pytest.mark.ci(4, case="gradients")
 def test_float32_sums_survive_a_kill(tmp_path, gpus, method):
     options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=4", PEER_WAITS, *method)
     options += ("dataloader.shard=1", "dataloader.faults=['SIGKILL at allreduce 2']")

@@ -62,7 +62,7 @@ def deepseek(tmp_path_factory, mi325x):
     return train_through_a_kill(tmp_path_factory.mktemp("671b"), mi325x, DEEPSEEK, "checkpoint.last_save_in_hf=true")
 
 
-@pytest.mark.ci(3, 4)
+@pytest.mark.ci(4)
 def test_deepseek_671b(deepseek):
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -110,7 +110,6 @@ def test_deepseek_671b_compiles_no_more_than_torchtitan_alone(deepseek, tmp_path
             assert ours[kind] <= first[kind] | second[kind]
 
 
-@pytest.mark.ci(4)
 def test_llama_8b(tmp_path, mi325x):
     run, counts = train_through_a_kill(tmp_path, mi325x, "llama3_8b_diloco")
     first, *_, last = (event.loss for event in run.events(Step) if event.replica == 0)

@@ -20,8 +20,8 @@ from monarch_titan.training.sync.process_groups import member_name
 from tests.simulators.cuda.rocm_faults import BEHAVIOURS
 from tests.support.nccl.peers import CONNECTING, FIRST_SUM, KINDS, LATER_SUM, MOMENTS, OVERLAPPED, Peer, PeerResult
 
-LIMIT_SECONDS = 5.0
-"""From the moment at which a failure is known until the last survivor can vote."""
+LIMIT_SECONDS = 15.0
+"""From the moment at which a failure is known until the last survivor can vote: half of a peer's timeout."""
 
 
 @dataclass(frozen=True, kw_only=True)

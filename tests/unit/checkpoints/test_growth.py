@@ -12,6 +12,7 @@ from tests.support.checkpoints import save
 from tests.support.many_replicas import STEP, measure, save_all
 
 
+@pytest.mark.slow
 def test_ten_times_the_replicas_cost_at_most_twelve_times_as_much(tmp_path):
     few, many = (measure(tmp_path / str(replicas), replicas) for replicas in (8, 80))
     assert {name: round(many[name] / few[name], 1) for name in few if many[name] > 12 * few[name]} == {}

@@ -30,6 +30,8 @@ from monarch_titan.runtime import shared_files
 from tests.simulators.nfs.imitation import Imitation
 from tests.support.buckets import Folder, Host, unreachable
 
+pytestmark = pytest.mark.slow
+
 HISTORIES = int(os.environ.get("MONARCH_TITAN_HISTORIES", "10"))
 ACTIONS = 25
 KEEP = 2

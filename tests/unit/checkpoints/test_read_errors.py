@@ -25,6 +25,8 @@ from tests.support.checkpoints import save
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import CHECKPOINTS
 
+pytestmark = pytest.mark.slow
+
 SAVING = (CHECKPOINTS, "checkpoint.interval=4")
 
 READ_AT_A_START = [

@@ -64,17 +64,17 @@ def test_stop_and_scale_get_their_answers(mounts, monkeypatch):
     assert shared_files.names_in(mounts.b) == ["run.lock"]
 
 
-def test_other_host_sees_a_run_begin_and_end(mounts):
+def test_other_host_sees_a_run_begin_and_end(mounts, monkeypatch):
     assert not requests.is_running(mounts.b)
     tick()
     with requests.lock_folder(mounts.a):
         assert requests.is_running(mounts.b)
         with pytest.raises(requests.InUse, match=r"process \d+ on "), requests.lock_folder(mounts.b):
             pass
-    began = time.monotonic()
+    monkeypatch.setattr(requests, "takes_probe", lambda _: pytest.fail("it waits for a run that has ended"))
     assert not requests.is_running(mounts.b)
     with requests.lock_folder(mounts.b):
-        assert time.monotonic() - began < requests.SIGN_OF_LIFE_SECONDS
+        pass
 
 
 def test_choice_sees_a_step_whose_last_rank_was_missing(mounts):

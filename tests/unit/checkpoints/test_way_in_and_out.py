@@ -21,6 +21,8 @@ from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
 
+pytestmark = pytest.mark.slow
+
 SAVING = (CHECKPOINTS, "checkpoint.interval=4", "dataloader.names_reader=true")
 ANEW = "checkpoint.exclude_from_loading=['dataloader']"
 

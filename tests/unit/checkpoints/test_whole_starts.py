@@ -27,6 +27,8 @@ from tests.support.threads.actions import fall_behind, kill
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG
 
+pytestmark = pytest.mark.slow
+
 SAVING = (CHECKPOINTS, "checkpoint.interval=4")
 URL = "checkpoint.folder=s3://runs/a"
 OTHER_LR = "optimizer.param_groups.0.optimizer_kwargs.lr=0.5"

@@ -32,6 +32,7 @@ def write(tmp_path):
     return write
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["torchtitan_0_1", "torchtitan_0_2", "flux"])
 def test_converted_file_gives_the_same_configuration(tmp_path, name):
     old, new = FILES / f"{name}.toml", tmp_path / "new.toml"
@@ -176,6 +177,7 @@ def as_toml(values):
     return "\n".join(line for section, lines in tables.items() for line in (f"[{section}]", *lines)) + "\n"
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(st.fixed_dictionaries({}, optional=VALUES))
 def test_any_legacy_file_converts_to_the_same(tmp_path_factory, values):

@@ -22,6 +22,11 @@ GLOBAL = "# @package _global_\n"
 
 
 @pytest.fixture(autouse=True)
+def _recipes_are_composed_once():
+    """Replaces the fixture of all unit tests: here Hydra composes each time."""
+
+
+@pytest.fixture(autouse=True)
 def elsewhere(tmp_path, monkeypatch):
     """A folder without recipes to be in, and no others given."""
     monkeypatch.delenv(recipes.VARIABLE, raising=False)
@@ -177,9 +182,10 @@ def test_choice_takes_the_place_of_an_option():
     assert "converters" not in published("deepseek_v3_671b_float8", float8="off")["torchtitan"]
 
 
-@pytest.mark.parametrize("name", [name for name in PUBLISHED if "float8" in published_groups(name)])
-def test_float8_can_be_switched_off(name):
-    assert "converters" not in published(name, float8="off")["torchtitan"]
+def test_float8_can_be_switched_off():
+    names = [name for name in PUBLISHED if "float8" in published_groups(name)]
+    assert "deepseek_v3_671b_float8" in names
+    assert [name for name in names if "converters" in published(name, float8="off")["torchtitan"]] == []
 
 
 def test_recipe_goes_over_its_groups_and_its_groups_over_earlier_ones(write):

@@ -79,6 +79,7 @@ def test_wait_for_hosts_has_a_limit():
     assert run.seconds == pytest.approx(7 * DAY + 3 * HOUR, abs=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_outage_of_storage_costs_no_host_and_has_a_limit(replicas):
     case = small(Case(), replicas=replicas)

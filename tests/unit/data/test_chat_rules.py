@@ -119,6 +119,7 @@ def trained(chat, built):
     return pairs
 
 
+@pytest.mark.slow
 def test_each_answer_is_trained_once_as_it_is_generated_or_the_row_is_named(model):
     reference = transformers.AutoTokenizer.from_pretrained(model)
     outcomes = Counter()

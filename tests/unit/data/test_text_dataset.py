@@ -226,6 +226,7 @@ def test_sharing_out_samples_is_logged_by_the_first_rank_alone(write, caplog):
 # Resuming
 
 
+@pytest.mark.slow
 @given(
     stop=st.integers(0, 40),
     seq_len=st.integers(1, 30),

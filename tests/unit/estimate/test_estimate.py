@@ -78,6 +78,7 @@ def plain():
 # Full scale ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_deepseek_v3_671b_on_1024_ranks_is_measured_with_little_time_and_memory():
     config = base_config(Base(module="deepseek_v3", config="deepseek_v3_671b"))
     config.monarch.num_replicas, config.monarch.hosts_per_replica, config.monarch.procs_per_host = 4, 32, 8

@@ -27,7 +27,6 @@ from tests.support.titan4.float8_numbers import converted, scaled_grouped_mm
 pytestmark = pytest.mark.slow
 
 LLAMA, DEEPSEEK = RUNS = "llama3_8b_diloco", "deepseek_v3_671b_float8_1024"
-FOR_GPUS = [each.name for each in available() if compose(each.name)["monarch"].get("target_gpu")]
 
 
 def planned(recipe, *options, **assumed):
@@ -43,9 +42,11 @@ def test_large_run_has_8_replicas_of_128_gpus_and_the_options_of_the_small_one()
     assert (load(DEEPSEEK).monarch.num_replicas, load(DEEPSEEK).monarch.ranks_per_replica) == (8, 128)
 
 
-@pytest.mark.parametrize("recipe", FOR_GPUS)
-def test_no_recipe_profiles(recipe):
-    assert not load(recipe).profiler.enable_profiling
+def test_no_recipe_for_gpus_profiles():
+    configs = {recipe.name: find(recipe.name).plain() for recipe in available()}
+    for_gpus = [name for name, options in configs.items() if options["monarch"].get("target_gpu")]
+    assert LLAMA in for_gpus
+    assert [name for name in for_gpus if load(name).profiler.enable_profiling] == []
 
 
 @pytest.mark.parametrize("recipe", [*RUNS, "deepseek_v3_16b_float8", "llama3_405b"])
@@ -176,6 +177,7 @@ assert "K" not in jagged_float8_scales._triton_fp8_per_group_colwise_scales_dual
 
 
 @pytest.mark.parametrize("architecture", ["gfx942", "sm_90"])
+@pytest.mark.ci(3, case="gfx942")
 def test_imports_leave_the_driver_alone_and_experts_are_not_tuned_for_each_number_of_tokens(architecture):
     """The GPU is a mock. Beside torch 2.13, this environment has the Triton of 2.16."""
     subprocess.run([sys.executable, "-c", IMPORTS, architecture], cwd=ROOT, check=True, timeout=300)
@@ -207,6 +209,7 @@ def test_cuda_graphs_are_off_only_with_replicas(monkeypatch, replicas):
     ("without", "then", "kept"), [("state_transport", "auto", "gloo"), ((), "gloo", "gloo"), ((), "auto", "auto")]
 )
 def test_run_that_has_used_gloo_keeps_it(tmp_path, monkeypatch, without, then, kept):
+    load(LLAMA)  # imports torchao, which chooses its own imports by torch's version
     monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.16.0"))
     folder = f"dump_folder={tmp_path}"
     earlier_run(tmp_path, load(LLAMA, folder, f"fault_tolerance.process_group={then}"), without=without)

@@ -273,6 +273,7 @@ def test_plan_counts_the_all_to_all_of_the_float8_reduce_scatter():
     assert plan_of(config, gpu=None, hosts=None, assumed=Assumptions()).layout.reduces_all_to_all
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("option", "steps"), [("copies=0", "20"), ("copy_interval=13", "13")])
 def test_plan_counts_the_copy_after_each_outer_step(capsys, option, steps):
     """The cost of a copy alone would allow one about every 13 steps, but then each window of 20 would have two."""
@@ -311,7 +312,8 @@ def test_costs_of_titans_models_are_counted(module, config, ours):
     assert found.between == pytest.approx(ours.between, rel=0.15)
 
 
-def test_plan_of_a_recipe(capsys):
+@pytest.mark.slow
+def test_plan_of_a_recipe(capsys, other_layouts):
     plan, exchanges = ["plan", "llama3_8b_diloco", "--gpu", "H100-80GB"], []
     for network in ("50", "1"):
         assert main([*plan, "--hosts", "4", "--network", network]) == 0
@@ -329,6 +331,7 @@ def test_plan_of_a_recipe(capsys):
     assert "--hosts must be greater than 0, got 0." in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["diloco", "none"])
 def test_plan_has_both_methods_side_by_side_and_recommends_by_the_network(capsys, method):
     def plan(*options):
@@ -348,6 +351,7 @@ def test_plan_has_both_methods_side_by_side_and_recommends_by_the_network(capsys
     assert 'semi_sync_method = "diloco"' in plan(f"fault_tolerance.semi_sync_method={method}", "--network", "10")
 
 
+@pytest.mark.slow
 def test_plan_counts_copies_in_host_memory(capsys):
     def plan(option):
         options = ["monarch.hosts_per_replica=2", "fault_tolerance.sync_steps=500", f"monarch.recovery.{option}"]
@@ -365,6 +369,7 @@ def test_plan_counts_copies_in_host_memory(capsys):
     assert (what, size) == ("copies in host memory", 36) and steps < 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "steps", "since"),
     [
@@ -385,6 +390,7 @@ def test_plan_refuses_a_speed_beyond_the_hardware(capsys):
     assert "--speed must be at most 27,2" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_plan_takes_a_speed_that_was_measured(capsys):
     """What is left to work out is what replicas cost each other, and failures."""
     plan = ["plan", "llama3_8b_diloco", "--gpu", "H100-80GB", "--hosts", "4", "--speed", "1000", "--network", "1"]

@@ -58,6 +58,7 @@ def test_a_host_without_gpus_is_a_one_line_error(capsys):
     assert capsys.readouterr().err.startswith("monarch-titan: error: this host must have a GPU that torch ")
 
 
+@pytest.mark.slow
 def test_prober_continues_after_an_exception_a_crash_and_a_hang(tmp_path):
     with Prober(tmp_path / "log", {"MEANING": "42"}) as prober:
         assert prober.call(60, os.getenv, "MEANING") == "42"

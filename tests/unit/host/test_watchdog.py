@@ -54,6 +54,7 @@ def watch(then, scenario=lambda _: None):
                     os.killpg(host.pid, signal.SIGKILL)
 
 
+@pytest.mark.slow
 def test_stuck_event_loop_is_killed():
     assert watch("time.sleep(60)") == (-signal.SIGKILL, True)
 

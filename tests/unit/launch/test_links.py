@@ -185,6 +185,7 @@ def test_option_names_an_interface_or_a_subnet() -> None:
         initial_interface(interfaces, "ib1", "10.0.0.1")
 
 
+@pytest.mark.slow
 def test_server_answers_only_requests_with_its_key() -> None:
     with ProbeServer("127.0.0.1", None) as server:
         with socket.create_connection(server.probe[:2], 60) as stranger:

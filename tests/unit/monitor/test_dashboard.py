@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import dataclasses
-import json
+import itertools
 import subprocess
 import sys
-import time
+import threading
 
 import pytest
 from playwright.sync_api import expect
 
 from monarch_titan.control.events import HostsChanged, ReplicaFailed, Step, to_json
+from monarch_titan.monitor import dashboard
+from monarch_titan.monitor.event_file import EventFile
 from tests.support.faulty_run import START, run_with_a_fault
 
 pytestmark = pytest.mark.slow
-
-SHOWN_SECONDS = 3.0
 
 
 def write(folder, events):
@@ -60,15 +60,30 @@ def test_what_a_replica_prints_stays_text(tmp_path, page, serve):
     expect(page.locator("body")).to_have_text(evil)
 
 
-def test_page_of_a_long_run_is_there_at_once(tmp_path, page, serve):
-    start, steps = next(run_with_a_fault()), 100_000
-    write(tmp_path, [dataclasses.replace(start, steps=steps)])
-    line = json.loads(to_json(Step(replica=0, step=0, loss=3, tokens=9, seconds=1)))  # to_json is slow for so many
-    with (tmp_path / "events.jsonl").open("a") as file:
-        for step in range(1, steps + 1):
-            file.write(json.dumps(line | {"time": start.time + step, "step": step}) + "\n")
-    address, began = serve(tmp_path), time.monotonic()
-    page.goto(address)
-    expect(page.get_by_role("heading", level=1)).to_have_text(tmp_path.name)
-    assert time.monotonic() - began < SHOWN_SECONDS
-    expect(page.get_by_text("step 100,000 of 100,000")).to_be_visible(timeout=60_000)
+def test_page_of_a_long_run_is_there_before_all_events_are_read(tmp_path, page, monkeypatch):
+    start = dataclasses.replace(next(run_with_a_fault()), steps=1000)
+    steps = (Step(time=start.time + n, replica=0, step=n, loss=3, tokens=9, seconds=1) for n in range(1, 1001))
+    write(tmp_path, [start, *steps])
+    may_read_on = threading.Event()
+
+    class LongFile(EventFile):
+        def new(self):
+            if self.read:
+                threading.Event().wait()  # the dashboard's thread has no end, and would poll during other tests
+            events = super().new()
+            monkeypatch.setattr(dashboard, "PUBLISH_SECONDS", 0)
+            yield from itertools.islice(events, 11)
+            monkeypatch.setattr(dashboard, "PUBLISH_SECONDS", 1)
+            may_read_on.wait(120)
+            yield from events
+
+    monkeypatch.setattr(dashboard, "EventFile", LongFile)
+    with dashboard.Dashboard(tmp_path, "127.0.0.1", 0, lambda: True) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            page.goto(server.url)
+            expect(page.get_by_text("step 10 of 1,000")).to_be_visible(timeout=60_000)
+            may_read_on.set()
+            expect(page.get_by_text("step 1,000 of 1,000")).to_be_visible(timeout=60_000)
+        finally:
+            server.shutdown()

@@ -6,6 +6,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import psutil
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import SCALARS, EventAccumulator
 
@@ -250,10 +251,13 @@ def test_without_a_network_wandb_writes_for_later(folder, wandb, monkeypatch):
 def test_wandb_that_fails_leaves_the_rest_alone(folder, wandb, monkeypatch):
     monkeypatch.setenv("REFUSES", "all")
 
+    others = set(psutil.Process().children())
+
     def events():
         for event in run_with_a_fault():
             if isinstance(event, Step) and event.step == 30:
-                wait_for_end(folder / "controller.log")
+                wait_for_exits(set(psutil.Process().children()) - others)
+                assert "No network." in (folder / "controller.log").read_text()
             yield event
 
     track(folder, events(), wandb=True)
@@ -262,12 +266,11 @@ def test_wandb_that_fails_leaves_the_rest_alone(folder, wandb, monkeypatch):
         track(folder, events(), tensorboard=False, wandb=True)
 
 
-def wait_for_end(log):
+def wait_for_exits(children):
     deadline = time.monotonic() + 60
-    while "No network." not in log.read_text():
+    while any(child.is_running() and child.status() != psutil.STATUS_ZOMBIE for child in children):
         assert time.monotonic() < deadline
-        time.sleep(0.1)
-    time.sleep(0.5)
+        time.sleep(0.05)
 
 
 @pytest.mark.parametrize("replicas", [True, False])

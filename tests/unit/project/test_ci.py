@@ -17,6 +17,9 @@ import pytest
 
 def test_unit(): pass
 
+@pytest.mark.ci()
+def test_too_slow(): pass
+
 @pytest.mark.integration
 def test_corner(): pass
 
@@ -44,9 +47,9 @@ def outcomes(folder, *options, expected_skips=""):
 
 
 @pytest.mark.parametrize(
-    ("runs", "names"), [("ci", {"unit", "run[main]"}), ("rest", {"corner", "other_version", "run[rare]"})]
+    ("runs", "names"), [("ci", {"unit", "run[main]"}), ("rest", {"too_slow", "corner", "other_version", "run[rare]"})]
 )
-def test_ci_has_each_unit_test_and_the_marked_runs(tmp_path, runs, names):
+def test_ci_has_the_unit_tests_without_a_mark_and_what_the_marks_name(tmp_path, runs, names):
     assert outcomes(tmp_path, f"--runs={runs}", "-k", "not skip").keys() == names
 
 
@@ -61,7 +64,8 @@ def test_all_stages_of_the_workflow_run_although_one_fails(tmp_path):
     done = subprocess.run([ROOT / ".ci/run"], env=variables, capture_output=True, text=True, timeout=60, check=False)
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     stages = ["environments", *workflow["jobs"]["stage"]["strategy"]["matrix"]["stage"]]
-    results = dict(re.findall(r"^(\S+) +(passed|FAILED)", done.stdout, re.M))
+    rows = re.findall(r"^(\S+) +(passed|FAILED)", done.stdout, re.M)
+    results = {target: result for stage, result in rows for target in stage.split("+")}
     assert done.returncode == 1 and results == dict.fromkeys(stages, "passed") | {"types": "FAILED"}
 
 

@@ -64,9 +64,17 @@ class Module:
     def folder(self) -> str:
         return layer_of(self.name)
 
+    @functools.cached_property
+    def nodes(self) -> list[ast.AST]:
+        return list(ast.walk(self.tree))
+
+    @functools.cached_property
+    def executed_nodes(self) -> list[ast.AST]:
+        return list(walk(self.tree))
+
     def imports(self, *, for_types: bool = False) -> Iterator[str]:
         """Dotted names of all that is imported when the code runs, inside functions too, or also for types alone."""
-        for node in (ast.walk if for_types else walk)(self.tree):
+        for node in self.nodes if for_types else self.executed_nodes:
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
@@ -149,7 +157,7 @@ def test_views_of_a_run_load_no_torch():
 def torchtitan_imports(module: Module) -> list[str]:
     """Imports of TorchTitan or of a version's folder, those for the type checker and by ``import_module`` included."""
     names = []
-    for node in ast.walk(module.tree):
+    for node in module.nodes:
         match node:
             case ast.Import():
                 names += [alias.name for alias in node.names]
@@ -164,7 +172,7 @@ def torchtitan_options(module: Module) -> list[str]:
     """Reads of ``config.section`` and of ``anything.section.option``, for TorchTitan's sections."""
     options = {path for path in titan.native_paths() if path.split(".")[0] not in (*SECTIONS, "dump_folder")}
     reads = []
-    for node in ast.walk(module.tree):
+    for node in module.nodes:
         match node:
             case ast.Attribute(owner, name) | ast.Call(
                 ast.Name("getattr" | "setattr"), [owner, ast.Constant(name), *_]
@@ -181,7 +189,7 @@ def torchtitan_keys(module: Module) -> list[str]:
     paths = {*(path for path in titan.native_paths() if "." in path), *names.RENAMED.values()}
     sections = {path.split(".")[0] for path in paths} - {*SECTIONS, *ALSO_OUR_WORDS}
     reads = []
-    for node in ast.walk(module.tree):
+    for node in module.nodes:
         match node:
             case (
                 ast.Subscript(slice=ast.Constant(str(key)))
@@ -232,14 +240,12 @@ def private_imports(module: Module) -> Iterator[str]:
 
 def foreign_attributes(module: Module) -> Iterator[str]:
     """Private attributes that are made neither in this file, nor by our own base class, nor by the standard library."""
-    derived = {
-        ast.unparse(base) for node in ast.walk(module.tree) if isinstance(node, ast.ClassDef) for base in node.bases
-    }
+    derived = {ast.unparse(base) for node in module.nodes if isinstance(node, ast.ClassDef) for base in node.bases}
     homes = {name.rpartition(".")[0] for name in module.imports() if name.rpartition(".")[2] in derived}
     homes |= {"monarch_titan.titan.trainer"} if module.name.endswith(".trainer") else set()
     bases = [each for each in modules() if f"monarch_titan.{each.name}" in homes]
-    own = {name for each in (module, *bases) for node in ast.walk(each.tree) for name in made_by(node)}
-    for node in ast.walk(module.tree):
+    own = {name for each in (module, *bases) for node in each.nodes for name in made_by(node)}
+    for node in module.nodes:
         if isinstance(node, ast.Attribute) and private(node.attr) and node.attr not in own:
             of = ast.unparse(node.value)
             if of.split(".")[0] not in sys.stdlib_module_names:

@@ -32,6 +32,7 @@ def load_commands(tmp_path, monkeypatch):
     return load_commands
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_parse_and_their_options_load(page, load_commands):
     for block in PAGES[page]:

@@ -32,6 +32,8 @@ from tests.support import RELEASED_RUNS
 from tests.support.checkpoints import previous, seal
 from tests.support.runs.released import unpack
 
+pytestmark = pytest.mark.slow
+
 SINCE_0_2 = {"align_windows", "weigh_by_tokens", "seed_per_replica", "sync_frozen_parameters", "outliers"}
 SINCE_0_2 |= {"find_boundaries", "routing"}
 SINCE_THIRD = SINCE_0_2 | {"filter_validation_files", "tokenization", "max_window_factor", "save_inner_optimizer"}
@@ -110,7 +112,6 @@ def test_step_that_is_copied_alone_keeps_its_values(tmp_path):
 
 
 @pytest.mark.parametrize("commit", RELEASES)
-@pytest.mark.slow
 def test_released_run_keeps_its_values_through_every_later_start(commit, tmp_path):
     run, (*_, version, expected) = released(commit, tmp_path), RELEASES[commit]
     assert run_defaults(newest_in(run)).version == last_start(newest_in(run)).version == version
@@ -124,7 +125,6 @@ def test_released_run_keeps_its_values_through_every_later_start(commit, tmp_pat
 
 @pytest.mark.parametrize("started", [False, True])
 @pytest.mark.parametrize("commit", RELEASES)
-@pytest.mark.slow
 def test_released_step_that_is_copied_alone_has_the_defaults_of_its_release(commit, started, tmp_path):
     run = released(commit, tmp_path)
     if started:  # it adds options.json to the steps that have none
@@ -173,6 +173,7 @@ def test_named_momentum_gets_no_ramp_from_a_step_that_stores_none(tmp_path):
     [("84bb2be", "2.16", "gloo"), ("84bb2be", "2.13", "auto"), ("d2270ae", "2.16", "auto")],
 )
 def test_gloo_and_an_uncompiled_model_travel_with_the_step(commit, version, group, tmp_path, monkeypatch):
+    load(GPU_RECIPE)  # imports torchao, which chooses its own imports by torch's version
     monkeypatch.setattr(torch, "__version__", type(torch.__version__)(version))
     start(run := released(commit, tmp_path), file=GPU_RECIPE, saves=16)
     config, _ = start(alone(run, 16), file=GPU_RECIPE)

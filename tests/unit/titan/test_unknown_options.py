@@ -81,6 +81,7 @@ def test_a_mistake_in_a_class_or_a_type_has_its_file_and_line(write, text):
 
 
 @pytest.mark.slow
+@pytest.mark.ci(4)
 def test_a_new_process_prints_nothing_but_the_line(write):
     file = write(NEW + "[training]\nstepz = 5\n")
     command = [sys.executable, "-m", "monarch_titan", "train", str(file)]

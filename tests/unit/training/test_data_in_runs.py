@@ -17,6 +17,8 @@ from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
+pytestmark = pytest.mark.slow
+
 DELAY = "fault_tolerance.fragment_sync_delay=1", "fault_tolerance.fragment_update_alpha=0.5"
 FINITE = ("dataloader.infinite=false", "training.steps=90")
 SHORT_WINDOWS = "fault_tolerance.sync_steps=2"

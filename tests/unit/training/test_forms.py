@@ -88,6 +88,9 @@ def trained(tmp_path_factory):
 
 @pytest.mark.parametrize("form", forms.FORMS, ids=lambda form: form.__name__)
 @pytest.mark.parametrize("name", PROJECTS)
+@pytest.mark.ci(3, case="subclasses-decorated]")
+@pytest.mark.ci(4, case="subclasses")
+@pytest.mark.ci(4, case="through_a_mixin")
 def test_plain_trainer(trained, name, form):
     expected = trained(forms.as_written, PROJECTS[name], for_monarch=False)
     assert ("refusal" in expected) == (name == "refused")
@@ -97,6 +100,9 @@ def test_plain_trainer(trained, name, form):
 
 @pytest.mark.parametrize("form", forms.FORMS, ids=lambda form: form.__name__)
 @pytest.mark.parametrize("name", FOR_MONARCH)
+@pytest.mark.ci(3, case="subclasses-decorated]")
+@pytest.mark.ci(4, case="subclasses")
+@pytest.mark.ci(4, case="through_a_mixin")
 def test_subclass_of_monarch_trainer(trained, name, form):
     expected = trained(forms.as_written, FOR_MONARCH[name], for_monarch=True)
     assert expected["warnings"] == []

@@ -12,6 +12,8 @@ from tests.support.threads.model import BAD_SCALE
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, SYNCHRONOUS
 
+pytestmark = pytest.mark.slow
+
 SHORT_WINDOWS = "fault_tolerance.sync_steps=2"
 SAVES = CHECKPOINTS, "checkpoint.interval=2", "checkpoint.keep_latest_k=2"
 IN_BOTH_MODES = pytest.mark.parametrize("mode", [SHORT_WINDOWS, SYNCHRONOUS])

@@ -33,7 +33,7 @@ from tests.simulators.histories.play import play
 from tests.simulators.histories.shrink import shrink
 from tests.support import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank", "one_core")]
 
 SHORT = {"fault_tolerance.sync_steps": 4, "training.steps": 16, "checkpoint.interval": 4}
 PAIR = {"monarch.num_replicas": 2}
@@ -141,6 +141,7 @@ FOUND = {
 
 @pytest.mark.both_versions
 @pytest.mark.parametrize("name", FOUND)
+@pytest.mark.ci(3)
 def test_history_that_has_broken_a_guarantee(name):
     holds(FOUND[name])
 
@@ -192,6 +193,8 @@ def test_spare_takes_over_at_any_moment(moment):
 
 
 @pytest.mark.parametrize("moment", TRAINING)
+@pytest.mark.ci(3, case="sum")
+@pytest.mark.ci(3, case="disk")
 def test_scaling_during_a_recovery(moment):
     scaling = Fault("scale", 5, "ReplicaFailed", replicas=2), Fault("scale", 10, replicas=4)
     result = holds(short(*kill_at(moment), *scaling, options={"monarch.max_replicas": 4}))
@@ -332,12 +335,14 @@ def know_only_the_last_dead_attempt(monkeypatch):
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
+@pytest.mark.ci(3, case="stay_at_the_start")
 def test_oracle_notices_a_mistake(monkeypatch, mistake, history, kind):
     mistake(monkeypatch)
     broken = play(history).broken
     assert any(each.startswith(kind) for each in broken), broken
 
 
+@pytest.mark.ci()
 def test_shrinking_leaves_the_fault_that_matters_as_code(monkeypatch):
     stay_at_the_start_of_the_shard(monkeypatch)
     needless = Fault("freeze", 2, seconds=2), Fault("kill_lighthouse", 3), Fault("kill", 99)
@@ -347,6 +352,7 @@ def test_shrinking_leaves_the_fault_that_matters_as_code(monkeypatch):
     assert eval(repr(shrunk)) == shrunk
 
 
+@pytest.mark.ci()
 def test_seed_replays_in_another_process():
     command = [sys.executable, "-m", "tests.simulators.histories", "1"]
     printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "7"}, text=True)
@@ -401,12 +407,14 @@ def test_three_kills_at_one_batch_are_blamed_on_the_data_and_the_next_start_trai
     [(crash_loop(2), "REPEATS", 1), (crash_loop(3, is_local=True), "Incident.is_elsewhere_than", lambda *_: True)],
     ids=["two kills", "one host"],
 )
+@pytest.mark.ci()
 def test_oracle_notices_a_run_that_blames_the_data_too_early(monkeypatch, history, name, mistake):
     holds(history)
     monkeypatch.setattr(f"monarch_titan.control.decision.{name}", mistake)
     assert "the data fails each time" in play(history).broken["run failed"]
 
 
+@pytest.mark.ci()
 def test_planted_outage_finds_a_run_that_ends_needlessly(monkeypatch):
     monkeypatch.setattr("monarch_titan.control.decision._is_excused", lambda *_: False)
     plant = Plant("storage", 15, at=("launched", "forward"), seconds=1800)
@@ -421,6 +429,7 @@ def test_two_kills_at_one_step_are_blamed_on_the_code_and_the_next_start_trains_
     assert [each.blame for each in result.of(ReplicaFailed)] == ["", "code"]
 
 
+@pytest.mark.ci()
 def test_oracle_notices_a_run_that_blames_the_code_after_a_short_replay(monkeypatch):
     options = SHORT | NO_COPIES | {"monarch.num_replicas": 1, "fault_tolerance.enable": True, "training.steps": 8}
     faults = [Fault("kill", 8, after=0.1), Fault("kill", 8, at="CheckpointSaved")]
@@ -430,6 +439,7 @@ def test_oracle_notices_a_run_that_blames_the_code_after_a_short_replay(monkeypa
     assert "the code fails each time" in play(history).broken["run failed"]
 
 
+@pytest.mark.ci()
 def test_oracle_accepts_that_the_code_is_blamed_for_two_kills_at_the_last_step():
     """The second comes before the save is reported. The run has got ahead in between, so nothing else excuses it."""
     result = play(draw(700246))

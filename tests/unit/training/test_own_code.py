@@ -17,6 +17,8 @@ from tests.support.threads.actions import fall_behind, kill, wait_until
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def subclass(monkeypatch):

@@ -37,6 +37,7 @@ def test_each_compilation_is_noticed_also_after_a_reset():
         assert listener.call_count == 2
 
 
+@pytest.mark.slow
 def test_tritons_compiler_and_tuner_are_noticed(monkeypatch, tmp_path):
     import triton
     from triton.backends.compiler import GPUTarget

@@ -117,6 +117,7 @@ def slow_member_and_the_fast_quorum(servers):
         yield answers(*again)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
     [

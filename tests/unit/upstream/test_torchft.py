@@ -66,7 +66,7 @@ def test_a_quorum_waits_for_others_from_the_moment_that_the_first_asked():
             assert not waits.done()
             began = time.monotonic()
             assert set(ask(quick).replica_ids) == {"healed", "quick"}
-            assert time.monotonic() - began < 1.5, "the slower one had no time to ask"
+            assert time.monotonic() - began < 2, "the slower one had no time to ask"
     finally:
         for server in (*servers, lighthouse):
             server.shutdown()

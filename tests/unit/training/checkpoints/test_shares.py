@@ -148,6 +148,7 @@ def test_saving_a_step_again_leaves_the_linked_files_of_peers_alone(replicas):
     assert hashlib.sha256((replicas.savers[1].folder / file.name).read_bytes()).hexdigest() == file.sha256
 
 
+@pytest.mark.slow
 def test_saves_of_16_replicas_on_a_bad_disk_all_end_and_none_only_looks_complete(tmp_path):
     counts = bad_disk.play(tmp_path, seeds=range(8))
     assert counts["complete"] and counts["failed"] and counts["killed"] and counts["linked shares"]

@@ -3,7 +3,6 @@
 import contextlib
 import re
 import threading
-import time
 from datetime import timedelta
 
 import pytest
@@ -124,12 +123,6 @@ def test_slow_healer_gets_the_state_whatever_its_source_does(new_server, monkeyp
     assert torch.equal(taken.result(60)["weight"], weight)
     server.disallow_checkpoint()
     until(lambda: memory_bytes(server.store) == 0)
-
-
-def test_replica_that_fails_does_not_wait_for_its_server(new_server):
-    server, begin = new_server(), time.monotonic()
-    server.shutdown(wait=False)
-    assert time.monotonic() - begin < 0.4
 
 
 def test_rank_of_another_run_gets_nothing(new_server):

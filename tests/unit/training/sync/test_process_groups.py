@@ -205,6 +205,7 @@ def test_connecting_fails_with_what_went_wrong(store):
         ours.configure(world_size=-1)
 
 
+@pytest.mark.slow
 def test_torchfts_gloo_cannot_be_aborted(store):
     """Contract: when this fails, AbortableGloo can be as short as AbortableNCCL."""
     group = torchft.ProcessGroupGloo(timedelta(seconds=3))
