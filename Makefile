@@ -39,7 +39,7 @@ PYTEST := $(BIN)/python -m pytest
 # few tests come last, which are those that take long, and one process ends alone.
 FILES := --dist loadfile --no-loadscope-reorder
 PARALLEL := --numprocesses logical --maxprocesses 8 $(FILES)
-# Tests with real processes run two at a time, because some of them count seconds.
+# The stages of real runs have two at a time, because some of them count seconds.
 IN_PAIRS := --numprocesses 2 $(FILES)
 # The real run of test.
 MAIN_PATH := tests/integration/test_faults.py
@@ -74,8 +74,9 @@ test: $(READY)  ## the quick unit tests and a real run with seven faults, about 
 test-all:  ## all stages of CI with all their tests, for hours
 	RUNS=$(RUNS) .ci/run
 
+# The simulated histories take longest and have the most tests, so here the order by that number is the better one.
 test-slow: $(READY)
-	$(PYTEST) $(PARALLEL) --runs=$(RUNS) -m slow tests/unit
+	$(PYTEST) $(PARALLEL) --loadscope-reorder --runs=$(RUNS) -m slow tests/unit
 
 test-histories: $(READY) $(VENV4)/.ready  ## simulated failures, after a change of training/ or control/
 	$(VENV4)/bin/python -m tests.simulators.histories --first 50 --count $(if $(IN_CI),16,25)

@@ -30,7 +30,6 @@ def _exit_at_once(code: int) -> NoReturn:
     """Run the other exit handlers, flush all open files and end the process."""
     atexit.unregister(_exit_at_once)
     atexit._run_exitfuncs()
-    gc.unfreeze()  # or a file that a user's module has opened at its import would not be listed
     for file in [each for each in gc.get_objects() if type(each) in FILES]:
         with contextlib.suppress(OSError, ValueError):  # it is closed
             file.flush()

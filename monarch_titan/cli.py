@@ -237,8 +237,8 @@ def convert(options: argparse.Namespace) -> int:
 def demo(options: argparse.Namespace) -> int:
     """Train three small replicas, kill one and watch it heal.
 
-    This is configs/local.toml with one rank per replica and short batches. With checkpoints, or with options that may
-    depend on that size, such as parallelism.*, it has the file's two ranks and its batches.
+    This is configs/local.toml with one rank per replica and short batches. With an option that may depend on the size,
+    such as one of the checkpoints, the data or the parallelism, it keeps the file's two ranks and its batches.
     """
     if not options.gpu:
         upstream.hide_accelerators()
@@ -454,7 +454,7 @@ def _parser() -> argparse.ArgumentParser:
     command.add_argument("-o", "--output", **output)
     add_recipe_commands(commands)
     command = add(commands, demo)
-    command.add_argument("--gpu", action="store_true", help="train on three GPUs instead of the CPU")
+    command.add_argument("--gpu", action="store_true", help="train on one GPU per rank instead of the CPU")
     command.add_argument("--damage", action="store_true", help="give one replica wrong weights instead of killing it")
     overrides(command, "option overrides, such as training.steps=100")
     command = add(commands, chaos)

@@ -18,16 +18,18 @@ FILE = Path(__file__).parents[1] / "configs" / "local.toml"
 SMALL = ("monarch.procs_per_host=1", "training.local_batch_size=1", "training.seq_len=64")
 """An eighth of the file's tokens, on three ranks instead of six."""
 
-SIZE_SECTIONS = ("torchtitan", "training", "parallelism", "float8_comm", "monarch.faults")
-"""Their options may need the file's two ranks or its batch, as ``parallelism.tensor_parallel_degree=2`` does."""
+FIT_ANY_SIZE = (
+    *("dump_folder", "training.steps", "fault_tolerance", "metrics"),
+    *("monarch.num_replicas", "monarch.procs_per_host", "monarch.recovery"),
+)
+"""With any other option, the demo has the file's size. Tensor parallelism needs the two ranks, a chat may need the 128
+tokens, and a checkpoint may be of a run that had both."""
 
 
 def demo_config(overrides: Sequence[str], *, damage: bool) -> MonarchTrainer.Config:
     """Load the job. Halfway through, one rank is killed, or with ``damage`` gets wrong weights."""
-    config = load(FILE, *overrides)
-    # With checkpoints, the demo may resume a run that has the file's size.
-    if not (installed.titan_options(config).checkpoints or _depend_on_size(overrides)):
-        config = load(FILE, *SMALL, *overrides)
+    size = SMALL if _fit_any_size(overrides) else ()
+    config = load(FILE, *size, *overrides)
     replica = min(1, config.monarch.num_replicas - 1)
     rank = min(1, config.monarch.ranks_per_replica - 1)
     step = installed.titan_options(config).steps // 2
@@ -39,6 +41,6 @@ def demo_config(overrides: Sequence[str], *, damage: bool) -> MonarchTrainer.Con
     return config
 
 
-def _depend_on_size(overrides: Sequence[str]) -> bool:
-    options = {option for option, _ in leaves(find(None, overrides))} - {"training.steps"}
-    return any(is_within(option, section) for option in options for section in SIZE_SECTIONS)
+def _fit_any_size(overrides: Sequence[str]) -> bool:
+    options = (option for option, _ in leaves(find(None, overrides)))
+    return all(any(is_within(option, known) for known in FIT_ANY_SIZE) for option in options)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 from collections.abc import Generator
@@ -21,4 +22,6 @@ def importing_libraries() -> Generator[None]:
         yield
     finally:
         gc.freeze()
+        # Otherwise a file that a user's module has opened at its import would not be found and flushed at the exit.
+        atexit.register(gc.unfreeze)
         gc.enable()

@@ -34,10 +34,10 @@ OVERRIDES = {
 
 
 def write_programs(folder: Path, overrides: str) -> None:
-    """Write an environment whose programs start warm and append the overrides."""
+    """Write an environment whose programs start warm and append the overrides. The demo runs as it is."""
     program = shlex.join(warmed([sys.executable, "-m", "monarch_titan"]))
     script = f"""case $1 in
-        train | demo) exec {program} "$@" {SMALL} {LAYOUT} {overrides};;
+        train) exec {program} "$@" {SMALL} {LAYOUT} {overrides};;
         chaos) exec {program} "$@" {SMALL} {LAYOUT} {overrides} {CHAOS};;
         *) exec {program} "$@";;
     esac"""
@@ -71,7 +71,7 @@ RUN_HERE = [
 
 
 @pytest.mark.parametrize("page", RUN_HERE)
-@pytest.mark.ci(4, case="[README.md]")
+@pytest.mark.ci(3, case="[README.md]")  # make demo installs 0.3
 def test_blocks_run(page: str, tmp_path: Path) -> None:
     write_inputs(tmp_path)
     for block in PAGES[page]:

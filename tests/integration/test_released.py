@@ -76,7 +76,8 @@ def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
 
 @pytest.mark.parametrize("commit", JOBS)
 @pytest.mark.both_versions
-@pytest.mark.ci(4, case="5b9aeb1b")
+@pytest.mark.ci(4, case="1baaa91d")  # format 3
+@pytest.mark.ci(4, case="5b9aeb1b")  # format 4
 def test_chats_are_reported_and_keep_their_losses(
     commit: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

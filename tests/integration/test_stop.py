@@ -28,8 +28,8 @@ LONG = "training.steps=1000"
 
 
 @pytest.mark.both_versions
-def test_ctrl_c_of_a_terminal_stops_everything_in_seconds(tmp_path: Path) -> None:
-    """It reaches the whole group. A second one does not wait for the outer step."""
+def test_ctrl_c_of_a_terminal_stops_everything_without_a_traceback(tmp_path: Path) -> None:
+    """It reaches the whole group, twice."""
     with TrainingRun(tmp_path, LONG, warm=False) as run:
         run.wait_for_step(0, 3)
         os.killpg(run.process.pid, signal.SIGINT)

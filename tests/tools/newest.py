@@ -23,10 +23,10 @@ from tests.support import ROOT
 
 PIP = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check")
 QUICK = (
-    ("-m", "not slow", "--numprocesses", "logical", "--dist", "loadfile", "tests/unit"),
+    ("--runs=ci", "--numprocesses", "logical", "--dist", "loadfile", "tests/unit"),
     ("tests/integration/test_methods.py", "-k", "after_the_last_committed_sample"),
 )
-"""The unit tests, and one real run in which a replica dies twice."""
+"""The unit tests of CI, and one real run in which a replica dies twice."""
 
 MOST_FAILURES = 30
 """After which a package is known to break the project."""

@@ -197,10 +197,11 @@ def test_demo_kills_a_rank_that_exists_before_the_last_outer_step(outcome):
         (["checkpoint.enable=true"], (3, 2, 2, 128)),
         (["parallelism.tensor_parallel_degree=2"], (3, 2, 2, 128)),
         (["training.seq_len=256"], (3, 2, 2, 256)),
+        (["training.steps=80", "dataloader.dataset_path=docs"], (3, 2, 2, 128)),
     ],
     ids=str,
 )
-def test_demo_is_small_unless_a_checkpoint_or_an_option_may_need_the_size_of_its_file(outcome, overrides, size):
+def test_demo_is_small_unless_an_option_may_need_the_size_of_its_file(outcome, overrides, size):
     runs = outcome()
     assert main(["demo", *overrides]) == 0
     monarch, training = runs[0].monarch, runs[0].training

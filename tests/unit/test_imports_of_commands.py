@@ -16,9 +16,12 @@ from monarch_titan.config import loader
 from monarch_titan.errors import ConfigError
 
 def load_given(given):
-    sys.kept = open("notes", "w")
-    sys.kept.write(f"collects while loading: {gc.isenabled()}")
-    raise ConfigError("enough")
+    class Notes:  # a class is freed only by the collector
+        file = open("notes", "w")
+
+    Notes.file.write(f"collects while loading: {gc.isenabled()}")
+    sys.notes = Notes
+    raise {"validate": SystemExit(2), "manifests": ConfigError("enough")}[sys.argv[1]]
 
 loader.load_given = load_given
 try:
@@ -30,6 +33,7 @@ finally:
 
 @pytest.mark.parametrize("command", ["validate", "manifests"])
 def test_command_pauses_the_collector_and_still_flushes_a_file_of_that_time(tmp_path, command):
+    """One command ends by an exception, and the other returns its exit code."""
     (tmp_path / "job.toml").touch()
     arguments = [sys.executable, "-c", COMMAND, command, "job.toml"]
     done = subprocess.run(arguments, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)

@@ -128,8 +128,9 @@ def test_peer_that_joins_no_sum_is_given_up_when_it_is_reported(start, store):
 @pytest.mark.ci(4, case="True")
 def test_without_revoke_a_peer_that_opens_no_connections_is_abandoned(store, reported):
     """The call that waits for it outlasts the quorum, and must end before its communicator is freed."""
+    timeout = 12 if reported else 4  # the report must come first
     with contextlib.ExitStack() as stack:
-        ours = Peer(member_name(0, 0), timeout=4, faults=["no revoke"])
+        ours = Peer(member_name(0, 0), timeout=timeout, faults=["no revoke"])
         idle = Peer(member_name(1, 0))
         address = store()
         for peer in (ours, idle):
@@ -142,9 +143,9 @@ def test_without_revoke_a_peer_that_opens_no_connections_is_abandoned(store, rep
             time.sleep(0.5)
             ours.report(idle.name)
         outcome = ours.expect(PeerResult)
-        assert outcome.error and outcome.ended - connected < 4 + LIMIT_SECONDS
+        assert outcome.error and outcome.ended - connected < timeout + LIMIT_SECONDS
         assert (outcome.error == "a replica of the quorum failed") == reported
-        while time.monotonic() < connected + 10:  # until torch's timeout has ended that call
+        while time.monotonic() < connected + timeout + 6:  # until torch's timeout has ended that call
             sum_in([ours], store(), "float8")
 
 

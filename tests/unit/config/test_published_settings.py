@@ -19,7 +19,7 @@ from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.support.checkpoints import seal
 from tests.support.published import edit_config, save_model
 
-pytestmark = pytest.mark.both_versions
+pytestmark = [pytest.mark.slow, pytest.mark.both_versions]
 
 
 @pytest.fixture

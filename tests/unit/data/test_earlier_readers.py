@@ -12,6 +12,8 @@ from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from tests.support.text_files import write_jsonl
 
+pytestmark = pytest.mark.slow
+
 SEQ_LEN, EPOCH = 7, 10**7
 
 

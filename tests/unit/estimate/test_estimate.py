@@ -36,6 +36,8 @@ from monarch_titan.training.sync.outer_optimizer import outer_optimizer
 from monarch_titan.training.trainer import as_monarch
 from tests.support.outer_steps import pseudo_gradient
 
+pytestmark = pytest.mark.slow
+
 LLAMA, MOE = ("llama3", "llama3_debugmodel"), ("deepseek_v3", "deepseek_v3_debugmodel")
 
 # The Llama 3 debug model: hidden size 256, 6 layers of 852,480 parameters, 2048 words in and out, and the last norm.
@@ -78,7 +80,6 @@ def plain():
 # Full scale ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_deepseek_v3_671b_on_1024_ranks_is_measured_with_little_time_and_memory():
     config = base_config(Base(module="deepseek_v3", config="deepseek_v3_671b"))
     config.monarch.num_replicas, config.monarch.hosts_per_replica, config.monarch.procs_per_host = 4, 32, 8

@@ -286,7 +286,7 @@ def test_large_run_has_the_speed_of_the_manual_and_no_gain_from_float8():
 
 
 @pytest.mark.parametrize(("options", "rough"), [([], True), (["--gpu", "H200"], False), (["--speed", "9000"], False)])
-def test_plan_calls_its_figure_for_experts_on_amd_rough(capsys, options, rough):
+def test_plan_calls_its_figure_for_experts_on_amd_rough(capsys, other_layouts, options, rough):
     assert main(["plan", "deepseek_v3_16b_float8", *options]) == 0
     assert ("A rough figure" in capsys.readouterr().out) == rough
 

@@ -515,7 +515,7 @@ def test_a_dead_endpoint_costs_the_end_of_a_run_a_moment_and_one_line(listens, m
         endpoint.bind(("127.0.0.1", 0))
         if listens:
             endpoint.listen()
-            monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "60")
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "120")
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{endpoint.getsockname()[1]}")
         observer = Spans()
         *events, last = run_with_a_fault()
@@ -523,7 +523,7 @@ def test_a_dead_endpoint_costs_the_end_of_a_run_a_moment_and_one_line(listens, m
             observer(event)
         began = time.monotonic()
         observer(last)
-        assert time.monotonic() - began < 20, "the SDK by itself waits 30 s"
+        assert time.monotonic() - began < 15, "the SDK's own shutdown gives up after 30 s"
     assert len(caplog.records) == 1
 
 

@@ -26,7 +26,7 @@ from monarch_titan.titan.v3.cpu import GptOssExperts, SdpaAttention, SdpaVarlenA
 
 BATCH, LENGTH = 2, 24
 
-pytestmark = pytest.mark.filterwarnings("ignore:flex_attention called without torch.compile")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:flex_attention called without torch.compile")]
 
 
 def packed_mask(seed=0, window=LENGTH):

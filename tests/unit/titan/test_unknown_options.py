@@ -9,7 +9,7 @@ from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError, UnknownOption
 
-pytestmark = pytest.mark.both_versions
+pytestmark = [pytest.mark.slow, pytest.mark.both_versions]
 
 NEW = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -80,7 +80,6 @@ def test_a_mistake_in_a_class_or_a_type_has_its_file_and_line(write, text):
         load(write(NEW + text))
 
 
-@pytest.mark.slow
 @pytest.mark.ci(4)
 def test_a_new_process_prints_nothing_but_the_line(write):
     file = write(NEW + "[training]\nstepz = 5\n")
@@ -90,7 +89,6 @@ def test_a_new_process_prints_nothing_but_the_line(write):
     assert (done.returncode, done.stdout, done.stderr) == (2, "", expected)
 
 
-@pytest.mark.slow
 def test_validate_finds_the_other_mistakes_beside_a_wrong_key(write):
     file = write(NEW + "[training]\nstepz = 5\nseq_len = 'x'\n[dataloader]\ndatset = 'c4'\n")
     command = [sys.executable, "-m", "monarch_titan", "validate", str(file)]

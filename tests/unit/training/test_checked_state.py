@@ -14,6 +14,8 @@ from tests.support.threads.actions import scale_weights
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS
 
+pytestmark = pytest.mark.slow
+
 DILOCO = "fault_tolerance.sync_steps=2"
 FLOAT8 = "float8_comm.between_replicas=true", "float8_comm.min_numel=1"
 STEPS = "training.steps=4"

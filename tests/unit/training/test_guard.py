@@ -34,6 +34,8 @@ from tests.support.threads.model import BAD_SCALE
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS
 
+pytestmark = pytest.mark.slow
+
 SWAPPED = {0: 1, 1: 0}
 SKIP = "monarch.recovery.outliers=skip"
 SHORT_WINDOWS = "fault_tolerance.sync_steps=2"

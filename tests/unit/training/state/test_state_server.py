@@ -125,6 +125,17 @@ def test_slow_healer_gets_the_state_whatever_its_source_does(new_server, monkeyp
     until(lambda: memory_bytes(server.store) == 0)
 
 
+def test_replica_that_fails_does_not_wait_for_a_transfer_of_its_server(new_server, monkeypatch):
+    give(server := new_server(), {"weight": torch.ones(2**20)})
+    begun, may_end, view = threading.Event(), threading.Event(), Memory.view
+    monkeypatch.setattr(Memory, "view", lambda *each: (begun.set(), may_end.wait(120), view(*each))[-1])
+    taken = tasks.start(lambda: take(new_server(1), server))
+    assert begun.wait(60)
+    tasks.start(lambda: server.shutdown(wait=False)).result(60)
+    may_end.set()
+    taken.result(60)
+
+
 def test_rank_of_another_run_gets_nothing(new_server):
     give(server := new_server(), {})
     with pytest.raises(ConnectionError):
