@@ -68,7 +68,7 @@ picture: $(READY)
 	$(BIN)/monarch-titan demo dump_folder=build/picture
 	$(BIN)/python -m tests.bench.picture build/picture/events.jsonl .assets/demo.svg
 
-test: $(READY)  ## the quick unit tests and a real run with seven faults, about 6 minutes on 2 slow cores
+test: $(READY)  ## the quick unit tests and a real run with seven faults, about 7 minutes on 2 slow cores
 	$(PYTEST) $(PARALLEL) -m "not slow" $(MAIN_PATH) tests/unit
 
 test-all:  ## all stages of CI with all their tests, for hours
