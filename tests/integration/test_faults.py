@@ -27,7 +27,7 @@ pytestmark = pytest.mark.integration
 VICTIM, SURVIVORS = 1, (0, 2)
 HANG_SECONDS = 5
 PEER_TIMEOUT_SECONDS = 120
-"""A peer that nobody gave up would be waited for as long as this."""
+"""Survivors would wait this long for a failed peer that the controller did not report."""
 # What happens in each life of the victim, and what is said of it.
 FAULTS = {
     "SIGKILL at batch 2": "killed by SIGKILL",  # before the first outer step
