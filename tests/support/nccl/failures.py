@@ -23,6 +23,9 @@ from tests.support.nccl.peers import CONNECTING, FIRST_SUM, KINDS, LATER_SUM, MO
 LIMIT_SECONDS = 15.0
 """From the moment at which a failure is known until the last survivor can vote: half of a peer's timeout."""
 
+SOAK_LIMIT_SECONDS = 5.0
+"""The same in the soak, which has the machine to itself."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Failure:
@@ -96,6 +99,7 @@ def main(count: int, seed: int, faults: Sequence[str] = (), *, overlapped: bool 
             draws.shuffle(peers)
             print(number, failure, flush=True)
             peers, waited, compared = play(failure, peers, f"{store.host}:{store.port}/{number}")
+            assert waited < SOAK_LIMIT_SECONDS, f"a survivor has waited for {waited:.1f} s"
             waits, sums = [*waits, waited], sums + compared
     finally:
         for peer in peers:
