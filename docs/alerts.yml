@@ -59,6 +59,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot train for lack of storage or hosts"
 
+      - alert: MonarchTitanKeepsFailing
+        expr: monarch_titan_give_up_timestamp_seconds - time()
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            At {{ $labels.instance }}, {{ $labels.place }} keeps failing, probably because of the {{ $labels.suspect }}:
+            {{ $labels.error }}. The run gives up in {{ $value | humanizeDuration }}
+
       # The status can be read for 150 s after the end, and only if the process lives on.
       - alert: MonarchTitanRunFailed
         expr: max_over_time(monarch_titan_run_status{status="failed"}[5m]) == 1

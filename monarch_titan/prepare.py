@@ -52,9 +52,10 @@ from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.monitor.observers import build_observers
 from monarch_titan.monitor.terminal import messages
+from monarch_titan.monitor.training_time import training_time
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.files import write_atomically
-from monarch_titan.runtime.timeouts import LOCK_SECONDS
+from monarch_titan.runtime.timeouts import LOCK_SECONDS, REPEAT_SECONDS
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.changed_defaults import with_version
 from monarch_titan.titan.hf.assets import copy_assets_to_run
@@ -93,6 +94,8 @@ class RunPlan:
     """The id of the controller's own job, if it has one."""
     last_failure: LastFailure | None
     """That of the start before. Its file is deleted by now."""
+    trained_seconds: float
+    """The time for which earlier starts have trained, up to ``REPEAT_SECONDS``."""
 
     @property
     def folder(self) -> Path:
@@ -147,6 +150,10 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             data.store(folder.path, checkpoint.readers)
         configured = build_observers(config, folder.path)
 
+        # A job that comes from torchrun is new to this package, and so may be its bugs.
+        continues = checkpoint.step and checkpoint.plain is None
+        trained_seconds = training_time(folder.events, enough=REPEAT_SECONDS) if continues else 0.0
+
         monarch = config.monarch
         options = installed.titan_options(config)
         requests.require_still_ours(folder.path)
@@ -178,13 +185,14 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             is_kubernetes_job=own_job.is_kubernetes_job(),
             job=own_job.name(),
             last_failure=last_failure,
+            trained_seconds=trained_seconds,
         )
 
 
 def _require_no_retry(failure: LastFailure | None, folder: RunFolder) -> None:
-    if failure is not None and failure.is_certain and own_job.is_retry(failure.job, failure.time):
+    if failure is not None and failure.is_repeated and own_job.is_retry(failure.job, failure.time):
         raise ConfigError(
-            f"this job is a scheduler's retry, and would fail as the last start has: {failure.reason}. "
+            f"this job is a scheduler's retry, and would fail as the last two starts have: {failure.reason}. "
             f"To start anyway, submit a new job or delete {folder.last_failure}."
         )
 

@@ -141,7 +141,7 @@ async def _run_controller(
         injector = Injector(monarch.faults, events, hosts.signal, resumed=checkpoint.step)
         events.react(injector)
         checkpoints = RunCheckpoints(config, plan.saved, checkpoint, events, cluster.update_config)
-        controller = build_controller(cluster, config, checkpoints, events, hosts.shortage)
+        controller = build_controller(cluster, config, checkpoints, events, hosts.shortage, plan.trained_seconds)
         hosts.be_patient_if(lambda: controller.patience.has_trained)
         stop_command = asyncio.Event()
         time_limit = asyncio.create_task(_end_before_time_limit(plan, controller))
@@ -167,8 +167,7 @@ async def _run_controller(
             if time_limit.done() and time_limit.result():
                 raise Interrupted(signal.SIGTERM, TIME_LIMIT)
         except RunFailed as failure:
-            if controller.verdict is not None:
-                _store_failure(plan, controller.verdict, str(failure))
+            _store_failure(plan, controller.ending.verdict, str(failure))
             raise
         except Interrupted as interrupted:
             if run.cancelled():
@@ -185,13 +184,11 @@ async def _run_controller(
                 task.cancel()
 
 
-def _store_failure(plan: RunPlan, verdict: Verdict, reason: str) -> None:
+def _store_failure(plan: RunPlan, verdict: Verdict | None, reason: str) -> None:
     """Store the failure that has ended the run, if the next start may meet it again."""
-    step = verdict.failure.step
-    is_repeated = plan.last_failure is not None and plan.last_failure.step == step
-    if verdict.blame.ends_run or verdict.may_be_code:
-        is_certain = verdict.blame.ends_run or is_repeated
-        failure = LastFailure(reason=reason, step=step, is_certain=is_certain, job=plan.job, time=time.time())
+    if verdict is not None and (place := verdict.place):
+        is_repeated = plan.last_failure is not None and plan.last_failure.place == place
+        failure = LastFailure(reason=reason, place=place, is_repeated=is_repeated, job=plan.job, time=time.time())
         failure.write(plan.saved.folder.last_failure)
 
 
@@ -201,6 +198,7 @@ def build_controller(
     checkpoints: RunCheckpoints,
     log: Callable[[Event], None],
     shortage: HostShortage | None = None,
+    trained_seconds: float = 0.0,
 ) -> Controller:
     """Return the controller of a run that starts from ``checkpoints.first``."""
     monarch = config.monarch
@@ -230,6 +228,7 @@ def build_controller(
         ledger=checkpoints.ledger(first),
         skip_data=monarch.skip_data,
         shortage=shortage,
+        trained_seconds=trained_seconds,
     )
 
 

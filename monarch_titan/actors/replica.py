@@ -50,7 +50,6 @@ class RootCause:
     last_lines: list[str]
     trained: bool
     """Whether the replica had finished its first steps, by which time all its groups are formed."""
-    hung: bool = False
     kind: Kind = Kind.UNCLEAR
     state_fault: StateFault | None = None
     damaged_file: str = ""
@@ -249,7 +248,7 @@ class ReplicaActor(Actor):
         rank = deviating_rank if rank is None else rank
         root = self._root_cause(rank, f"{cause}; {stack_summary}")
         # Show the hung rank's stack instead of the log's last lines, which are now the stacks of idle threads.
-        return dataclasses.replace(root, hung=True, last_lines=innermost(stacks[rank or 0]) or root.last_lines)
+        return dataclasses.replace(root, kind=Kind.HANG, last_lines=innermost(stacks[rank or 0]) or root.last_lines)
 
     def _root_cause(self, rank: int | None, cause: str | DeadProcess) -> RootCause:
         log = log_path(self.setup.folder(self.launch), rank or 0)

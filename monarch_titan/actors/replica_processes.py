@@ -122,11 +122,13 @@ class ReplicaProcesses:
         kind = root.kind
         if isinstance(root.cause, str):
             cause = root.cause
-            may_be_link = root.hung or COMMUNICATION_ERROR.search(root.cause)
+            may_be_link = kind is Kind.HANG or COMMUNICATION_ERROR.search(root.cause)
         else:
             code, cause = await self._exits.exit_of(root.cause, self._hosts)
             may_be_link = code in (HUNG, -signal.SIGABRT)  # NCCL's watchdog ends a process with SIGABRT
-            if code == -signal.SIGKILL and root.cause.out_of_memory:
+            if code == HUNG:
+                kind = Kind.HANG
+            elif code == -signal.SIGKILL and root.cause.out_of_memory:
                 kind = Kind.NO_MEMORY
         if may_be_link and not root.trained:
             cause = await self._hosts.diagnose_links(cause)

@@ -20,7 +20,8 @@ class Kind(Enum):
     """What a single failure says about its origin."""
 
     UNCLEAR = auto()
-    """A crash, a hang, or an exception whose type says nothing, such as RuntimeError."""
+    """A crash, or an exception whose type says nothing, such as RuntimeError."""
+    HANG = auto()
     MISTAKE = auto()
     """An exception that programs raise for their own mistakes, or a wrong training state."""
     NO_MEMORY = auto()
@@ -36,8 +37,16 @@ class Kind(Enum):
 
     @property
     def always_counts(self) -> bool:
-        """Whether such a failure is never waited out."""
+        """Whether such a failure is never an outage."""
         return self in (Kind.MISTAKE, Kind.NO_MEMORY)
+
+    @property
+    def is_external(self) -> bool:
+        return self in (Kind.OUTAGE, Kind.NO_HOSTS)
+
+    @property
+    def is_of_gpu(self) -> bool:
+        return self in (Kind.GPU_ERROR, Kind.GPU_FAULT)
 
 
 _OUTAGE_NUMBERS = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import replace
 from typing import TypeVar
 
 from monarch_titan.control.absent_shards import AbsentShards
@@ -21,12 +22,10 @@ from monarch_titan.control.contracts import (
 )
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger
-from monarch_titan.control.decision import Blame, Decision, Incident
+from monarch_titan.control.decision import Decision
 from monarch_titan.control.end_of_run import EndBarrier
+from monarch_titan.control.ending import Ending
 from monarch_titan.control.events import (
-    CODE_FAILS,
-    DATA_FAILS,
-    TOO_FEW_REPLICAS,
     BatchesCleared,
     CheckpointSaved,
     CodeWarning,
@@ -50,6 +49,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.failures import Failures
 from monarch_titan.control.folder.requests import Refused
+from monarch_titan.control.incidents import Incident
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.patience import Patience
 from monarch_titan.control.recovery import Action, RecoveryPolicy
@@ -76,13 +76,11 @@ from monarch_titan.control.slow.stragglers import Stragglers
 from monarch_titan.control.spares import Spares
 from monarch_titan.control.suspect_hosts import SuspectHosts
 from monarch_titan.control.time_limit import move_or_save
-from monarch_titan.control.verdict import SavedBatches, Verdict, batches_of
+from monarch_titan.control.verdict import SavedBatches
 from monarch_titan.errors import RunFailed, one_line
-from monarch_titan.runtime.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled, first_result
+from monarch_titan.runtime.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
 
 T = TypeVar("T")
-
-GO_BACK = "If that data is fine, the weights are not: go back with monarch.skip_data=[STEP,STEPS]"
 
 
 class Controller:
@@ -106,6 +104,7 @@ class Controller:
         ledger: data positions of the resumed run.
         skip_data: ``monarch.skip_data``, for the advice after a failure.
         shortage: that of the launcher.
+        trained_seconds: the time for which earlier starts have trained.
     """
 
     def __init__(
@@ -130,6 +129,7 @@ class Controller:
         ledger: DataLedger | None = None,
         skip_data: Sequence[int] = (),
         shortage: HostShortage | None = None,
+        trained_seconds: float = 0.0,
     ) -> None:
         self._shortage = shortage
         self._hosted_lighthouse = hosted_lighthouse
@@ -168,13 +168,26 @@ class Controller:
             self.patience,
             self._barrier,
             self._restart,
+            log,
             is_cluster=hosted_lighthouse,  # only a local run has its lighthouse beside the controller
             load_step=load_step or 0,
             saves=self._writes_checkpoints,
+            trained_seconds=trained_seconds,
+        )
+        self.ending = Ending(
+            self._records,
+            self._barrier,
+            self._restart,
+            self.patience,
+            self._failures,
+            self._changes,
+            log,
+            min_replicas=self._min_replicas,
+            saved_batches=self._saved_batches if self._writes_checkpoints else None,
         )
         self._spares = Spares(cluster, policy, self._changes, log, self._failures)
         self._absent_shards = AbsentShards(self._records, self._ledger, self._changes)
-        self._agreement = Agreement(self._records, log, self._fail_with)
+        self._agreement = Agreement(self._records, log, self.ending.fail)
         self._suspect_hosts = SuspectHosts(self._records)
         self._stragglers = Stragglers(self._records, policy, log)
         self._replacement = Replacement(
@@ -182,7 +195,7 @@ class Controller:
             self._spares,
             self._changes,
             starts_spare=hosted_lighthouse and not spares,
-            ending=lambda: self._run_is_over or self._barrier.ends_early,
+            ending=lambda: self.ending.has_begun,
             log=log,
         )
         self._lighthouse = Lighthouse(
@@ -207,15 +220,6 @@ class Controller:
         self._batches = BatchChecks()
         self._warnings: set[str] = set()
         self._free_copies = cluster.free_copies
-        self._last_failure = "", ""
-        """The place and the cause of the last failure."""
-        self._failing: str | None = None
-        """Why the run fails once its healthy replicas have saved."""
-        self.verdict: Verdict | None = None
-        """The failure of a replica that ends the run, if any."""
-        self._spike: SpikePersisted | None = None
-        self._run_is_over = False
-        self._fatal: str | None = None
 
     async def run(self) -> None:
         """Return once all replicas have finished and agree. Raises RunFailed if that becomes impossible."""
@@ -224,11 +228,8 @@ class Controller:
         background = {
             asyncio.create_task(task)
             for task in (
-                self._fail(),
-                self._fail_once_copy_is_saved(),
-                self._keep_state(),
+                self.ending.watch(self._shortage, self._quorum_size),
                 self._restart.free_stranded_states(),
-                self._fail_without_hosts(),
                 _or_run_fails(self._lighthouse.keep(server)),
                 self._absent_shards.keep(),
                 self._barrier.announce_early_end(),
@@ -262,8 +263,8 @@ class Controller:
                 self._free_copies(record.replica_id)
             elif action is Action.START:
                 await self._launcher.release_hosts(record, replace=True)
-            await self._changes.until(lambda: self._run_is_over or (record.wanted and not record.lost))
-            if self._run_is_over:
+            await self._changes.until(lambda: self.ending.has_finished or (record.wanted and not record.lost))
+            if self.ending.has_finished:
                 return
             if action is Action.GIVE_UP:
                 action = Action.RESPAWN  # scaling gives it another chance
@@ -294,7 +295,7 @@ class Controller:
                     failure = await self._wait_for_end(record, training, launched.hosts)
             except Exception as error:
                 failure = Failure.of(error)
-            if self._run_is_over:
+            if self.ending.has_finished:
                 return Action.GIVE_UP
             if failure is None:
                 assert training is None or training.cancelled(), "a replica stays until it is released or leaves"
@@ -338,49 +339,34 @@ class Controller:
             await cancel(training, stopped, lost, moves)
 
     def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
-        """Carry out the decision about a failure, and return the next action. May fail the whole run."""
+        """Carry out the decision about a failure, and return the next action."""
         attempt = record.attempt.number
-        run_fails = self._failing is not None
-        incident, decision = self._failures.of_replica(record, failure, run_fails=run_fails)
+        incident, decision = self._failures.of_replica(record, failure, run_fails=self.ending.is_failing)
         self._end_failed_attempt(record, incident, decision)
         self._restart.allow_return(allowed=decision.may_return)
-        is_verdict = decision.blame.ends_run and not run_fails
         if decision.saves_only:
             self._save_copy_of(record)
-        may_restart = not (run_fails or is_verdict) or any(each.attempt.saves_only for each in self._records)
-        cannot_recover = self._restart.needed and not (may_restart and self._restart.possible)
-        action = Action.GIVE_UP if cannot_recover else decision.action
-        self._log(
-            ReplicaFailed(
-                replica=record.replica_id,
-                attempt=attempt,
-                rank=failure.rank,
-                step=record.step,
-                cause=incident.cause,
-                log=failure.log,
-                action=action.value,
-                last_lines=failure.last_lines,
-                blame=decision.blame.value,
-                awaits_peer=decision.awaits_peer,
-            )
+        action = Action.GIVE_UP if self.ending.has_no_state_after(decision) else decision.action
+        event = ReplicaFailed(
+            replica=record.replica_id,
+            attempt=attempt,
+            rank=failure.rank,
+            step=record.step,
+            cause=incident.cause,
+            log=failure.log,
+            action=action.value,
+            last_lines=failure.last_lines,
+            blame=decision.blame.value,
+            awaits_peer=decision.awaits_peer,
         )
-        where = f"replica {record.replica_id}" + ("" if failure.rank is None else f" rank {failure.rank}")
-        self._last_failure = where, incident.cause
-        if is_verdict or (cannot_recover and not run_fails):
-            self.verdict = Verdict(decision.blame, incident)
-        stops_all = self.patience.lacks_replicas()
-        # Start the clock of an outage. A lack of hosts has its own time limit.
-        if stops_all and not (decision.counts or cannot_recover or is_verdict or self.patience.lacks_hosts()):
-            self.patience.wait_out(incident.cause, record.step, announce=decision.blame is Blame.OUTAGE)
+        if (repeat := decision.repeat) is not None:
+            seconds_left = round(max(0.0, repeat.deadline - incident.time), 1)
+            event = replace(event, place=repeat.place, suspect=repeat.blame.value, seconds_left=seconds_left)
+        self._log(event)
         if action is Action.GIVE_UP and record.wanted:
             record.give_up()
             self._log(ReplicaLost(replica=record.replica_id, failures=record.failures, cause=incident.cause))
-        if cannot_recover:
-            self._fail_without_state()
-        elif is_verdict:
-            self._save_and_fail(incident.cause, ending=CODE_FAILS if decision.blame is Blame.CODE else DATA_FAILS)
-        else:
-            self._require_replicas()
+        self.ending.note_failure(record, incident, decision)
         if not record.wanted:
             self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt))
             return Action.START
@@ -388,7 +374,7 @@ class Controller:
 
     def _end_failed_attempt(self, record: ReplicaRecord, incident: Incident, decision: Decision) -> None:
         fault = incident.fault
-        record.fail(incident.kind, excused=not decision.counts, run_step=self.patience.furthest)
+        record.fail(incident.kind, excused=not decision.counts)
         self._agreement.forget(record.replica_id)
         if fault is StateFault.BAD_HOST and record.hosts is not None:
             record.note_wrong_numbers()
@@ -407,18 +393,6 @@ class Controller:
             if peer is not record:
                 peer.copies.forget("the run is ending")
 
-    def _require_replicas(self) -> None:
-        """End the run if fewer replicas are left than ``monarch.min_replicas``, or none."""
-        joined = [peer for peer in self._records if peer.joined]
-        left = sum(not peer.lost for peer in joined)
-        minimum = self._min_replicas
-        if left >= minimum:
-            return
-        count = f"{left} of {len(joined)} replicas left" + (f", monarch.min_replicas is {minimum}" if left else "")
-        where, cause = self._last_failure
-        fail = self._save_and_fail if left else self._fail_with
-        fail(f"{count}; the last failure: {where}: {cause}")
-
     def _record_departure(self, record: ReplicaRecord) -> Action:
         """Record that a replica left, because the run scaled down, it moves to other hosts, or it is replaced."""
         attempt = record.attempt
@@ -430,7 +404,7 @@ class Controller:
 
     async def _tell_peers(self, record: ReplicaRecord, attempt: int) -> None:
         """Tell the other replicas that this attempt has ended, so that their collectives with it abort."""
-        if self._run_is_over:
+        if self.ending.has_finished:
             return
         await self._tell_all(PeerGone(record.replica_id, attempt), but=record)
         if positions := self._ledger.left_by(record.replica_id):
@@ -466,7 +440,7 @@ class Controller:
                 self._records[message.replica].note_save_ended(message.step)
                 if isinstance(message, CheckpointSaved):
                     self._restart.note_saved(message.step)
-                    self._failures.note_saved(message.step)
+                    self._failures.note_passed(message.step)  # no later step shows that for the last one
                     self._saved_batches.note_saved(self._failures.saved)
             case SpareReady():
                 self._spares.note_ready(message.spare)
@@ -475,7 +449,7 @@ class Controller:
             case BatchesCleared():
                 self._suspect_hosts.note_cleared(message)
             case SpikePersisted():
-                self._spike = message
+                self.ending.note_spike(message)
             case CodeWarning() | DataWarning():
                 if message.reason in self._warnings:
                     return
@@ -505,11 +479,11 @@ class Controller:
                 self.receive(CodeWarning(reason=problem))
             return
         if isinstance(report, CodeRefused):
-            self._fail_with(report.reason)
+            self.ending.fail(report.reason)
         if report.attempt != record.attempt.number or record.attempt.recalled:
             return
         if isinstance(report, AtStep):
-            record.note_at(report)
+            record.note_at(report, asyncio.get_running_loop().time())
             self._failures.note_trained(report.shard, report.batches.start, report.step)
             return
         behind = record.attempt.behind
@@ -535,7 +509,7 @@ class Controller:
 
     def scale(self, replicas: int, reason: str) -> str:
         """Set the number of replicas. Returns one line for the user. Raises Refused."""
-        if self._run_is_over or self._fatal is not None or self._barrier.ends_early:
+        if self.ending.has_begun:
             raise Refused("the run is already ending.")
         return self._scaling.to(replicas, reason)
 
@@ -548,64 +522,6 @@ class Controller:
 
     # Tasks in the background ---------------------------------------------------------------------------------------
 
-    def _fail_with(self, reason: str) -> None:
-        self._fatal = self._fatal or reason
-        self._changes.notify()
-
-    async def _fail(self) -> None:
-        await self._changes.until(lambda: self._fatal is not None)
-        raise RunFailed(self._describe_verdict() or self._fatal)
-
-    async def _fail_once_copy_is_saved(self) -> None:
-        """The peers keep their hosts meanwhile, so the run does not wait in a queue for that copy."""
-
-        def is_over(record: ReplicaRecord) -> bool:
-            return record.attempt.saves_only and (record.held or record.queued)
-
-        await self._changes.until(lambda: any(map(is_over, self._records)))
-        raise RunFailed(self._describe_verdict())
-
-    async def _fail_without_hosts(self) -> None:
-        """Fail the run once it has waited too long for hosts or can get no more. Replicas that run save first."""
-
-        def replicas_to_train() -> int:
-            return self._min_replicas if self.patience.has_trained else self._quorum_size()
-
-        def can_save() -> bool:
-            return any(record.replica is not None and record.attempt.has_state for record in self._records)
-
-        if self._shortage is None:
-            reason = await self.patience.limit_wait_for_hosts()
-        else:
-            limit = self.patience.limit_wait_for_hosts(self._quorum_size)
-            reason = await first_result(self._shortage(replicas_to_train), limit)
-        if can_save():
-            self._save_and_fail(reason)
-            await self._changes.until(lambda: not can_save())
-        self._fail_with(self._failing or reason)
-
-    def _describe_verdict(self) -> str:
-        """Return the message for a verdict against the code or the data, or "" without one."""
-        verdict = self.verdict
-        if verdict is None or not verdict.blame.ends_run:
-            return ""
-        saved = self._failures.saved
-        skips = self._saved_batches.steps_to_skip(verdict, saved, is_single=len(self._records) == 1)
-        return verdict.describe(saved, skips)
-
-    def _save_and_fail(self, reason: str, ending: str = TOO_FEW_REPLICAS) -> None:
-        """Fail the run after a final checkpoint of its healthy replicas, or at once if there can be none."""
-        is_first_reason = self._failing is None
-        self._failing = self._failing or reason
-        if not (self._writes_checkpoints and self._barrier.request_early_end()):
-            self._fail_with(self._failing)
-        elif is_first_reason:
-            self._log(RunEnding(reason=ending))
-
-    async def _keep_state(self) -> None:
-        await self._restart.keep()  # returns only if no state is left to restart from
-        self._fail_without_state()
-
     async def _keep_spare(self, number: int) -> None:
         """Maintain a spare, starting once every replica that has hosts is launched."""
 
@@ -615,36 +531,9 @@ class Controller:
         await self._changes.until(all_are_launched)
         await self._spares.keep(number)
 
-    def _fail_without_state(self) -> None:
-        where, cause = self._last_failure
-        if self._failing is not None:
-            self._fail_with(self._failing)
-        elif sum(each.joined for each in self._records) > 1:
-            self._fail_with(f"{where} failed and no other replica is left to heal from: {cause}")
-        else:
-            self._fail_with(f"{where} failed and there is no other replica left to heal from: {cause}")
-
-    # End of the run ------------------------------------------------------------------------------------------------
-
     async def _finish(self) -> None:
         """Let all replicas leave once they have finished and agree."""
-        if (difference := await self._barrier.reached()) is not None:
-            raise RunFailed(difference)
-        ends = [report for record in self._records for report in record.attempt.finished.values()]
-        if self._failing is not None:
-            raise RunFailed(self._describe_verdict() or f"{self._failing}; the others have saved step {ends[0].step}")
-        if self._spike is not None and ends[0].interrupted:
-            limit = f"monarch.recovery.max_spike_steps = {self._policy.max_spike_steps}"
-            saved = f"; step {ends[0].step} has the state before it. {GO_BACK}" if self._writes_checkpoints else ""
-            raise RunFailed(f"a spike has outlasted {self._spike.steps} steps of skipped data ({limit}){saved}")
-        if any(end.interrupted for end in ends) and not self._barrier.ends_early:
-            raise RunFailed(f"hosts that could not reach the controller stopped the run at step {ends[0].step}")
-        if not ends[0].interrupted and (blocked := self._failures.blocked()) is not None:
-            self.verdict = Verdict(Blame.DATA, blocked)
-            self._failures.readmit_hosts_of(blocked)
-            where = batches_of(blocked)
-            raise RunFailed(f"all steps are trained, but no replica has got past {where}: {blocked.cause}")
-        self._run_is_over = True
+        await self.ending.finish(self._policy.max_spike_steps)
         self._launcher.over = True
         self._changes.notify()
         await self._barrier.release()
@@ -657,7 +546,7 @@ class Controller:
         An attempt that has ended is no such risk: its processes are dead, or the lighthouse has shut them out.
         So a quorum needs no more members than there are replicas with a state.
         """
-        minimum = 1 if self._failing is not None else self._min_replicas
+        minimum = 1 if self.ending.is_failing else self._min_replicas
         majority = self._replicas_needed(sum(record.joined for record in self._records))
         with_state = sum(record.has_state for record in self._records)
         return self._barrier.quorum_size(min(majority, max(minimum, with_state)), minimum)

@@ -1,123 +1,22 @@
-"""The decision about a failure of a replica or spare: who is to blame, and what happens next.
+"""The decision about a failure of a replica or spare: who is to blame, and what the replica does next.
 
-One failure says little about its origin. So blame needs a *repeat*, and a *control* that rules out the other causes:
-
-    the code     fails at the same step, although the steps before it have trained again
-    the data     fails at the same batch on other hosts, although other batches train
-    an outage    makes all replicas fail in what has worked before, wherever they run
-    a host       fails at different batches, although the other hosts do not
-
-``decide`` is a pure function. ``control.failures`` gathers its arguments, and docs/reference/failures.md has its rules
-for users.
-
-The rules are the same for exceptions, crashes and hangs. The first two also apply to lost hosts, because a lack of
-memory can take a whole pod. If fewer than 20 steps have trained again, the failure must return twice, and on a cluster
-on two sets of hosts. A program's own mistake, such as a ``KeyError``, need return only once after a checkpoint was
-loaded. In the first step after a checkpoint no step can train again, so the code is blamed at the fourth failure, on
-three sets of hosts. With one replica, a step and its batch cannot be told apart.
-
-Some causes are mistaken. The code is blamed for an outage without an I/O error that spares all steps before the one
-that it has hit first, and with one replica for a host that fails only at one step. If such an outage ends just as the
-only replica changes hosts, the old host stays excluded.
+``decide`` is a pure function, whose branches are the rows of "Who is to blame" in docs/reference/failures.md.
+``control.failures`` gathers its arguments, and ``control.ending`` decides about the run as a whole.
 """
 
 from __future__ import annotations
 
-import itertools
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import Enum
 
 from monarch_titan.control.causes import Kind
 from monarch_titan.control.copies import StateFault
+from monarch_titan.control.incidents import HOST_SETS, Blame, Incident, Repeat, host_sets
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-
-LONG_REPLAY = 20
-"""Steps. After a shorter replay, an unrelated failure hits the same step too often for one repeat to prove anything."""
-
-REPEATS = 2
-"""Repeats with a control that prove a cause otherwise."""
-
-BLIND_REPEATS = 3
-"""Repeats that blame the code in the first step after a checkpoint, which leaves no step for a control."""
-
-HOST_SETS = 3
-"""Sets of hosts that must fail alike to clear the hosts without a control. Two bad ones in a row are too common."""
 
 HOST_LEAD = 4
 """Failures by which a host must be ahead of all others, unless ``respawns`` is higher."""
-
-NO_BATCHES = range(0)
-
-
-class Blame(Enum):
-    UNKNOWN = ""
-    """Nothing is proven yet."""
-    CODE = "code"
-    DATA = "data"
-    OUTAGE = "outage"
-    HOST = "host"
-
-    @property
-    def ends_run(self) -> bool:
-        """Whether only a person can help."""
-        return self in (Blame.CODE, Blame.DATA)
-
-
-@dataclass(kw_only=True, slots=True, eq=False)
-class Incident:
-    """A failure with its circumstances."""
-
-    owner: str
-    """The replica or spare, such as ``replica1``."""
-    cause: str = ""
-    """For messages only."""
-    kind: Kind = Kind.UNCLEAR
-    fault: StateFault | None = None
-    time: float = 0.0
-    hosts: tuple[str, ...] = ()
-    """The owner's hosts. In a local run, the owner's own name stands for its GPUs."""
-    rank: int | None = None
-    suspects: frozenset[str] = frozenset()
-    """The host of that rank, or all if no rank is known."""
-    step: int | None = None
-    """None while it starts, and in its first exchange with peers: the steps before that do not test the network."""
-    shard: int = 0
-    batches: range = NO_BATCHES
-    """The batches of that step in the shard. Empty once they are trained, and in a run without peers."""
-    trained: int = 0
-    """Steps that the attempt had trained before that step."""
-    had_worked: bool = False
-    """Whether it failed before it had trained, and at a step that the run has passed, or with ``step`` None."""
-    had_begun: bool = False
-    """Whether its trainers were built, and so may have used a state."""
-    progress: int = 0
-    """The highest step that this start had committed."""
-    returns: int = 0
-    """The times that this start had returned to a checkpoint."""
-
-    counted: bool = True
-    """The result of its decision."""
-    step_passed: bool = False
-    """Whether any replica has got past that step since."""
-    batch_passed: bool = False
-    """Whether any replica has got past those batches since."""
-
-    @property
-    def may_be_users(self) -> bool:
-        """Whether the code or the data can cause such a failure. A lack of memory can take a whole pod."""
-        return self.kind is not Kind.OUTAGE and self.fault in (None, StateFault.DIVERGED)
-
-    def has_batch_of(self, other: Incident) -> bool:
-        overlaps = max(self.batches.start, other.batches.start) < min(self.batches.stop, other.batches.stop)
-        return self.shard == other.shard and overlaps
-
-    def is_elsewhere_than(self, other: Incident) -> bool:
-        """Return whether the hosts of an earlier failure cannot have caused this one."""
-        if other.rank == self.rank:
-            return other.suspects.isdisjoint(self.hosts)
-        return set(other.hosts).isdisjoint(self.hosts)  # the rank that fails first may be a victim of another host
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -125,18 +24,17 @@ class Situation:
     """The run at the moment of a failure. Peers are the other replicas."""
 
     policy: RecoveryPolicy
-    advice: Action
-    """The answer of ``policy.next``."""
+    advice: Action | None
+    """The answer of ``policy.next``. None if the owner is not wanted any more, or can never get hosts."""
     failures: int = 1
     """The owner's consecutive failures, with this one."""
+    first: Incident
+    """The first of them."""
     counted: int = 0
     """The earlier of them that count towards ``max_failures``."""
-    is_spare: bool = False
-    may_restart: bool = True
-    """False if the owner is not wanted any more or can never get hosts, and if the run is already failing."""
     has_hosts: bool = True
-    has_copy: bool = False
-    """Whether the owner's copy in host memory would make a newer checkpoint."""
+    has_last_copy: bool = False
+    """Whether no peer has a state, and the owner could make a newer checkpoint of its copy in host memory."""
     peers_may_load: bool = False
     """Whether the owner lacks hosts while enough peers have theirs, and may still be loading their checkpoint."""
 
@@ -144,32 +42,28 @@ class Situation:
     is_single: bool = False
     """Whether the run has one replica."""
     resumes: bool = False
-    saved: int = 0
-    """The step of the newest checkpoint."""
     has_trained: bool = False
     is_stopping: bool = False
-    has_verdict: bool = False
-    """Whether it is stopping because an earlier failure has blamed the code or the data."""
-    is_finishing: bool = False
-    """Whether a replica waits at the end."""
+    is_ending: bool = False
+    """Whether it is stopping, or a replica waits at the end."""
+    is_failing: bool = False
 
     peers_with_state: frozenset[str] = frozenset()
     has_healthy_peer: bool = False
     """Whether one of those has not failed since its last progress."""
-    has_advanced: bool = False
-    """Whether the run has got further since the first of the owner's consecutive failures."""
-
-    @property
-    def peers_train(self) -> bool:
-        return self.has_healthy_peer and self.has_advanced
+    peers_train: bool = False
+    """Whether the run has also got further since ``first``."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Decision:
     action: Action
     blame: Blame
+    repeat: Repeat | None
     suspects: frozenset[str]
     """The hosts to exclude."""
+    may_be_chance: bool
+    """Whether a passing fault would look the same: no peer has trained meanwhile, or only one place has failed."""
     counts: bool
     """Whether the failure counts towards ``max_failures``. The others have a time limit, see ``control.patience``."""
     doubts_copy: bool
@@ -186,91 +80,101 @@ def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> De
     """Decide about a failure, given the earlier ones of all replicas and spares in their order."""
     failures = [*earlier, failure]
     in_a_row = [each for each in failures if each.owner == failure.owner][-run.failures :]
-    excused = _is_excused(failure, in_a_row, run)
+    counts = not _is_excused(failure, in_a_row, run)
+    repeat = None
     bad_hosts: frozenset[str] = frozenset()
-    if _returns_at_its_step(failure, failures, run):
-        blame = Blame.CODE
-    elif _follows_its_batch(failure, failures, run):
-        blame = Blame.DATA
-    elif excused and _stops_all(failure, failures, run):
-        blame = Blame.OUTAGE
+    if not counts and _stops_all(failure, failures, run):
+        blame = Blame.OUTAGE  # the file server is down
+    elif (repeat := _at_step(failure, failures, run) or _at_batch(failure, failures, run)) and _stays(repeat, run):
+        blame = repeat.blame  # a callback has raised at step 1,000 for an hour, or a document has made a kernel fail
     elif bad_hosts := _hosts_that_fail_most(failure, failures, run):
-        blame = Blame.HOST
+        blame = Blame.HOST  # a GPU crashes once a day, and passes its check
     else:
-        blame = Blame.UNKNOWN
+        blame = Blame.UNKNOWN  # a single crash, a lost host, or a repeat that may still pass
 
-    action = _action(failure, failures, run, blame, excused=excused)
+    ends_run = blame.ends_run or run.is_failing
+    # A stop would wait for the step that fails, and by then the copy before that step would be in doubt.
+    stops_at_failure = run.is_stopping and repeat is not None and repeat.blame is Blame.CODE
+    saves_only = run.has_last_copy and (ends_run or stops_at_failure)
+    if saves_only:
+        action = Action.RESPAWN
+    elif ends_run:
+        action = Action.GIVE_UP
+    else:
+        action = _advice(failure, run, repeat, counts=counts)
+        action = _with_hosts(action, failure, failures, run, blame, repeat)
     moves = action is Action.REALLOCATE and run.has_hosts and failure.fault is not StateFault.BAD_HOST
     is_innocent = blame is Blame.OUTAGE and (failure.kind is Kind.OUTAGE or not failure.had_begun)
-    ends_run = blame.ends_run or run.has_verdict
+    has_one_place = repeat is not None and repeat.tries[failure.owner] >= run.failures
     return Decision(
         action=action,
         blame=blame,
+        repeat=repeat,
         suspects=(bad_hosts or _usual_suspects(failure, in_a_row[-run.policy.respawns :])) if moves else frozenset(),
-        counts=not excused,
-        doubts_copy=not (is_innocent or ends_run),
-        saves_only=ends_run and action is Action.RESPAWN,
-        awaits_peer=blame is Blame.UNKNOWN and action is not Action.GIVE_UP and _needs_control(failure, failures, run),
-        may_return=not ends_run and _may_return(failure, earlier, run, excused=excused),
+        may_be_chance=not bad_hosts and (has_one_place or not run.has_healthy_peer),
+        counts=counts,
+        doubts_copy=not (is_innocent or saves_only),
+        saves_only=saves_only,
+        awaits_peer=repeat is not None and _needs_peer(repeat) and action is not Action.GIVE_UP,
+        may_return=not ends_run and _may_return(failure, failures, run),
     )
 
 
 # Who is to blame -----------------------------------------------------------------------------------------------------
 
 
-def _returns_at_its_step(failure: Incident, failures: list[Incident], run: Situation) -> bool:
-    at_step = [] if run.is_spare else _at_step_of(failure, failures)
-    # Each replica's first failure proves nothing: the power or the network may have failed for all at once.
-    firsts = {each.owner: each for each in reversed(at_step)}
-    repeats = [each for each in at_step if each is not firsts[each.owner]]
-    if not repeats or not run.peers_with_state <= {each.owner for each in repeats}:
-        return False  # a peer may get past the step, and the others would heal from it
-    if any(each.trained >= LONG_REPLAY for each in repeats):
-        return True
-    host_sets = _host_sets(at_step) if run.is_cluster else HOST_SETS
-    if host_sets == 1:
-        return False
-    controlled = [each for each in repeats if each.trained]
-    replayed = [each for each in controlled if each.returns > at_step[0].returns]
-    if _most_of_one_owner(controlled) >= REPEATS or any(map(_is_plain_mistake, replayed)):
-        return True
-    if failure.had_worked or failure.kind is Kind.NO_MEMORY:  # another process may hold the memory for a while
-        return False
-    has_no_control = failure.step is not None and failure.step <= run.saved + 1
-    return has_no_control and host_sets >= HOST_SETS and _most_of_one_owner(repeats) >= BLIND_REPEATS
-
-
-def _follows_its_batch(failure: Incident, failures: list[Incident], run: Situation) -> bool:
-    at_batch = _at_batch_of(failure, failures)
-    if failure.kind is Kind.OUTAGE and at_batch:  # one file may be away for a while
-        has_control = bool(failure.trained) or _host_sets(at_batch) > 1
-        return has_control and run.peers_train and failure.time - at_batch[0].time > run.policy.max_outage_seconds
-    at_batch = [each for each in at_batch if each.may_be_users]
-    if failure not in at_batch:
-        return False
-    elsewhere = [each for each in at_batch if each.is_elsewhere_than(at_batch[0])]
-    others_train = run.has_healthy_peer or any(each.step != failure.step for each in at_batch)
-    if others_train and len(elsewhere) >= REPEATS and any(each.trained for each in elsewhere):
-        return True
-    return run.peers_train and _host_sets(at_batch) >= HOST_SETS
-
-
 def _stops_all(failure: Incident, failures: list[Incident], run: Situation) -> bool:
     if failure.kind is Kind.OUTAGE:
         return not run.peers_train
-    if run.has_healthy_peer or not _breaks_routine(failure):
+    if run.has_healthy_peer or not failure.had_worked:
         return False
-    alike = _broken_routines(failure, failures)
-    return _host_sets(alike) > 1 if run.is_cluster else len(alike) > 1
+    alike = _failed_restarts(failure, failures)
+    return host_sets(alike) > 1 if run.is_cluster else len(alike) > 1
+
+
+def _at_step(failure: Incident, failures: list[Incident], run: Situation) -> Repeat | None:
+    """Return the repeat at the failure's step, unless a peer may get past that step and heal the others."""
+    at_step = [each for each in failures if each.step == failure.step and not each.step_passed]
+    at_step = [each for each in at_step if each.may_be_users and not each.had_worked]
+    owners = [each.owner for each in at_step]
+    # Each replica's first failure is no repeat: the power may have failed for all at once.
+    is_repeat = failure.step is not None and failure in at_step and owners.count(failure.owner) > 1
+    if is_repeat and run.peers_with_state.issubset(owners):
+        return Repeat(Blame.CODE, at_step, run.policy.max_outage_seconds)
+    return None
+
+
+def _at_batch(failure: Incident, failures: list[Incident], run: Situation) -> Repeat | None:
+    at_batch = [each for each in failures if each.has_batch_of(failure) and not each.batch_passed]
+    at_batch = [each for each in at_batch if each.may_be_users or each.kind is Kind.OUTAGE]
+    has_peers = run.peers_with_state or any(each.owner != failure.owner for each in at_batch)
+    if has_peers and failure in at_batch[1:]:
+        return Repeat(Blame.DATA, at_batch, run.policy.max_outage_seconds)
+    return None
+
+
+def _stays(repeat: Repeat, run: Situation) -> bool:
+    """Return whether the time is up, and neither other hosts nor a peer have got past the place."""
+    if not repeat.is_due or (run.is_cluster and not repeat.has_tried_other_hosts):
+        return False
+    if repeat.blame is Blame.CODE:
+        return all(repeat.tries[peer] > 1 for peer in run.peers_with_state)
+    return not _needs_peer(repeat)
+
+
+def _needs_peer(repeat: Repeat) -> bool:
+    """Return whether a peer must try the batch: as the first of each attempt, it does not tell if the hosts work."""
+    is_untried = len(repeat.tries) == 1 and not any(each.awaited_peer for each in repeat.failures)
+    return repeat.blame is Blame.DATA and repeat.is_due and is_untried
 
 
 def _hosts_that_fail_most(failure: Incident, failures: list[Incident], run: Situation) -> frozenset[str]:
     """Return the failure's suspects that are far ahead of all other hosts. Each batch counts once."""
-    if not run.is_cluster or failure.step is None or failure.kind in (Kind.OUTAGE, Kind.NO_HOSTS):
+    if not run.is_cluster or failure.step is None or failure.kind.is_external:
         return frozenset()
     places: defaultdict[str, set[object]] = defaultdict(set)
     for each in failures:
-        if each.step is not None and each.kind not in (Kind.OUTAGE, Kind.NO_HOSTS):
+        if each.step is not None and not each.kind.is_external:
             for host in each.suspects:
                 places[host].add((each.shard, each.batches.start) if each.batches else each.step)
     others = max((len(each) for host, each in places.items() if host not in failure.suspects), default=0)
@@ -285,42 +189,8 @@ def _usual_suspects(failure: Incident, recent: list[Incident]) -> frozenset[str]
     return frozenset([host for host, _ in counts.most_common(1)] or failure.hosts)
 
 
-def _at_step_of(failure: Incident, failures: list[Incident]) -> list[Incident]:
-    """Return the failures that the code may have caused at the step of this one, which no replica has passed since."""
-    if failure.step is None or not failure.may_be_users:
-        return []
-    return [each for each in failures if each.step == failure.step and each.may_be_users and not each.step_passed]
-
-
-def _at_batch_of(failure: Incident, failures: list[Incident]) -> list[Incident]:
-    return [each for each in failures if each.has_batch_of(failure) and not each.batch_passed]
-
-
-def _most_of_one_owner(failures: list[Incident]) -> int:
-    return max(Counter(each.owner for each in failures).values(), default=0)
-
-
-def _is_plain_mistake(failure: Incident) -> bool:
-    """Return whether the type of the error rules out an outage, so that one replay from a checkpoint is enough."""
-    return failure.kind is Kind.MISTAKE and failure.fault is None
-
-
-def _breaks_routine(failure: Incident) -> bool:
-    """Return whether only a host or an outage explains a failure, because the same has worked before."""
-    return failure.had_worked and not failure.kind.always_counts and failure.kind is not Kind.NO_HOSTS
-
-
-def _broken_routines(failure: Incident, failures: list[Incident]) -> list[Incident]:
-    return [each for each in failures if each.progress == failure.progress and _breaks_routine(each)]
-
-
-def _host_sets(failures: Sequence[Incident]) -> int:
-    """Return on how many different sets of hosts some failures have happened, up to ``HOST_SETS``."""
-    different: list[Incident] = []
-    for each in failures:
-        if len(different) < HOST_SETS and all(each.is_elsewhere_than(before) for before in different):
-            different.append(each)
-    return len(different)
+def _failed_restarts(failure: Incident, failures: list[Incident]) -> list[Incident]:
+    return [each for each in failures if each.progress == failure.progress and each.had_worked]
 
 
 # What happens next ---------------------------------------------------------------------------------------------------
@@ -329,79 +199,60 @@ def _host_sets(failures: Sequence[Incident]) -> int:
 def _is_excused(failure: Incident, in_a_row: list[Incident], run: Situation) -> bool:
     """Return whether waiting or other hosts may help, so that a failure does not count towards ``max_failures``."""
     if failure.kind is Kind.NO_HOSTS and run.peers_may_load:
-        return True
-    if not run.has_trained or run.is_stopping or run.is_finishing or failure.kind.always_counts:
-        return False
-    if failure.kind in (Kind.OUTAGE, Kind.NO_HOSTS):
+        return True  # a run resumes while one of its hosts is in repair
+    if not run.has_trained or run.is_ending or failure.kind.always_counts:
+        return False  # a wrong path in a new job, or a KeyError
+    if failure.kind.is_external:
         return True
     if failure.had_worked and not run.has_healthy_peer:
-        return run.is_cluster or failure.kind is Kind.UNCLEAR
-    has_outlasted = failure.time - in_a_row[0].time > run.policy.max_outage_seconds
-    if not run.is_cluster or (has_outlasted and _host_sets(in_a_row) >= HOST_SETS):
-        return False
+        return run.is_cluster or not failure.kind.is_of_gpu  # no start works, as when a licence server is away
+    has_outlasted = failure.time - run.first.time > run.policy.max_outage_seconds
+    if not run.is_cluster or (has_outlasted and host_sets(in_a_row) >= HOST_SETS):
+        return False  # there are no other hosts, or they have not helped
     return run.peers_train or failure.kind is Kind.GPU_FAULT
 
 
-def _action(failure: Incident, failures: list[Incident], run: Situation, blame: Blame, *, excused: bool) -> Action:
-    if blame.ends_run or run.has_verdict:
-        saves_its_copy = run.has_copy and run.has_hosts and failure.fault is None and not run.peers_with_state
-        return Action.RESPAWN if saves_its_copy else Action.GIVE_UP
-    if not run.may_restart:
-        return Action.GIVE_UP
+def _advice(failure: Incident, run: Situation, repeat: Repeat | None, *, counts: bool) -> Action:
+    """Return the policy's action, unless it gives up for failures that do not count, or that may still pass."""
     policy = run.policy
-    action = run.advice
-    counted = run.counted + (0 if excused else 1)
-    if action is Action.GIVE_UP and counted < policy.max_failures <= run.failures:
-        # The policy has also counted the excused failures.
-        action = Action.RESPAWN if run.failures % policy.respawns else Action.REALLOCATE
-    if action is Action.GIVE_UP:
+    if run.advice is not Action.GIVE_UP or run.failures < policy.max_failures:
+        return run.advice or Action.GIVE_UP
+    # With a restart each minute, the default limit would end the hour of a step after a quarter of it.
+    deadline = run.first.time + min(run.first.patience, policy.max_outage_seconds)
+    may_pass = failure.time < deadline or (repeat is not None and (not repeat.is_due or _needs_peer(repeat)))
+    waits = may_pass and policy.max_failures == RecoveryPolicy().max_failures and not run.is_ending
+    if waits or not counts or run.counted + 1 < policy.max_failures:
+        return Action.RESPAWN if run.failures % policy.respawns else Action.REALLOCATE
+    return Action.GIVE_UP
+
+
+def _with_hosts(
+    action: Action, failure: Incident, failures: list[Incident], run: Situation, blame: Blame, repeat: Repeat | None
+) -> Action:
+    """Return the action with a change of hosts if one is needed, and without one that cannot help."""
+    if action is Action.GIVE_UP or not run.has_hosts:
         return action
-    if run.has_hosts and (blame is Blame.HOST or failure.fault is StateFault.BAD_HOST):
+    if blame is Blame.HOST or failure.fault is StateFault.BAD_HOST:
         return Action.REALLOCATE
+    if run.is_cluster and repeat is not None and repeat.is_due_next and not repeat.has_tried_other_hosts:
+        return Action.REALLOCATE  # each try replays for 40 minutes, so the fourth would come late
     if action is Action.REALLOCATE and failure.kind is Kind.OUTAGE and run.is_stopping:
         return Action.GIVE_UP  # a run that is to stop must not queue for hosts
-    return action if _may_need_other_hosts(failure, failures, run, blame) else Action.RESPAWN
+    if blame is Blame.OUTAGE and not failure.kind.is_of_gpu:
+        may_be_hosts = run.is_cluster and failure.kind is not Kind.OUTAGE
+        stays = not may_be_hosts or host_sets(_failed_restarts(failure, failures)) >= HOST_SETS
+    else:  # with NO_HOSTS, it is a peer that lacks hosts
+        stays = failure.kind is Kind.NO_HOSTS or (repeat is not None and repeat.clears_hosts)
+    return Action.RESPAWN if stays else action
 
 
-def _may_need_other_hosts(failure: Incident, failures: list[Incident], run: Situation, blame: Blame) -> bool:
-    if failure.kind is Kind.NO_HOSTS:
-        return not run.has_hosts
-    if blame is not Blame.OUTAGE:
-        return _host_sets(_at_step_of(failure, failures)) < HOST_SETS
-    if failure.kind in (Kind.GPU_ERROR, Kind.GPU_FAULT):
+def _may_return(failure: Incident, failures: list[Incident], run: Situation) -> bool:
+    if run.is_stopping:  # it must not queue for hosts, and a checkpoint gives it nothing new to save
+        return run.has_hosts and (run.is_single or run.failures == 1)
+    if run.is_single or failure.fault is StateFault.DIVERGED:  # all replicas have got a NaN, and would again
+        return run.is_single
+    if run.has_trained or any(each.kind is Kind.NO_HOSTS or each.fault is StateFault.COPY_LOST for each in failures):
         return True
-    if failure.kind is Kind.OUTAGE or not run.is_cluster:
-        return False
-    return _host_sets(_broken_routines(failure, failures)) < HOST_SETS
-
-
-def _needs_control(failure: Incident, failures: list[Incident], run: Situation) -> bool:
-    """Return whether the failure at a batch has just outlasted a change of hosts.
-
-    It is usually the first batch of each attempt by now, so the new hosts have not shown that they can train at all.
-    """
-    return run.peers_train and len(_at_batch_of(failure, failures)) == run.policy.respawns + REPEATS
-
-
-def _may_return(failure: Incident, earlier: Sequence[Incident], run: Situation, *, excused: bool) -> bool:
-    """Return whether a return to a checkpoint may get the run further.
-
-    Training lost steps again resets the count of failures in a run of several replicas. So this limits the failures
-    that have no fixed step, such as those of a memory leak.
-    """
-    if run.is_stopping and not run.has_hosts:
-        return False  # a run that is to stop must not queue for hosts
-    if run.is_single:
-        return True
-    if failure.fault is StateFault.DIVERGED:
-        return False
-    recent = [each for each in earlier if each.progress == failure.progress]
-    since_return = [each for each in (*recent, failure) if each.returns == failure.returns]
-    if excused or any(each.kind is Kind.NO_HOSTS or each.fault is StateFault.COPY_LOST for each in since_return):
-        return True
-    before_each_return = {each.returns: each for each in recent if each.returns < failure.returns}
-    fruitless = len(list(itertools.takewhile(lambda each: each.counted, reversed(before_each_return.values()))))
-    if run.is_stopping or failure.kind.always_counts:
-        return run.has_trained and not fruitless
-    may_be_outage_or_host = run.has_trained or (run.resumes and run.is_cluster)
-    return may_be_outage_or_host and fruitless < run.policy.respawns
+    # A new job has a bug. So has a resumed one that reaches no step, unless a host is the cause.
+    may_be_host = run.is_cluster and not failure.kind.always_counts and run.failures <= run.policy.respawns
+    return run.resumes and (failure.step is not None or may_be_host)

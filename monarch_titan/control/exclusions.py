@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import Allocation
-from monarch_titan.control.decision import Blame, Decision, Incident
+from monarch_titan.control.decision import Decision
+from monarch_titan.control.incidents import Blame, Incident, host_sets
 
 IN_A_ROW = "a replica failed there again and again"
 MOST_OFTEN = "it has failed far more often than other hosts, on different batches"
@@ -18,10 +19,10 @@ MOST_OFTEN = "it has failed far more often than other hosts, on different batche
 class _Suspicion:
     """A failure for which some of its hosts may be excluded."""
 
-    failure: Incident
     hosts: Allocation
+    is_gpu_fault: bool
     is_doubtful: bool
-    """Whether an outage has helped to bring it about, or the owner's failures have gone on without these hosts."""
+    """Whether a passing fault may explain it, or the failures have also hit other hosts."""
 
 
 class Exclusions:
@@ -30,41 +31,34 @@ class Exclusions:
     def __init__(self) -> None:
         self._open: defaultdict[str, list[_Suspicion]] = defaultdict(list)
         """Owner -> those since its last progress."""
-        self._in_outage: set[str] = set()
-        """Owners whose consecutive failures include those of an outage."""
-        self._settled: list[_Suspicion] = []
+        self._suspected: set[str] = set()
 
     def carry_out(self, failure: Incident, decision: Decision, hosts: Allocation) -> None:
         """Count a failure against its host, and exclude the suspects of its decision."""
-        for each in self._open[failure.owner]:
-            each.is_doubtful |= each.hosts is not hosts
         is_gpu_fault = failure.kind is Kind.GPU_FAULT
-        is_outage = decision.blame is Blame.OUTAGE and not is_gpu_fault
-        if is_outage:
-            self._in_outage.add(failure.owner)
-        elif failure.rank is not None:
+        if failure.rank is not None and (is_gpu_fault or decision.blame is not Blame.OUTAGE):
             hosts.note_failure(failure.suspects, is_gpu_fault=is_gpu_fault)
         if decision.suspects:
             is_proven = decision.blame is Blame.HOST
             hosts.suspect(decision.suspects, MOST_OFTEN if is_proven else IN_A_ROW, longer_each_time=is_proven)
         if decision.suspects or is_gpu_fault:
-            self._open[failure.owner].append(_Suspicion(failure, hosts, is_doubtful=failure.owner in self._in_outage))
+            # A file that returns just as the replica moves looks like a bad host. That is unlikely to happen twice.
+            is_doubtful = decision.may_be_chance and self._suspected.isdisjoint(decision.suspects)
+            self._open[failure.owner].append(_Suspicion(hosts, is_gpu_fault, is_doubtful))
+            self._suspected |= decision.suspects
+        alike = [] if decision.repeat is None else decision.repeat.failures
+        is_widespread = host_sets(alike) > 1
+        for owner in {each.owner for each in (*alike, failure)}:
+            for each in self._open[owner]:
+                each.is_doubtful |= is_widespread or each.hosts is not hosts
 
     def settle(self, owner: str) -> None:
         """Readmit the doubtful suspects of an owner whose consecutive failures have ended."""
-        self._in_outage.discard(owner)
         for each in self._open.pop(owner, ()):
-            if each.is_doubtful and each.failure.kind is not Kind.GPU_FAULT:
+            if each.is_doubtful and not each.is_gpu_fault:
                 each.hosts.readmit()
-            else:
-                self._settled.append(each)
 
-    def readmit_for(self, failure: Incident) -> None:
-        """Readmit the suspects of a failure that the code or the data has caused, and of its earlier appearances."""
+    def readmit_open(self) -> None:
+        """Readmit the suspects of the owners that still fail, because the code or the data may be the cause."""
         for each in itertools.chain(*self._open.values()):
             each.hosts.readmit()
-        for each in self._settled:
-            earlier = each.failure
-            at_step = earlier.step is not None and earlier.step == failure.step and not earlier.step_passed
-            if at_step or earlier.has_batch_of(failure):
-                each.hosts.readmit()

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import Allocation, Failure
 from monarch_titan.control.data_positions import AWAY_OUTER_STEPS, AWAY_STEPS
-from monarch_titan.control.decision import Decision, Incident, Situation, decide
+from monarch_titan.control.decision import Decision, Situation, decide
 from monarch_titan.control.end_of_run import EndBarrier
+from monarch_titan.control.events import Event, RepeatEnded
 from monarch_titan.control.exclusions import Exclusions
+from monarch_titan.control.incidents import Blame, Incident, Repeat
 from monarch_titan.control.patience import Patience
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.replica_record import ReplicaRecord
@@ -38,6 +41,7 @@ class Failures:
     Args:
         load_step: the step that the start has resumed from, or 0.
         saves: whether the run writes checkpoints.
+        trained_seconds: the time for which earlier starts have trained.
     """
 
     def __init__(
@@ -47,10 +51,12 @@ class Failures:
         patience: Patience,
         barrier: EndBarrier,
         restart: Restart,
+        log: Callable[[Event], None],
         *,
         is_cluster: bool,
         load_step: int,
         saves: bool,
+        trained_seconds: float,
     ) -> None:
         self._records = records
         self._policy = policy
@@ -60,14 +66,20 @@ class Failures:
         self._restart = restart
         self._load_step = load_step
         self._saves = saves
+        self._log = log
+        self._trained_seconds = trained_seconds
+        self._trains_since = math.inf
         self._all: deque[Incident] = deque(maxlen=KEPT_FAILURES)
         self._open: deque[Incident] = deque(maxlen=KEPT_FAILURES)
         """Those whose step or batches no replica has got past yet."""
+        self._repeats: dict[str, Repeat] = {}
+        """Those among them that have repeated, by their place."""
+        self._firsts: dict[str, Incident] = {}
+        """Owner -> the first of its consecutive failures."""
         self._reached = 0
         """The highest step that a replica has begun."""
         self._of_spares: defaultdict[str, list[bool]] = defaultdict(list)
         """Spare -> whether each of its consecutive failures counts."""
-        self._has_verdict = False
         self._waits: dict[str, _Wait] = {}
         self._exclusions = Exclusions()
 
@@ -80,32 +92,36 @@ class Failures:
 
     def note_trained(self, shard: int, batches: int, step: int = 0) -> None:
         """Note that a replica has trained the first ``batches`` of a shard, and that it begins a step."""
+        if step > self._reached > 0:  # the first step may have compiled for minutes
+            self._trains_since = min(self._trains_since, asyncio.get_running_loop().time())
         self._reached = max(self._reached, step)
         for each in self._open:
-            each.step_passed |= each.step is not None and each.step < step
             each.batch_passed |= not each.batches or (each.shard == shard and each.batches.start < batches)
-        if any(each.step_passed and each.batch_passed for each in self._open):
-            still_open = [each for each in self._open if not (each.step_passed and each.batch_passed)]
-            self._open = deque(still_open, maxlen=KEPT_FAILURES)
+        self.note_passed(step - 1)
 
-    def note_saved(self, step: int) -> None:
-        """Note that a replica has saved a step, and so has got past it. No later step shows that for the last one."""
+    def note_passed(self, step: float, outcome: str = "trained") -> None:
+        """Note that the failures up to a step say nothing about the code any more."""
         for each in self._open:
             each.step_passed |= each.step is not None and each.step <= step
+        still_open = [each for each in self._open if not (each.step_passed and each.batch_passed)]
+        self._open = deque(still_open, maxlen=KEPT_FAILURES)
+        for place, repeat in list(self._repeats.items()):
+            last = repeat.failures[-1]
+            if last.batch_passed if repeat.blame is Blame.DATA else last.step_passed:
+                del self._repeats[place]
+                self._log(RepeatEnded(place=place, outcome=outcome))
 
     def settle(self, owner: str) -> None:
         """Note that a replica has made progress, or that a spare is ready."""
         self._of_spares.pop(owner, None)
         self._exclusions.settle(owner)
 
-    def blocked(self) -> Incident | None:
-        """Return the last failure at a batch that has failed more than once, and was never trained."""
-        untrained = [each for each in self._open if each.batches and not each.batch_passed]
-        return next((each for each in reversed(untrained) if sum(map(each.has_batch_of, untrained)) > 1), None)
-
-    def readmit_hosts_of(self, failure: Incident) -> None:
-        """Readmit the hosts that were suspected of a failure which the code or the data has caused."""
-        self._exclusions.readmit_for(failure)
+    def report_blocked_shards(self) -> None:
+        """Warn, at the last step, of each batch that has failed more than once and was never trained."""
+        for place, repeat in self._repeats.items():
+            if repeat.blame is Blame.DATA:
+                self._exclusions.readmit_open()
+                self._log(RepeatEnded(place=place, outcome="untrained"))
 
     def wait_is_over(self, record: ReplicaRecord) -> bool:
         """Return False while a replica carries out ``Decision.awaits_peer``, and its peers can do without it."""
@@ -125,42 +141,39 @@ class Failures:
 
     def of_replica(self, record: ReplicaRecord, failure: Failure, *, run_fails: bool) -> tuple[Incident, Decision]:
         """Decide about the failure of an attempt that has not ended yet. ``run_fails``: the run is already failing."""
-        peers = [each for each in self._records if each is not record and each.has_state]
-        may_restart = record.wanted and not (failure.hopeless or run_fails)
-        advice = Action.GIVE_UP
-        if may_restart:
+        advice = None
+        if record.wanted and not (failure.hopeless or run_fails):
             advice, cause = self._advice(record.failures + 1, failure.cause)
             failure = replace(failure, cause=cause)
         incident = self._incident_of(record, failure)
+        peers = [each for each in self._records if each is not record and each.has_state]
         has_newer_copy = record.copies.location is not None and record.copies.step > self.saved
+        may_save = self._saves and record.wanted and record.hosts is not None and not record.attempt.saves_only
+        situation = self._situation(incident, advice, record.failures, record.failures - record.excused, peers)
+        has_advanced = incident.progress > situation.first.progress
         situation = replace(
-            self._situation(advice, record.failures + 1, record.failures - record.excused),
-            may_restart=may_restart,
+            situation,
             has_hosts=record.hosts is not None,
-            has_copy=self._saves and has_newer_copy and record.wanted and not record.attempt.saves_only,
-            has_verdict=self._has_verdict,
+            has_last_copy=has_newer_copy and may_save and incident.fault is None and not peers,
             peers_may_load=bool(self._load_step) and record.queued and not self._patience.lacks_hosts(),
-            peers_with_state=frozenset(each.name for each in peers),
-            has_healthy_peer=any(not each.failures for each in peers),
-            has_advanced=record.failures > 0 and self._patience.furthest > record.run_step_at_failure,
+            is_failing=run_fails,
+            peers_train=situation.has_healthy_peer and has_advanced,
         )
         return incident, self._decide(incident, situation, record.hosts)
 
     def of_spare(self, owner: str, failure: Failure, hosts: Allocation | None) -> Decision:
         """Decide about the failure of a spare."""
         earlier = self._of_spares[owner]
-        failures = len(earlier) + 1
-        kind = Kind.NO_HOSTS if hosts is None else failure.kind
-        incident = replace(self._incident(owner, failure, () if hosts is None else hosts.names), kind=kind)
-        has_healthy_replica = any(each.has_state and not each.failures for each in self._records)
-        situation = replace(
-            self._situation(RecoveryPolicy.next(self._policy, failures), failures, sum(earlier)),
-            is_spare=True,
-            may_restart=not failure.hopeless,
-            has_hosts=hosts is not None,
-            has_healthy_peer=has_healthy_replica,
-            has_advanced=failure.kind is not Kind.OUTAGE,  # replicas need less storage to train than to start
-        )
+        advice = None if failure.hopeless else RecoveryPolicy.next(self._policy, len(earlier) + 1)
+        if hosts is None:
+            incident = self._incident(owner, replace(failure, kind=Kind.NO_HOSTS), ())
+        else:
+            incident = self._incident(owner, failure, hosts.names)
+        replicas = [each for each in self._records if each.has_state]
+        situation = self._situation(incident, advice, len(earlier), sum(earlier), replicas)
+        # Replicas need less storage to train than to start.
+        peers_train = situation.has_healthy_peer and failure.kind is not Kind.OUTAGE
+        situation = replace(situation, has_hosts=hosts is not None, peers_train=peers_train)
         decision = self._decide(incident, situation, hosts)
         earlier.append(decision.counts)
         return decision
@@ -171,18 +184,23 @@ class Failures:
 
     def _decide(self, incident: Incident, situation: Situation, hosts: Allocation | None) -> Decision:
         decision = decide(incident, list(self._all), situation)
-        incident = replace(incident, counted=decision.counts)
+        incident.moved = decision.action is Action.REALLOCATE
+        incident.awaited_peer = decision.awaits_peer
         self._all.append(incident)
         if incident.step is not None:
             self._open.append(incident)
+        if (repeat := decision.repeat) is not None:
+            incident.first = repeat.first
+            self._repeats[repeat.place] = repeat
+        if decision.blame is Blame.OUTAGE:
+            self.note_passed(math.inf, "outage")
         if decision.awaits_peer:  # some dataloaders cannot be taken over, so it waits at most twice as long
             last_step = incident.progress + 2 * AWAY_STEPS
             self._waits[incident.owner] = _Wait(incident, last_step, self._outer_step + 2 * AWAY_OUTER_STEPS)
         if hosts is not None:
             self._exclusions.carry_out(incident, decision, hosts)
         if decision.blame.ends_run:
-            self._has_verdict = True
-            self.readmit_hosts_of(incident)
+            self._exclusions.readmit_open()
         return decision
 
     def _advice(self, failures: int, cause: str) -> tuple[Action, str]:
@@ -194,19 +212,26 @@ class Failures:
             problem = f"{type(policy).__name__}.next raised {one_line(error)}"
             return RecoveryPolicy.next(policy, failures), f"{cause} ({problem})"
 
-    def _situation(self, advice: Action, failures: int, counted: int) -> Situation:
+    def _situation(
+        self, incident: Incident, advice: Action | None, earlier: int, counted: int, peers: Sequence[ReplicaRecord]
+    ) -> Situation:
+        """Return the situation of a failure that follows ``earlier`` ones in a row, of which ``counted`` count."""
+        if not earlier:
+            self._firsts[incident.owner] = incident
         return Situation(
             policy=self._policy,
             advice=advice,
-            failures=failures,
-            counted=counted if failures > 1 else 0,
+            failures=earlier + 1,
+            first=self._firsts[incident.owner],
+            counted=counted if earlier else 0,
             is_cluster=self._is_cluster,
             is_single=self._restart.single,
             resumes=bool(self._load_step),
-            saved=self.saved,
             has_trained=self._patience.has_trained,
             is_stopping=self._barrier.ends_early,
-            is_finishing=any(each.held for each in self._records),
+            is_ending=self._barrier.ends_early or any(each.held for each in self._records),
+            peers_with_state=frozenset(each.name for each in peers),
+            has_healthy_peer=any(not each.failures for each in peers),
         )
 
     def _incident_of(self, record: ReplicaRecord, failure: Failure) -> Incident:
@@ -218,18 +243,22 @@ class Failures:
             kind = Kind.MISTAKE
         elif (record.hosts is None or waits_for_hosts) and not kind.always_counts:
             kind = Kind.NO_HOSTS
-        incident = self._incident(record.name, failure, attempt.hosts if record.hosts is None else record.hosts.names)
-        incident = replace(incident, kind=kind, fault=fault, had_begun=attempt.has_begun)
+        names = attempt.hosts if record.hosts is None else record.hosts.names
+        incident = self._incident(record.name, replace(failure, kind=kind), names)
+        incident = replace(incident, fault=fault, had_begun=attempt.has_begun)
         in_first_exchange = attempt.in_exchange and not attempt.has_committed
         if (at := attempt.at) is None or in_first_exchange or waits_for_hosts:
             return incident
         trained = max(0, at.step - attempt.first_step)
-        had_worked = not trained and at.step < self._reached
-        incident = replace(incident, step=at.step, shard=at.shard, batches=at.batches)
+        # After a return, the step that keeps failing may lie before one that the run has already begun.
+        is_failing = any(each.step == at.step and each.trained and not each.step_passed for each in self._open)
+        had_worked = incident.had_worked and not trained and at.step < self._reached and not is_failing
+        incident = replace(incident, step=at.step, shard=at.shard, batches=at.batches, began=attempt.at_time)
         return replace(incident, trained=trained, had_worked=had_worked)
 
     def _incident(self, owner: str, failure: Failure, names: Sequence[str]) -> Incident:
         """Return the incident of a failure during a start."""
+        now = asyncio.get_running_loop().time()
         hosts = tuple(names) if self._is_cluster else (owner,)
         suspects = hosts
         if failure.rank is not None and hosts:
@@ -238,11 +267,11 @@ class Failures:
             owner=owner,
             cause=failure.cause,
             kind=failure.kind,
-            time=asyncio.get_running_loop().time(),
+            time=now,
+            age=self._trained_seconds + max(0.0, now - self._trains_since),
             hosts=hosts,
             rank=failure.rank,
             suspects=frozenset(suspects),
-            had_worked=True,
+            had_worked=not failure.kind.always_counts and failure.kind is not Kind.NO_HOSTS,
             progress=self._patience.furthest,
-            returns=self._restart.return_count,
         )

@@ -36,11 +36,13 @@ class RecoveryPolicy(Watched, metaclass=OldNames):
 
     max_failures: int = 16
     """Consecutive failures after which a replica is no longer restarted. Once the run has trained, lost hosts and
-    outages do not count."""
+    outages do not count. With the default value, the failures must also have lasted for an hour, or for as long as the
+    run had trained."""
 
     max_outage_seconds: float = 21600.0
     """Time for which a run that has trained waits out an outage: errors of storage, of the network or of GPUs in all
-    replicas, or failures of all their restarts."""
+    replicas, or failures of all their restarts. It also limits the hour for which a step or a batch may keep
+    failing."""
 
     max_host_wait_seconds: float = 604800.0
     """Time for which a run that has trained waits if it has too few hosts to take an outer step. With the scheduler

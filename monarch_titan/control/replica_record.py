@@ -65,6 +65,7 @@ class Attempt:
     """See ``Launch``."""
     at: AtStep | None = None
     """Its last step, without the batches once they are trained."""
+    at_time: float = 0.0
     first_step: int = 0
     in_exchange: bool = False
     """Whether it has requested a quorum since that step began."""
@@ -134,8 +135,6 @@ class ReplicaRecord:
     """Consecutive failures without progress, see ``_note_progress``."""
     excused: int = 0
     """How many of these failures do not count towards ``max_failures``."""
-    run_step_at_failure: int = 0
-    """The step that the run had reached at the first of these failures."""
     step: int = 0
     furthest: int = 0
     """The highest step that any attempt has reached."""
@@ -268,15 +267,14 @@ class ReplicaRecord:
         self.joined = self.joined and self.wanted
         self.changes.notify()
 
-    def fail(self, kind: Kind = Kind.UNCLEAR, *, excused: bool = False, run_step: int = 0) -> None:
+    def fail(self, kind: Kind = Kind.UNCLEAR, *, excused: bool = False) -> None:
         """End the attempt, and count it as a failure."""
         if not self.failures:
             self.excused = 0
-            self.run_step_at_failure = run_step
         self.failures += 1
         if excused:
             self.excused += 1
-        self.doubts_hosts = kind in (Kind.GPU_ERROR, Kind.GPU_FAULT) or (self.failures > 1 and kind is not Kind.OUTAGE)
+        self.doubts_hosts = kind.is_of_gpu or (self.failures > 1 and kind is not Kind.OUTAGE)
         self.end_attempt()
 
     def note_wrong_numbers(self) -> None:
@@ -353,12 +351,13 @@ class ReplicaRecord:
         if self.wants_to_leave:
             self.changes.notify()
 
-    def note_at(self, report: AtStep) -> None:
+    def note_at(self, report: AtStep, time: float) -> None:
         """Record the step that begins. No task waits for that."""
         attempt = self.attempt
         if attempt.at is None:
             attempt.first_step = report.step
         attempt.at = report
+        attempt.at_time = time
         attempt.in_exchange = False
         attempt.has_begun = True
 

@@ -5,8 +5,7 @@ the chosen state load it, and the others heal from them.
 
 If the replica that should load the state waits for hosts, one with hosts loads the checkpoint in its place after 30 s,
 or after 10 minutes if the waiting one has a newer copy. A complete checkpoint outranks a surviving replica whose state
-is older. A failure without a fixed step, as from a memory leak, could repeat for ever without blame, so the returns to
-one checkpoint are limited.
+is older.
 """
 
 from __future__ import annotations
@@ -92,8 +91,6 @@ class Restart:
         self._log = log
         self._use_disk = True
         """Whether the failures that took the last state allow a return to a checkpoint."""
-        self.return_count = 0
-        """The times that the run has returned to a checkpoint."""
         self.saved = 0
         """The newest step that is known to be on the disk."""
 
@@ -241,7 +238,6 @@ class Restart:
             step = checkpoint.step
             outer_step = checkpoint.outer_step
             origin = Origin(step=step)
-            self.return_count += 1
             self._ledger.add(checkpoint.ledger)
         else:
             return False

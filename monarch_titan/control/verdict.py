@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from monarch_titan.control.decision import Blame, Incident
+from monarch_titan.control.incidents import Blame, Incident
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The failure that has ended a run. With ``Blame.UNKNOWN``, it had no repeat that proves its cause."""
+    """The failure that has ended a run. With ``Blame.UNKNOWN``, the run had no state to try again from."""
 
     blame: Blame
     failure: Incident
 
     @property
-    def may_be_code(self) -> bool:
-        """Whether the same failure in the next start would be a repeat with a control."""
-        return self.failure.may_be_users and self.failure.trained > 0
+    def place(self) -> str:
+        """The step or the batch at which the next start may fail again; empty if that is unlikely."""
+        may_be_code = self.failure.may_be_users and self.failure.trained > 0
+        return self.failure.place(self.blame) if self.blame.ends_run or may_be_code else ""
 
     def describe(self, saved: int, skips: int | None) -> str:
         """Return the place of the failure, its error, and how to go on.
@@ -27,24 +28,17 @@ class Verdict:
             saved: the step of the newest checkpoint.
             skips: the steps of data to skip from there to get past the failure, if that can help.
         """
-        step = self.failure.step
         if self.blame is Blame.DATA:
-            finding = f"the data fails each time at {batches_of(self.failure)}"
+            rank = "" if self.failure.rank is None else f", on rank {self.failure.rank}"
+            finding = f"the data fails each time at {self.place}{rank}"
         else:
-            finding = f"the code{' or the data' if skips else ''} fails each time at step {step}"
+            finding = f"the code{' or the data' if skips else ''} fails each time at {self.place}"
         remedy = "Repair it and repeat the command"
         if saved:
             remedy += f", which resumes from step {saved}"
         if saved and skips:
             remedy += f", or add 'monarch.skip_data=[{saved},{skips}]' to skip that data"
         return f"{finding}: {self.failure.cause.rstrip('.')}. {remedy}"
-
-
-def batches_of(failure: Incident) -> str:
-    """Name the batches of a failure, which count from 0 as in ``batches_skipped``."""
-    batches = failure.batches
-    numbers = f"batch {batches[0]}" if len(batches) == 1 else f"batches {batches[0]} to {batches[-1]}"
-    return f"{numbers} of shard {failure.shard}" + ("" if failure.rank is None else f", on rank {failure.rank}")
 
 
 class SavedBatches:

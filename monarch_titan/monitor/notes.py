@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from monarch_titan.control import events
+from monarch_titan.monitor import repeats
 from monarch_titan.monitor.formats import duration, first_line, plural, spaced
 from monarch_titan.monitor.host_states import UNUSABLE
 from monarch_titan.monitor.outliers import DISCARDING, is_refused
@@ -165,6 +166,13 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             yield "warning", f"fault injected: {event.signal} to {target} (pid {event.pid}) at step {event.step}"
         case events.ReplicaFailed():
             yield "bad", _replica_failed(event, run)
+            if run.is_first_repeat(event):
+                yield "bad", repeats.warning(event, len(run.replicas))
+        case events.RepeatEnded(outcome="trained"):
+            yield "good", f"{event.place} has been trained after all"
+        case events.RepeatEnded(outcome="untrained"):
+            cause = f": {first_line(run.repeats[event.place].cause)}" if event.place in run.repeats else ""
+            yield "bad", f"all steps are trained, but no replica has got past {event.place}{cause}"
         case events.ReplicaLost():
             after = f"{plural(event.failures, 'failure')}: {first_line(event.cause)}"
             yield "bad", f"replica {event.replica} lost after {after}"

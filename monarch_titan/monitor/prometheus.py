@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.control import events
 from monarch_titan.errors import ConfigError
+from monarch_titan.monitor.formats import first_line
 from monarch_titan.monitor.readings import READINGS, Reading
 from monarch_titan.monitor.replica_summary import ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
@@ -196,6 +197,12 @@ class RunMetrics:
         yield _gauge("spares_wanted", "Target number of hot spares", started.spares)
         ready = sum(state is State.READY for state in run.spares.values())
         yield _gauge("spares_ready", "Hot spares ready to replace a replica", ready)
+        deadlines: Values = {
+            (place, event.suspect, first_line(event.cause)[:MAX_REASON_LENGTH]): event.time + event.seconds_left
+            for place, event in run.repeats.items()
+        }
+        text = "Time at which the run gives up, for each step or batch that keeps failing"
+        yield _gauge("give_up_timestamp_seconds", text, deadlines, "place", "suspect", "error")
         yield _counter("lighthouse_failures", "Failures of the quorum server", run.lighthouse_failures)
 
     def _training_metrics(self) -> Iterator[Metric]:

@@ -74,6 +74,8 @@ class RunState:
         self.outliers = Outliers()
         self.data_ended = False
         self.lighthouse_failures = 0
+        self.repeats: dict[str, events.ReplicaFailed] = {}
+        """A step or a batch that keeps failing -> its newest failure."""
         self.checkpoints = SavedCheckpoints()
         """Kept apart from ``notes``, in which thousands of checkpoints would bury the failures."""
         self.copies_off = False
@@ -253,6 +255,10 @@ class RunState:
         """Whether loading this state completes a return: a single replica has no outer step to wait for."""
         return used.source in ("checkpoint", "initial state") and self.method == "none" and len(self.replicas) == 1
 
+    def is_first_repeat(self, event: events.ReplicaFailed) -> bool:
+        """Whether a failure that has not been applied yet is the first to repeat at its step or batch."""
+        return bool(event.place) and event.place not in self.repeats and event.blame != event.suspect
+
     def seconds_at(self, time: float) -> float:
         """Convert an epoch time to seconds since the start of the run; never negative, even if a host's clock lags."""
         return 0.0 if self._start is None else max(0.0, time - self._start)
@@ -327,6 +333,10 @@ class RunState:
                 self.spares[event.spare] = AFTER_FAILURE.get(event.action, State.RESPAWNING)
             case events.ReplicaFailed():
                 self._add_failure(event)
+                if event.place:
+                    self.repeats[event.place] = event
+            case events.RepeatEnded():
+                self.repeats.pop(event.place, None)
             case events.CheckpointDamaged():
                 self._replica(event.replica).heals = True
             case events.ReplicaLost():

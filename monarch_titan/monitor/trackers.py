@@ -14,12 +14,15 @@ import os
 import subprocess
 import sys
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control import events
+from monarch_titan.monitor import repeats
+from monarch_titan.monitor.formats import first_line
 from monarch_titan.monitor.outliers import DISCARDING
 from monarch_titan.monitor.replica_summary import SHARING, State
 from monarch_titan.monitor.step_means import Mean, StepMeans
@@ -71,6 +74,8 @@ class Tracker:
     def __call__(self, event: events.Event) -> None:
         """Handle one event. Pending values are written with the run's last event at the latest."""
         before = self._summary.committed_tokens
+        if isinstance(event, events.ReplicaFailed) and self._summary.is_first_repeat(event):
+            self._alert(event)
         self._summary(event)
         self._now = max(self._now, event.time)  # hosts' clocks differ
         match event:
@@ -102,6 +107,14 @@ class Tracker:
                 self._write_means()
             case events.RunFinished():
                 self._end(event)
+
+    def _alert(self, event: events.ReplicaFailed) -> None:
+        if self._writers is None:  # a resumed run may fail in its first step
+            self._writers = self._open()
+        text = f"{repeats.warning(event, len(self._summary.replicas))}. The error: {first_line(event.cause)}"
+        for writer in self._writers:
+            with contextlib.suppress(OSError):  # the next metric deals with a writer that has failed
+                writer.alert(f"{event.place} keeps failing", text, self._summary.step)
 
     def _discard(self, event: events.OutlierFound) -> None:
         """Take an outlier's window out of the means. W&B cannot change the points that were already logged."""
@@ -241,15 +254,20 @@ class _TensorBoard:
         self._written: deque[tuple[dict[str, float], int, float]] = deque(maxlen=MAX_WRITES)
 
     def write(self, values: dict[str, float], step: int, time: float) -> None:
+        self._written.append((values, step, time))
+        self._add(lambda file: [file.add_scalar(name, value, step, time) for name, value in values.items()])
+
+    def alert(self, title: str, text: str, step: int) -> None:
+        self._add(lambda file: file.add_text("alerts", text, step))
+
+    def _add(self, add: Callable[[Any], object]) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        self._written.append((values, step, time))
         try:
             if self._file is None:
                 self._file = SummaryWriter(str(self._folder), purge_step=self._first_step)
                 self._first_step = None
-            for name, value in values.items():
-                self._file.add_scalar(name, value, step, time)
+            add(self._file)
             self._file.flush()
         except OSError:  # a full disk breaks this writer for good; the next write opens a new file
             self._file = None
@@ -302,6 +320,9 @@ class _WandB:
 
     def write(self, values: dict[str, float], step: int, time: float) -> None:
         self._send(["log", {"data": values | {"step": step, "_timestamp": time}}])
+
+    def alert(self, title: str, text: str, step: int) -> None:
+        self._send(["alert", {"title": title, "text": text, "level": "ERROR"}])
 
     def close(self, status: str) -> None:
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):

@@ -138,6 +138,12 @@ SSH_KEEPALIVE_SECONDS = 15
 QUEUE_SECONDS = 5.0
 """Time after which a replica without hosts counts as queued. The run does not wait for a queued replica."""
 
+REPEAT_SECONDS = 3600.0
+"""Time for which a step or a batch must keep failing before the run ends, unless the run has trained for less."""
+
+SHORTEST_REPEAT_SECONDS = 300.0
+"""Lower limit of that time, until a replica has failed there five times."""
+
 REPLACEMENT_SECONDS = 600.0
 """Wait for other hosts before excluded hosts are tried again. The waiting job keeps its place in the queue."""
 

@@ -1,6 +1,7 @@
 """The events of a short run in which one replica fails and returns."""
 
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 
 from monarch_titan.control.events import (
     Event,
@@ -81,4 +82,15 @@ def until(stop: Callable[[Event], bool], events: Iterable[Event]) -> Iterator[Ev
     for event in events:
         yield event
         if stop(event):
+            return
+
+
+def with_a_repeat() -> Iterator[Event]:
+    """The same run up to its failure, which then repeats twice at one batch, with 58 and 57 minutes left."""
+    for event in run_with_a_fault():
+        yield event
+        if isinstance(event, ReplicaFailed):
+            repeat = replace(event, place="batch 30 of shard 1", suspect="data")
+            yield replace(repeat, time=START + 120, seconds_left=58 * 60)
+            yield replace(repeat, time=START + 180, seconds_left=57 * 60)
             return

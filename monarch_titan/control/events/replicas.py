@@ -151,6 +151,22 @@ class ReplicaFailed(Event):
     """What this failure and the earlier ones prove: ``code``, ``data``, ``outage`` or ``host``; else empty."""
     awaits_peer: bool = False
     """Whether it restarts only once a peer has tried the batch at which it keeps failing."""
+    place: str = ""
+    """The step or the batch that has now failed more than once, such as ``batch 28 of shard 1``; else empty."""
+    suspect: str = ""
+    """The likely cause of that: ``code`` for a step, ``data`` for a batch."""
+    seconds_left: float = 0.0
+    """The run gives up if ``place`` still fails after this time."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RepeatEnded(Event):
+    """The ``place`` of a ``replica_failed`` will not end the run."""
+
+    place: str
+    outcome: str
+    """``trained``, ``outage`` if one explains the failures, or ``untrained`` if the run has reached its last step."""
 
 
 @event_kind

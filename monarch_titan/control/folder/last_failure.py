@@ -1,4 +1,4 @@
-"""The failure that has ended the last start, so that a scheduler's retry does not train up to it again."""
+"""The failure that has ended the last start, so that a scheduler's retries do not train up to it for ever."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ class LastFailure:
     """The content of ``RunFolder.last_failure``."""
 
     reason: str
-    step: int | None
-    is_certain: bool
-    """Whether the code or the data is to blame, or two starts in a row have ended at this step."""
+    place: str
+    """The step or the batch."""
+    is_repeated: bool
+    """Whether the start before it has ended there too."""
     job: str
     """The scheduler's job that the controller ran in, if any."""
     time: float

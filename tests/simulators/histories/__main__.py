@@ -48,24 +48,31 @@ def main():
     played = faults = broken = 0
     seconds = 0.0
     outcomes = Counter()
+    lateness = []
     for history, result, cpu_seconds, short in search(chosen, cores, shrinks=not (given.trace or given.no_shrink)):
         seconds += cpu_seconds
         played += 1
         faults += len(result.struck)
         broken += bool(result.broken)
         if history.plant is not None:
-            outcomes[history.plant.kind, "broken" if result.broken else result.outcome] += 1
+            kind = ("passing " if history.plant.seconds else "lasting ") + history.plant.kind
+            outcomes[kind, "broken" if result.broken else result.outcome] += 1
+        if result.lateness is not None:
+            lateness.append(result.lateness)
         if given.trace:
             print(history, *result.trace, sep="\n")
         print(f"seed {history.seed}: {len(result.struck)} faults, trace {result.digest}", flush=True)
         for kind, description in result.broken.items():
             print(f"  BROKEN {kind}: {description}", flush=True)
-        if short is not None:
-            print(f"  {short}", flush=True)
+        if result.broken:
+            print(f"  {short or history}", flush=True)
         if faults >= given.faults or time.monotonic() > deadline:
             break
     for (kind, outcome), count in sorted(outcomes.items()):
         print(f"planted {kind}: {count} x {outcome}")
+    if lateness:
+        late = sum(replays > 1 for replays in lateness)
+        print(f"{late} of {len(lateness)} verdicts came over a replay after their time, at most {max(lateness):.1f}")
     print(f"{broken} of {played} histories break a guarantee; {faults} faults, {faults / seconds:.1f} per CPU second")
     return 1 if broken else 0
 

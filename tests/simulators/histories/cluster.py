@@ -9,6 +9,7 @@ import cloudpickle
 
 from monarch_titan.actors.rank_runner import RankRunner
 from monarch_titan.checkpoints.resume.run_checkpoints import RunCheckpoints
+from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import Allocation, Failure, Leave
 from monarch_titan.control.events import SpareReady
 from monarch_titan.control.strikes import Strikes
@@ -63,6 +64,7 @@ class Hosts(Allocation):
         self.expires = asyncio.Event()
         self.has_had_sigterm = asyncio.Event()
         self.is_excluded = False
+        self.was_excluded = False
         self.slow_until = 0.0
         self.disk_full_until = 0.0
         self.note_wrong_numbers = Strikes().add
@@ -79,7 +81,7 @@ class Hosts(Allocation):
         await self.has_had_sigterm.wait()
 
     def suspect(self, names, reason, *, longer_each_time):
-        self.is_excluded = not self._is_shared
+        self.is_excluded = self.was_excluded = not self._is_shared
 
     def readmit(self):
         self.is_excluded = False
@@ -144,9 +146,9 @@ class Replica:
         """Whether it has a training state, or has been told to load one that is saved."""
         return not self.runner.launch.sources.heals or (self.context is not None and self.context.has_work)
 
-    def die(self, cause=KILLED):
+    def die(self, cause=KILLED, kind=Kind.UNCLEAR):
         self.process.kill()
-        self._end(self.cluster.timing.notice, Failure(cause=cause, rank=0))
+        self._end(self.cluster.timing.notice, Failure(cause=cause, kind=kind, rank=0))
 
     # In its process ---------------------------------------------------------------------------------------------------
 
@@ -211,7 +213,7 @@ class Replica:
             has_hung = heartbeat.late and self._was_late
             self._was_late = heartbeat.late
         if has_hung:
-            self.die(HUNG)
+            self.die(HUNG, Kind.HANG)
         seconds = HEARTBEAT_SECONDS + ((heartbeat.longest or 0.0) if self._was_late else 0.0)
         self._scheduler.later(seconds, self._watch_for_hangs)
 
@@ -343,7 +345,7 @@ class Cluster:
         plan = self.plan
         self._pack_config()
         checkpoints = RunCheckpoints(plan.config, plan.saved, plan.checkpoint, self.log, self._pack_config)
-        self.controller = build_controller(self, plan.config, checkpoints, self.log)
+        self.controller = build_controller(self, plan.config, checkpoints, self.log, None, plan.trained_seconds)
         await self.train(checkpoints)
 
     async def train(self, checkpoints):

@@ -67,7 +67,7 @@ class Plant(_Brief):
     of: int = 0
     """The shard of the batch, or the replica on the host."""
     seconds: float = 0.0
-    """The length of an outage."""
+    """How long an outage lasts, or a step or a batch keeps failing. With 0, these two fail until a verdict."""
     chance: float = 1.0
     """That a host fails at such a moment."""
     is_typed: bool = False
@@ -100,6 +100,8 @@ class FaultHistory(_Brief):
     faults: list[Fault] = field(default_factory=list)
     plant: Plant | None = None
     timing: Timing = field(default_factory=Timing)
+    age: float = 0.0
+    """Seconds for which the run counts as having trained before its first step."""
     is_local: bool = False
     """Whether all replicas share the controller's host."""
     seed: int = 0

@@ -19,17 +19,15 @@ import numpy
 
 from monarch_titan.config.loader import load
 from monarch_titan.control.copies import StateFault
-from monarch_titan.control.decision import Blame
 from monarch_titan.control.events import (
     CheckpointSaved,
     CodeWarning,
     OuterStep,
     Quorum,
-    ReplicaFailed,
     ReplicasDiffer,
     SourceUsed,
+    Step,
 )
-from monarch_titan.control.reports import AtStep
 from monarch_titan.errors import RunFailed
 from monarch_titan.prepare import prepare
 from monarch_titan.training.state import rejoin
@@ -37,7 +35,6 @@ from monarch_titan.training.sync.comparison import StateDamaged
 from monarch_titan.training.sync.quorum import StateIsWrong
 from tests.simulators.histories import seams, tally
 from tests.simulators.histories.cluster import Cluster, Watcher
-from tests.simulators.histories.deaths import Deaths
 from tests.simulators.histories.faults import Strikes, Triggers
 from tests.simulators.histories.history import OPTIONS
 from tests.simulators.histories.oracle import Oracle
@@ -74,6 +71,8 @@ class Result:
     trace: list = field(default_factory=list)
     outcome: str = ""
     """What the run has made of a planted cause."""
+    lateness: float | None = None
+    """The replays that it has taken to end the run for a lasting cause, after the time for that was up."""
 
     @property
     def digest(self):
@@ -114,9 +113,9 @@ class _Run(Watcher):
         self._options = OPTIONS | history.options
         self._oracle = Oracle(self._note_broken, saves=history.option("checkpoint.enable"))
         self._triggers = Triggers(history.faults)
-        self._planted = history.plant and Planted(history.plant, scheduler, self._note_broken)
-        self._begun = Counter()
-        """A shard and a batch -> the steps that were to train it."""
+        self._planted = history.plant and Planted(history, scheduler, self._note_broken)
+        self._trained_seconds = 0.0
+        """From the first to the last step of each start so far."""
         self._clusters = []
         self._furthest = 0
         """The highest step that a replica has begun."""
@@ -137,7 +136,9 @@ class _Run(Watcher):
             self._note_broken("error in a thread", error)
         for cluster in self._clusters:
             cluster.clean_up()
-        self._result.outcome = self._planted.outcome if self._planted else ""
+        if self._planted:
+            self._result.outcome = self._planted.outcome
+            self._result.lateness = self._planted.lateness
         return self._result
 
     # A start ----------------------------------------------------------------------------------------------------------
@@ -148,31 +149,38 @@ class _Run(Watcher):
         with prepare(load(CONFIG, f"dump_folder='{self._folder}'", *options), []) as plan:
             self._trace(f"START at step {plan.checkpoint.step} of replicas {plan.checkpoint.replicas}")
             self._oracle.note_start(plan.config, plan.checkpoint)
+            earlier = self._trained_seconds if plan.checkpoint.step else 0.0  # the simulator writes no events.jsonl
+            plan = dataclasses.replace(plan, trained_seconds=self._history.age + earlier)  # noqa: PLW2901
+            self._last_step_at = None
             cluster = Cluster(self._scheduler, plan, self._history.timing, self, is_local=self._history.is_local)
             self._clusters.append(cluster)
             self._cluster = cluster
             self._strike = Strikes(cluster)
             self._kinds = Counter()
             self._finished = []
-            self._deaths = Deaths(self._history.timing.report, is_local=self._history.is_local)
-            self._has_repeated_deaths = False
-            """Whether the faults have done what the blamed data or code would do. The user repeats the command."""
             self._outer_steps = {}
             """The process of a replica -> the last outer step that it has taken."""
             self._committed_step = plan.checkpoint.step
             self._trained_step = plan.checkpoint.step
             """The last committed step with data of which the controller has heard."""
-            self._losses = 0
-            """Times that no living replica has had a state, since the run has last got ahead."""
+            self._has_lost_all_states = False
+            """Whether no living replica has had a state, since the run has last got ahead."""
             self._active_at = self._scheduler.now
             with seams.network_of(cluster):
                 while not cluster.wait(STUCK_SECONDS / 10):
-                    struck_at = self._planted.struck_at if self._planted else 0.0
-                    if self._scheduler.now > max(self._active_at, struck_at) + STUCK_SECONDS:
+                    active_at = self._active_at
+                    if self._planted:
+                        active_at = max(active_at, self._planted.struck_at) + self._replay_seconds
+                    if self._scheduler.now > active_at + STUCK_SECONDS:
                         self._note_broken("stuck", f"at step {self._committed_step}")
         if self._strike.resume_with:  # more replicas than shards would need a dataloader that can reshard
             self._options["monarch.num_replicas"] = min(self._strike.resume_with, plan.config.monarch.data_shards)
         return self._judge_end(cluster.error)
+
+    @property
+    def _replay_seconds(self):
+        """The time that a run may need to get ahead again, from a checkpoint to the next."""
+        return 2 * self._history.option("checkpoint.interval") * self._history.timing.step
 
     def _judge_end(self, error):
         self._trace(f"END {error or ''}")
@@ -181,7 +189,7 @@ class _Run(Watcher):
         if error is not None:
             if not isinstance(error, RunFailed):
                 self._note_broken("error in the controller", "".join(traceback.format_exception(error)))
-            elif not (self._may_fail() or self._has_blocked_shard() or self._has_repeated_deaths):
+            elif not self._may_fail(error):
                 self._note_broken("run failed", error)
             return False
         if not self._finished or self._result.broken:
@@ -192,20 +200,12 @@ class _Run(Watcher):
         self._trace(hashlib.sha256(finished[0].own.tobytes()).hexdigest())
         return not finished[0].is_interrupted
 
-    def _has_blocked_shard(self):
-        """Return whether the run has ended for a batch that it has begun twice, with all steps trained."""
-        verdict = self._cluster.controller.verdict
-        if verdict is None or not str(self._cluster.error).startswith("all steps are trained"):
-            return False
-        return sum(self._begun[verdict.failure.shard, batch] for batch in verdict.failure.batches) > 1
-
-    def _may_fail(self):
-        """Return whether "When all replicas fail" in docs/reference/failures.md allows the run to fail now."""
-        first_step = self._cluster.plan.checkpoint.step
-        has_shown_that_it_trains = self._trained_step > first_step or (first_step and not self._history.is_local)
-        has_excuse = self._strike.is_stopping or self._oracle.is_damaged
-        must_return = has_shown_that_it_trains and self._history.option("checkpoint.enable") and not has_excuse
-        return self._losses > (1 if must_return else 0)
+    def _may_fail(self, error):
+        """Return whether the run has lost all states where it cannot return to a checkpoint."""
+        has_trained = self._trained_step > self._cluster.plan.checkpoint.step
+        can_return = has_trained and self._history.option("checkpoint.enable")
+        must_return = can_return and not (self._strike.is_stopping or self._oracle.is_damaged)
+        return self._has_lost_all_states and not must_return and "fails each time" not in str(error)
 
     # What the replicas do ---------------------------------------------------------------------------------------------
 
@@ -246,9 +246,8 @@ class _Run(Watcher):
 
     def on_logged(self, event):
         self._result.events.append(event)
-        if isinstance(event, ReplicaFailed) and self._cluster.controller.verdict is None:
-            repeats = {Blame.DATA.value: self._deaths.repeat_at_batch, Blame.CODE.value: self._deaths.repeat_at_step}
-            self._has_repeated_deaths = event.blame in repeats and repeats[event.blame](event.replica)
+        if self._planted:
+            self._planted.note_logged(event)
 
     def on_message(self, message, replica):
         name = type(message).__name__
@@ -256,10 +255,10 @@ class _Run(Watcher):
             values = ((each.name, getattr(message, each.name)) for each in dataclasses.fields(message))
             shown = (f"{key}={value}" for key, value in values if key not in UNTRACED_FIELDS)
             self._trace(f"{name} {' '.join(shown)}")
-        self._deaths.note_sent(replica, message, self._scheduler.now)
         match message:
-            case AtStep():
-                self._begun.update((message.shard, batch) for batch in message.batches)
+            case Step():
+                self._trained_seconds += self._scheduler.now - (self._last_step_at or self._scheduler.now)
+                self._last_step_at = self._scheduler.now
             case OuterStep(committed=True):
                 alive = (each for owner, each in self._outer_steps.items() if owner.process.is_alive)
                 self._oracle.note_commit(read(replica.trainer), max(alive, default=0))
@@ -283,7 +282,7 @@ class _Run(Watcher):
         def arrive():
             if step > self._trained_step:
                 self._trained_step = step
-                self._losses = 0
+                self._has_lost_all_states = False
 
         self._furthest = max(self._furthest, step)
         if step > self._committed_step:
@@ -295,10 +294,9 @@ class _Run(Watcher):
     def on_end(self, replica, cause):
         if self._cluster.is_over or replica in self._finished or replica.number is None:
             return
-        self._deaths.note_end(replica, self._scheduler.now)
         others = [each for each in self._cluster.running() if each is not replica]
         if replica.has_state and not any(each.has_state for each in others):
-            self._losses += 1
+            self._has_lost_all_states = True
         if cause is not None:
             self._trace(f"ERROR in replica {replica.number}: {cause.text}")
             if not self._is_explained(cause):

@@ -23,7 +23,7 @@ CAUSES = {
     "gpu": Failure(cause="AcceleratorError: CUDA error: unspecified launch failure", kind=Kind.GPU_ERROR),
     "crash": Failure(cause="AcceleratorError: CUDA error: unspecified launch failure", kind=Kind.GPU_ERROR),
     "hidden": Failure(cause="killed by SIGSEGV"),
-    "hang": Failure(cause="it hung: 100 s in a step"),
+    "hang": Failure(cause="it hung: 100 s in a step", kind=Kind.HANG),
     "storage": Failure(cause="OSError: [Errno 116] Stale file handle", kind=Kind.OUTAGE),
     "mistake": Failure(cause="KeyError: 'text'", kind=Kind.MISTAKE),
 }

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from collections import Counter
-
 from monarch_titan.control.events import (
     OutlierFound,
     ReplicaFailed,
@@ -58,21 +55,9 @@ def _only_victims_fail(story):
                     yield f"replica {event.replica} failed by itself ({event.log}): {event.cause}"
 
 
-def _is_verdict_on_repeated_kills(story, end):
-    """Return whether the schedule has done what a bug does: it has killed one replica twice in the blamed window."""
-    verdict = re.search(rf"fails each time at step (\d+): [^.]*{KILLED}", end)
-    if verdict is None:
-        return False
-    step = int(verdict[1])
-    window = range(step - story.config.fault_tolerance.sync_steps, step + 1)
-    kills = [event for event in _events(story, ReplicaFailed) if KILLED in event.cause and event.step in window]
-    return max(Counter(event.replica for event in kills).values(), default=0) >= 2
-
-
 def _ends_well(story):
     for end in story.ends:
-        is_expected = end in ("succeeded", "stopped") or any(reason in end for reason in ENDS)
-        if not is_expected and not _is_verdict_on_repeated_kills(story, end):
+        if end not in ("succeeded", "stopped") and not any(reason in end for reason in ENDS):
             yield f"the run ended as: {end}"
     if story.ends[-1] != "succeeded":
         yield f"the run has not succeeded after {len(story.ends)} starts"

@@ -40,7 +40,7 @@ def test_single_replica_without_a_usable_copy_fails_the_run(case):
         run[0].fail(state_fault=StateFault.COPY_LOST if case == "lost" else None)
 
     run = train(scenario, policy=policy(respawns=1 if case == "new hosts" else 4), **ALONE)
-    assert "there is no other replica left to heal from" in run.reason
+    assert "no other replica is left to heal from" in run.reason
 
 
 @pytest.mark.parametrize(("location", "copies"), [(HERE, []), (MIRRORED, [MIRRORED])])

@@ -6,12 +6,13 @@ import pytest
 
 from monarch_titan.control.causes import Kind
 from monarch_titan.control.copies import StateFault
-from monarch_titan.control.decision import Blame, Incident, Situation, decide
+from monarch_titan.control.decision import Situation, decide
+from monarch_titan.control.incidents import Blame, Incident
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 
 POLICY = RecoveryPolicy()
 HOUR = 3600
-PEERS_TRAIN = {"peers_with_state": frozenset({"peer"}), "has_healthy_peer": True, "has_advanced": True}
+PEERS_TRAIN = {"peers_with_state": frozenset({"peer"}), "has_healthy_peer": True, "peers_train": True}
 
 
 def at(step, hosts, *, trained=0, batch=None, owner="a", rank=0, **fields):
@@ -28,17 +29,23 @@ def at(step, hosts, *, trained=0, batch=None, owner="a", rank=0, **fields):
     )
 
 
-def decisions(*failures, **situation):
-    """Return the decision about each failure. By default no progress lies between them, and no peer has a state."""
+def decisions(*failures, minutes=1, age=24 * HOUR, **situation):
+    """Return the decision about each failure. By default no progress lies between them, and no peer has a state.
+
+    Args:
+        minutes: between two failures of one owner.
+    """
     results = []
     earlier = []
-    for failure in failures:
-        own = [each for each in earlier if each.owner == failure.owner]
-        counts = {"failures": len(own) + 1, "counted": sum(each.counted for each in own)}
+    for given in failures:
+        own = [(each, result) for each, result in zip(earlier, results, strict=True) if each.owner == given.owner]
+        time = 60 * minutes * len(own)
+        failure = replace(given, time=time, began=time + given.began, age=age)
+        counts = {"failures": len(own) + 1, "counted": sum(result.counts for _, result in own)}
         fields = {"policy": POLICY, "is_cluster": True, "has_trained": True, **counts, **situation}
-        run = Situation(advice=fields["policy"].next(fields["failures"]), **fields)
-        results.append(decide(failure, tuple(earlier), run))
-        earlier.append(replace(failure, counted=results[-1].counts))
+        run = Situation(advice=fields["policy"].next(fields["failures"]), first=own[0][0] if own else failure, **fields)
+        results.append(result := decide(failure, tuple(earlier), run))
+        earlier.append(replace(failure, moved=result.action is Action.REALLOCATE, awaited_peer=result.awaits_peer))
     return results
 
 
@@ -51,84 +58,143 @@ def in_all(step, hosts, **fields):
     return [at(step, host, owner=f"replica on {host}", **fields) for host in hosts]
 
 
+def first(wanted, results):
+    """Return the number of the first decision with this blame or action, from 0; or None."""
+    return next((number for number, each in enumerate(results) if wanted in (each.blame, each.action)), None)
+
+
 # The code
 
+AT_STEP = at(741, "a", trained=240)
+LOCAL = {"is_cluster": False}
 
-@pytest.mark.parametrize("kind", [kind for kind in Kind if kind is not Kind.OUTAGE])
-def test_one_replay_proves_the_code_whatever_the_error(kind):
-    assert blames(at(741, "a", trained=740, kind=kind), at(741, "a", trained=240, kind=kind)) == ".c"
+
+@pytest.mark.parametrize("kind", [kind for kind in Kind if not kind.is_external])
+def test_step_is_named_at_its_first_repeat_and_blamed_after_an_hour_whatever_the_error(kind):
+    results = decisions(*[replace(AT_STEP, kind=kind)] * 61, **LOCAL)
+    assert [each.repeat and each.repeat.place for each in results[:2]] == [None, "step 741"]
+    assert first(Blame.CODE, results) == first(Action.GIVE_UP, results) == 60
 
 
 @pytest.mark.parametrize(
-    ("failures", "expected"),
+    ("situation", "number"),
     [
-        pytest.param(in_all(741, "abc", trained=740), "...", id="all at one moment"),
-        pytest.param([at(741, "a", trained=740), at(740, "a", trained=239)], "..", id="another step"),
-        pytest.param([at(741, "a", trained=740, step_passed=True), at(741, "a", trained=240)], "..", id="passed since"),
-        pytest.param([at(741, "a", trained=2)] * 4 + [at(741, "b", trained=2)], "....c", id="short replays need hosts"),
-        pytest.param(in_all(741, "ab", trained=2) * 3, "....cc", id="and two repeats"),
-        pytest.param(in_all(741, "ab", trained=2, kind=Kind.MISTAKE) * 2, "....", id="also with a type"),
-        pytest.param(
-            [each for n in range(2) for each in in_all(741, "ab", trained=2, kind=Kind.MISTAKE, returns=n)],
-            "..cc",
-            id="which saves one after a return to the checkpoint",
-        ),
-        pytest.param(in_all(741, "ab", kind=Kind.MISTAKE) * 3, "......", id="but not the control"),
-        pytest.param(in_all(1, "abc", kind=Kind.NO_MEMORY) * 5, "." * 15, id="another process holds the memory"),
-        pytest.param(in_all(741, "abc") * 5, "." * 15, id="restarts from copies are no control"),
-        pytest.param([at(741, "a", trained=240, kind=Kind.OUTAGE)] * 3, "ooo", id="an error of storage"),
-        pytest.param([at(741, "a", trained=240, fault=StateFault.DIFFERS)] * 3, "...", id="a wrong state"),
+        pytest.param({"age": 1200}, 20, id="a younger run"),
+        pytest.param({"policy": RecoveryPolicy(max_outage_seconds=600)}, 10, id="max_outage_seconds"),
+        pytest.param({"policy": RecoveryPolicy(max_outage_seconds=60)}, 1, id="even below 5 minutes"),
+        pytest.param({"age": 0, "minutes": 0.1}, 4, id="a new job at its fifth try"),
+        pytest.param({"age": 0, "minutes": 3}, 2, id="or after 5 minutes"),
     ],
 )
-def test_code_needs_a_repeat_and_a_control(failures, expected):
-    assert blames(*failures) == expected
+def test_time_is_shorter(situation, number):
+    assert first(Blame.CODE, decisions(*[AT_STEP] * 30, **LOCAL, **situation)) == number
 
 
-def test_first_step_after_a_checkpoint_is_the_codes_without_a_control():
-    results = decisions(*in_all(501, "abc") * 4, saved=500)
-    assert [each.blame for each in results] == [Blame.UNKNOWN] * 9 + [Blame.CODE] * 3
-    assert not any(each.suspects for each in results)
+@pytest.mark.parametrize(
+    "failures",
+    [
+        pytest.param(in_all(741, "abc", trained=740), id="all at one moment"),
+        pytest.param([AT_STEP, at(740, "a", trained=239)], id="another step"),
+        pytest.param([replace(AT_STEP, step_passed=True), AT_STEP], id="passed since"),
+        pytest.param([replace(AT_STEP, kind=Kind.NO_HOSTS)] * 9, id="lost hosts"),
+        pytest.param([replace(AT_STEP, kind=Kind.OUTAGE)] * 9, id="an error of storage"),
+        pytest.param([replace(AT_STEP, fault=StateFault.DIFFERS)] * 9, id="a wrong state"),
+        pytest.param([at(501, "a", had_worked=True)] * 9, id="a step that has worked"),
+    ],
+)
+def test_no_repeat(failures):
+    assert not any(each.repeat for each in decisions(*failures, minutes=90, **LOCAL))
 
 
-def test_peer_that_may_get_past_the_step_prevents_the_verdict():
-    assert blames(*[at(741, "a", trained=240)] * 3, peers_with_state=frozenset({"b"})) == "..."
+def test_hang_counts_from_the_begin_of_its_step():
+    assert blames(*[replace(AT_STEP, kind=Kind.HANG, began=-600)] * 3, minutes=65, **LOCAL) == "..c"
 
 
-@pytest.mark.parametrize(("situation", "saves"), [({"has_copy": True}, True), ({}, False)])
-def test_verdict_restarts_a_replica_only_to_save_its_copy(situation, saves):
-    last = decisions(*[at(741, "a", trained=240)] * 2, **situation)[-1]
+def test_each_peer_with_a_state_must_have_failed_twice():
+    peer = replace(AT_STEP, owner="b")
+    with_peer = {"peers_with_state": frozenset({"b"}), "minutes": 90, **LOCAL}
+    assert blames(*[AT_STEP] * 3, **with_peer) == "..."
+    assert blames(peer, AT_STEP, AT_STEP, **with_peer) == "..."
+    assert blames(peer, peer, AT_STEP, AT_STEP, **with_peer)[-1] == "c"
+
+
+@pytest.mark.parametrize(("minutes", "move", "verdict"), [(1, 3, 60), (40, 1, 2), (90, 1, 2)])
+def test_only_replica_tries_other_hosts_in_time(minutes, move, verdict):
+    """There are none, so it gets the same again."""
+    results = decisions(*[AT_STEP] * 61, minutes=minutes)
+    assert (first(Action.REALLOCATE, results), first(Blame.CODE, results)) == (move, verdict)
+
+
+@pytest.mark.parametrize(("hosts", "trained", "moves"), [("ab", 240, False), ("abc", 0, False), ("ab", 0, True)])
+def test_replicas_keep_their_hosts_if_others_fail_alike(hosts, trained, moves):
+    assert any(each.suspects for each in decisions(*in_all(741, hosts, trained=trained) * 9)) == moves
+
+
+@pytest.mark.parametrize("limit", [3, 20])
+def test_users_limit_of_failures_does_not_wait_for_the_hour(limit):
+    policy = RecoveryPolicy(max_failures=limit, respawns=3)
+    assert first(Action.GIVE_UP, decisions(*[AT_STEP] * 30, policy=policy, **LOCAL)) == limit - 1
+
+
+@pytest.mark.parametrize(("age", "number"), [(0, 15), (24 * HOUR, 60)])
+def test_default_limit_waits_for_the_hour_also_without_a_step(age, number):
+    mistake = at(None, "a", kind=Kind.MISTAKE, had_worked=False)
+    assert first(Action.GIVE_UP, decisions(*[mistake] * 70, age=age)) == number
+
+
+def test_lost_host_after_that_hour_gives_no_replica_up():
+    mistake = at(None, "a", kind=Kind.MISTAKE, had_worked=False)
+    assert first(Action.GIVE_UP, decisions(*[mistake] * 59, *[replace(mistake, kind=Kind.NO_HOSTS)] * 9)) is None
+
+
+@pytest.mark.parametrize("saves", [True, False])
+def test_verdict_restarts_a_replica_only_to_save_its_copy(saves):
+    last = decisions(AT_STEP, AT_STEP, minutes=90, has_last_copy=saves, **LOCAL)[-1]
     assert (last.action, last.saves_only) == (Action.RESPAWN if saves else Action.GIVE_UP, saves)
-    assert not last.may_return and not last.doubts_copy
+    assert not last.may_return and last.doubts_copy != saves
+
+
+def test_stop_saves_the_copy_before_a_step_that_keeps_failing():
+    results = decisions(AT_STEP, AT_STEP, has_last_copy=True, is_stopping=True, is_ending=True)
+    assert [(each.saves_only, each.blame) for each in results] == [(False, Blame.UNKNOWN), (True, Blame.UNKNOWN)]
 
 
 # The data
 
 
-def test_batch_that_fails_twice_on_other_hosts_which_train_is_the_datas():
-    failures = [at(step, host, trained=8, batch=28) for step, host in zip(range(29, 200, 20), "aaaabb", strict=False)]
-    assert blames(*failures, **PEERS_TRAIN) == ".....d"
+def at_batch(hosts, **fields):
+    """Return failures at batch 28, each at a later step."""
+    return [at(29 + 20 * number, host, batch=28, **fields) for number, host in enumerate(hosts)]
 
 
-def test_two_bad_hosts_in_a_row_are_not_the_data_and_a_peer_decides():
-    failures = [at(29 + number, host, batch=28) for number, host in enumerate("aaaabb")]
-    results = decisions(*failures, at(121, "p", owner="peer", trained=120, batch=28), **PEERS_TRAIN)
-    assert [each.blame for each in results] == [Blame.UNKNOWN] * 6 + [Blame.DATA]
-    assert [each.awaits_peer for each in results] == [False] * 5 + [True, False]
+def test_batch_is_named_at_once_and_a_peer_tries_it_after_an_hour():
+    by_peer = at(999, "p", owner="peer", trained=120, batch=28, began=70 * 60)
+    results = decisions(*at_batch("aaaabbb"), by_peer, minutes=10, **PEERS_TRAIN)
+    assert results[1].repeat.place == "batch 28 of shard 0"
+    assert [each.awaits_peer for each in results] == [False] * 6 + [True, False]
+    assert first(Blame.DATA, results) == 7
 
 
-def test_batch_that_a_peer_has_trained_is_cleared():
-    failures = [at(29, "a", batch=28, batch_passed=True)] * 4 + [at(49, "b", trained=8, batch=28)] * 2
-    assert "d" not in blames(*failures, **PEERS_TRAIN)
+@pytest.mark.parametrize(("kind", "hours"), [(Kind.UNCLEAR, 1), (Kind.MISTAKE, 1), (Kind.HANG, 6), (Kind.OUTAGE, 6)])
+@pytest.mark.parametrize("is_cluster", [True, False])
+def test_batch_that_no_peer_takes_over_is_blamed_at_the_next_try(kind, hours, is_cluster):
+    results = decisions(*at_batch("a" * 80, kind=kind), minutes=5, is_cluster=is_cluster, **PEERS_TRAIN)
+    assert first(Blame.DATA, results) == first(Action.GIVE_UP, results) == 12 * hours + 1
 
 
-def test_other_rank_on_a_replica_that_has_kept_most_of_its_hosts_proves_nothing():
-    failures = [at(29, hosts, rank=rank, batch=28) for hosts, rank in (("abc", 0), ("dbc", 1), ("dec", 2), ("def", 0))]
-    assert blames(*failures, **PEERS_TRAIN) == "...."
+@pytest.mark.parametrize("fields", [{"batch_passed": True}, {"kind": Kind.NO_HOSTS}], ids=["trained", "lost hosts"])
+def test_batch_is_not_blamed(fields):
+    assert not any(each.repeat for each in decisions(*at_batch("abcdef", **fields), minutes=90, **PEERS_TRAIN))
 
 
-def test_unreadable_file_is_the_datas_once_it_has_outlasted_an_outage():
-    failures = [at(29 + hours, "a", trained=8, batch=28, kind=Kind.OUTAGE, time=hours * HOUR) for hours in (0, 5, 7)]
-    assert blames(*failures, **PEERS_TRAIN) == "..d"
+def test_batch_costs_at_most_two_sets_of_hosts():
+    results = decisions(*at_batch("aaaabbbb" + "c" * 30), **PEERS_TRAIN)
+    assert [each.suspects for each in results if each.suspects] == [{"a"}, {"b"}]
+
+
+def test_other_rank_on_a_replica_that_has_kept_most_of_its_hosts_does_not_clear_them():
+    failures = [at(29, hosts, rank=rank, batch=28) for hosts, rank in (("abc", 0), ("dbc", 1), ("dec", 2), ("fec", 0))]
+    assert decisions(*failures, **PEERS_TRAIN)[-1].action is Action.REALLOCATE
 
 
 # Outages
@@ -146,14 +212,14 @@ def test_only_replica_tries_other_hosts_before_it_stays():
     assert [each.blame for each in results] == [Blame.UNKNOWN] * 4 + [Blame.OUTAGE] * 12
 
 
-@pytest.mark.parametrize("situation", [{"has_trained": False}, {"is_stopping": True}, {"is_finishing": True}])
+@pytest.mark.parametrize("situation", [{"has_trained": False}, {"is_ending": True}])
 def test_nothing_is_excused_before_the_first_step_or_at_the_end(situation):
     assert all(each.counts for each in decisions(*in_all(None, "abc", kind=Kind.OUTAGE), **situation))
 
 
 def test_replica_that_starts_on_no_hosts_beside_training_peers_is_given_up_after_an_outages_time():
-    failures = [at(None, chr(0x100 + number // 4), time=number * HOUR / 2) for number in range(30)]
-    results = decisions(*failures, **PEERS_TRAIN)
+    failures = [at(None, chr(0x100 + number // 4)) for number in range(30)]
+    results = decisions(*failures, minutes=30, **PEERS_TRAIN)
     assert [each.counts for each in results] == [False] * 13 + [True] * 17
     assert [each.action for each in results].index(Action.GIVE_UP) == 13 + 15
 
@@ -193,13 +259,24 @@ def test_respawns_exclude_the_host_of_most_failures(ranks, suspects):
 # Returns to a checkpoint
 
 
-def test_failures_without_a_fixed_step_end_the_run_after_some_returns():
-    failures = [at(600 + number, "a", trained=100, returns=number) for number in range(5)]
-    assert [each.may_return for each in decisions(*failures, failures=1, is_cluster=False)] == [True] * 4 + [False]
+@pytest.mark.parametrize(
+    ("failure", "situation", "returns"),
+    [
+        pytest.param(AT_STEP, {}, 9, id="a run that has trained"),
+        pytest.param(replace(AT_STEP, fault=StateFault.DIVERGED), {}, 0, id="a NaN"),
+        pytest.param(AT_STEP, {"has_trained": False}, 0, id="a new job"),
+        pytest.param(AT_STEP, {"has_trained": False, "resumes": True}, 9, id="a resumed run, at a step"),
+        pytest.param(at(None, "a"), {"has_trained": False, "resumes": True}, 4, id="or at its start, by a host"),
+        pytest.param(at(None, "a", kind=Kind.MISTAKE), {"has_trained": False, "resumes": True}, 0, id="or by a bug"),
+        pytest.param(AT_STEP, {"is_stopping": True}, 1, id="a stop"),
+    ],
+)
+def test_returns_to_a_checkpoint(failure, situation, returns):
+    assert sum(each.may_return for each in decisions(*[failure] * 9, **situation)) == returns
 
 
 def test_decision_changes_no_argument():
     failures = [at(741, "a", trained=240) for _ in range(2)]
     before = repr(failures)
-    decide(failures[1], failures[:1], Situation(policy=POLICY, advice=Action.RESPAWN, failures=2))
+    decide(failures[1], failures[:1], Situation(policy=POLICY, advice=Action.RESPAWN, failures=2, first=failures[0]))
     assert repr(failures) == before

@@ -35,6 +35,7 @@ NAMES = [
     "restarted",
     "replica_started",
     "replica_behind",
+    "repeat_ended",
     "replica_rejoined",
     "source_used",
     "transport_limited",

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from monarch_titan.control import events
+from tests.simulators.histories.clock import now
 from tests.simulators.month.allocations import Allocations
 from tests.simulators.month.case import DAY, HOUR, Case
 from tests.simulators.month.faults import Fault, generated, traced
@@ -91,28 +92,72 @@ def test_outage_of_storage_costs_no_host_and_has_a_limit(replicas):
     assert run.seconds == pytest.approx(8 * HOUR, abs=300)
 
 
-@pytest.mark.parametrize(("kind", "start"), [("mistake", 2), ("storage", 0)])
-def test_mistake_or_a_start_that_never_trains_ends_within_minutes(kind, start):
-    run = Replay(small(Case()), [fault(kind, 0, start, 99)])
-    assert "left to heal from" in run.failure
-    assert run.seconds < start * HOUR + 180
+@pytest.mark.parametrize("kind", ["mistake", "storage"])
+def test_start_that_never_trains_ends_within_minutes(kind):
+    run = Replay(small(Case()), [fault(kind, 0, 0, 99)])
+    assert "left to heal from" in run.failure and run.seconds < 180
 
 
-@pytest.mark.parametrize("replicas", [1, 8])
-@pytest.mark.parametrize("kind", ["mistake", "crash", "hidden", "hang"])
-def test_failure_at_a_step_costs_one_replay_and_no_host(kind, replicas, monkeypatch):
+def test_mistake_in_all_restarts_is_outlasted_for_an_hour():
+    survived(small(Case(), days=0.2), fault("mistake", 0, 2, 2.9))
+    run = Replay(small(Case()), [fault("mistake", 0, 2, 99)])
+    assert "KeyError" in run.failure and 3 * HOUR < run.seconds < 3 * HOUR + 300
+
+
+def failing(monkeypatch, kind, applies):
+    """Let each replica fail at the first step of a window, if ``applies(step, seconds since the start)``."""
     report_step = Training._report_step
 
-    def fail_at_741(training, replica, step):
+    def report_and_fail(training, replica, step):
         report_step(training, replica, step)
         training._to_play = 2  # the windows up to that step are played, and not only counted
-        if step == 741:
+        if applies(step, now()):
             later(10, replica.strike, replica.machines[0], kind)
 
-    monkeypatch.setattr(Training, "_report_step", fail_at_741)
+    monkeypatch.setattr(Training, "_report_step", report_and_fail)
+
+
+def excluded_at_the_end(run):
+    rows = {host: event.state for _, event in run.events(events.HostsChanged) for host in event.hosts}
+    return [host for host, state in rows.items() if state == "bad"]
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 8])
+@pytest.mark.parametrize("kind", ["mistake", "crash", "hidden", "hang"])
+def test_failure_at_a_step_is_named_at_its_first_repeat_and_ends_the_run_after_an_hour(kind, replicas, monkeypatch):
+    failing(monkeypatch, kind, lambda step, _: step == 741)
     run = Replay(Case(replicas=replicas, days=1), [])
-    assert "each time at step 741" in run.failure
-    assert len(run.events(events.Restarted)) == 1 and run.events(events.HostsLeftOut) == []
+    failures = run.events(events.ReplicaFailed)
+    first = failures[0][0]
+    named_at, named = next((time, event) for time, event in failures if event.place)
+    assert (named.place, named.suspect) == ("step 741", "code") and named is failures[replicas][1]
+    assert named_at + named.seconds_left == pytest.approx(first + HOUR, abs=1)
+    assert "each time at step 741" in run.failure and HOUR < run.seconds - first < HOUR + (named_at - first)
+    assert len(run.events(events.HostsLeftOut)) == (replicas == 1) and excluded_at_the_end(run) == []
+
+
+@pytest.mark.parametrize("site", [*SITES.values(), Case(scheduler="allocation")], ids=[*SITES, "allocation"])
+@pytest.mark.parametrize("surplus", [0, 4])
+def test_step_that_fails_for_a_while_costs_no_run_and_no_host(site, surplus, monkeypatch):
+    failures = []
+
+    def applies(step, time):
+        failures.extend([time] * (step == 521))
+        return step == 521 and time < failures[0] + 3500
+
+    failing(monkeypatch, "mistake", applies)
+    run = survived(small(site, replicas=1, surplus=surplus, days=0.15))
+    assert len(failures) > 8 and [event.outcome for _, event in run.events(events.RepeatEnded)] == ["trained"]
+    assert excluded_at_the_end(run) == []
+
+
+def test_failures_without_a_fixed_step_cannot_hold_a_run_for_ever(monkeypatch):
+    """The controller sees no repeat here, as with a memory leak. Each replay resets the count of failures."""
+    monkeypatch.setattr("monarch_titan.control.decision._at_step", lambda *_: None)
+    monkeypatch.setattr("monarch_titan.control.decision._at_batch", lambda *_: None)
+    failing(monkeypatch, "mistake", lambda step, _: step == 741)
+    run = Replay(Case(replicas=2, days=1), [])
+    assert "monarch.recovery.max_outage_seconds" in run.failure
 
 
 def test_waiting_replica_comes_before_a_spare():

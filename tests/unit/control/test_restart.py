@@ -152,29 +152,29 @@ def test_outer_steps_that_are_repeated_after_a_return_reset_the_failure_count():
     )
 
 
-def test_error_that_all_repeat_ends_the_run_after_one_return_to_the_checkpoint():
+def test_error_that_all_repeat_ends_a_new_run_at_the_fifth_try():
     async def scenario(run):
-        for _ in range(2):
+        for _ in range(5):
             for replica in range(2):
                 run[replica].begin(21)
                 run[replica].commit(2)
+            await asyncio.sleep(0.05)
             await fail_all(run)
 
     run = train(scenario, checkpoints=SavedSteps(), **TWO)
-    assert run.reason.startswith("the code fails each time at step 41: it broke.") and len(run.events(Restarted)) == 1
+    assert run.reason.startswith("the code fails each time at step 41: it broke.") and len(run.events(Restarted)) == 4
 
 
-def test_one_lost_host_allows_one_more_return_to_the_checkpoint():
+@pytest.mark.parametrize("loses_host", [False, True])
+def test_run_that_has_not_trained_returns_to_its_start_only_after_a_lost_host(loses_host):
     async def scenario(run):
-        run[0].hosts.gone.set_result("host n1: connection lost")
-        await settle()
-        await fail(run, 1)
-        await settle()
+        if loses_host:
+            run[0].hosts.gone.set_result("host n1: connection lost")
+            await settle()
         await fail_all(run)
 
     run = train(scenario, checkpoints=SavedSteps(), **TWO)
-    assert len(run.events(Restarted)) == 1
-    assert "left to heal from" in run.reason
+    assert len(run.events(Restarted)) == loses_host and (run.reason is None) == loses_host
 
 
 def test_copy_with_another_history_is_not_restarted_from():

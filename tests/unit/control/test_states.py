@@ -91,7 +91,7 @@ def test_replica_that_took_the_final_state_can_heal_the_others():
 def test_only_replica_is_not_relaunched_without_a_checkpoint():
     run = train(lambda run: fail(run, 0), num_replicas=1, min_replicas=1)
     assert run.actions(0) == [START]
-    assert run.reason == "replica 0 failed and there is no other replica left to heal from: it broke"
+    assert run.reason == "replica 0 failed and no other replica is left to heal from: it broke"
 
 
 def test_only_replica_restarts_from_its_checkpoint():

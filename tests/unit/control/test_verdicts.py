@@ -1,22 +1,34 @@
 """How the controller ends a run whose code or data is to blame, and which later starts are refused."""
 
+import contextlib
 import os
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.copies import CopyLocation
-from monarch_titan.control.decision import Blame, Incident
-from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, RunEnding
+from monarch_titan.control.events import CheckpointSaved, RepeatEnded, ReplicaFailed, RunEnding
 from monarch_titan.control.folder.last_failure import LastFailure
+from monarch_titan.control.incidents import Blame, Incident
 from monarch_titan.control.reports import CopyKept
 from monarch_titan.control.verdict import SavedBatches, Verdict
+from monarch_titan.errors import ConfigError
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE
+from monarch_titan.prepare import _require_no_retry
+from monarch_titan.run import _store_failure
 from tests.support.controller import SavedSteps, fail, needs_copy, settle, train
 
 CLUSTER = {"hosted_lighthouse": True, "min_replicas": 1}
+
+
+@pytest.fixture(autouse=True)
+def _without_waiting(monkeypatch):
+    """The time is up at the fifth try, as in a new job. ``test_decision.py`` has the hour."""
+    monkeypatch.setattr("monarch_titan.control.incidents.REPEAT_SECONDS", 0.0)
 
 
 def save(run, replica, step):
@@ -38,7 +50,7 @@ async def fail_at_batch_28(run, times):
 
 def test_bad_batch_is_tried_by_a_peer_and_ends_the_run_with_the_option_that_skips_it():
     async def scenario(run):
-        await fail_at_batch_28(run, 6)
+        await fail_at_batch_28(run, 5)
         assert run[1].stopped and [hosts.bad for hosts in run.hosts].count(True) == 1
         run[0].tell_outer_step(7, committed=True, contributed=True, seen_batches=[140, 25, 140])
         run[0].begin(144, batch=28, shard=1)
@@ -57,7 +69,7 @@ def test_bad_batch_is_tried_by_a_peer_and_ends_the_run_with_the_option_that_skip
 @pytest.mark.parametrize("event", ["a peer trains the batch", "no peer takes it over", "the peers fail", "they finish"])
 def test_replica_that_waits_for_a_peer_restarts(event):
     async def scenario(run):
-        await fail_at_batch_28(run, 6)
+        await fail_at_batch_28(run, 5)
         waiting = run[1]
         if event == "a peer trains the batch":
             run[0].commit(8, shard=1)
@@ -74,17 +86,69 @@ def test_replica_that_waits_for_a_peer_restarts(event):
     train(scenario, checkpoints=SavedSteps(), **CLUSTER)
 
 
-@pytest.mark.parametrize(("times", "is_trained", "fails"), [(2, False, True), (2, True, False), (1, False, False)])
-def test_run_does_not_succeed_with_a_blocked_shard(times, is_trained, fails):
+@pytest.mark.parametrize(
+    ("times", "is_trained", "outcomes"), [(2, False, ["untrained"]), (2, True, ["trained"]), (1, False, [])]
+)
+def test_run_that_reaches_its_last_step_succeeds_and_names_a_blocked_shard(times, is_trained, outcomes):
     async def scenario(run):
         await fail_at_batch_28(run, times)
         if is_trained:
             run[1].begin(99, batch=29)
 
-    blocked = "all steps are trained, but no replica has got past batch 28 of shard 1: it broke"
     run = train(scenario)
-    assert run.reason == (blocked if fails else None)
-    assert (run.controller.verdict is not None) == fails, "a scheduler's retry would succeed"
+    assert run.reason is None
+    assert [(each.place, each.outcome) for each in run.events(RepeatEnded)] == [
+        ("batch 28 of shard 1", outcome) for outcome in outcomes
+    ]
+
+
+def test_host_that_fails_at_one_batch_returns_the_first_time():
+    async def scenario(run):
+        for replica in range(3):
+            run[replica].commit(1)
+        suspect = run[1].hosts
+        for outer_step, stays_excluded in ((2, False), (3, True)):
+            (hosts := run[1].hosts).names = suspect.names  # the scheduler has lent the same machine again
+            for _ in range(4):
+                run[1].begin(20 * outer_step - 9)
+                await fail(run, 1)
+            assert hosts.bad
+            run[1].commit(outer_step)
+            assert hosts.bad == stays_excluded
+
+    train(scenario, **CLUSTER)
+
+
+def test_clock_outlasts_the_list_of_failures(monkeypatch):
+    monkeypatch.setattr("monarch_titan.control.failures.KEPT_FAILURES", 2)
+    monkeypatch.setattr("monarch_titan.control.incidents.REPEAT_SECONDS", 1000.0)
+    deadlines = []
+
+    async def scenario(run):
+        for _ in range(6):
+            run[0].begin(21)
+            await fail(run, 0)
+        deadlines.extend(each.deadline for each in run.controller._failures._repeats.values())
+        deadlines.append(run.controller._failures._firsts["replica0"].time + 1000)
+
+    train(scenario, num_replicas=1, min_replicas=1, checkpoints=SavedSteps(), load_step=20, trained_seconds=9999)
+    assert deadlines[0] == deadlines[1]
+
+
+def test_stop_while_a_step_keeps_failing_saves_the_copy_before_it():
+    async def scenario(run):
+        run[0].step(44)
+        run[0].report(CopyKept, 0, step=44, location=CopyLocation(writer="a", stores=()), outer_step=2)
+        run[0].begin(45)
+        await fail(run, 0)
+        assert run.controller.end("SIGINT")
+        run[0].begin(45)
+        await fail(run, 0)
+        assert run[0].launch.saves_only and needs_copy(run[0].launch)
+
+    run = train(scenario, num_replicas=1, min_replicas=1, checkpoints=SavedSteps(), load_step=20)
+    assert run.reason.startswith("the run was stopped while step 45 failed: it broke")
+    assert run.controller.ending.verdict is None, "a time limit must not count against the next job"
 
 
 @pytest.mark.parametrize(
@@ -107,7 +171,7 @@ def test_steps_to_skip_count_from_the_checkpoints_last_outer_step(committed, ski
 @pytest.mark.parametrize("end", ["saves", "fails", "needs hosts"])
 def test_code_verdict_restarts_the_last_replica_alone_to_save_its_copy(end):
     async def scenario(run):
-        for has_copy in (False, True):
+        for has_copy in (False,) * 4 + (True,):
             for replica in range(2):
                 run[replica].begin(21)
                 run[replica].commit(2)
@@ -158,9 +222,26 @@ def test_only_a_job_from_before_the_failure_is_a_retry(variables, squeue, is_ret
     assert own_job.is_retry("7", 1000.5) is is_retry
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"step": 3}'])
+@pytest.mark.parametrize(("steps", "is_refused"), [([3], False), ([3, 3], True), ([3, 4], False), ([3, 4, 4], True)])
+def test_retry_is_refused_after_two_starts_have_ended_at_one_place(steps, is_refused, tmp_path, monkeypatch):
+    monkeypatch.setenv(JOB_VARIABLE, "7")
+    folder = RunFolder(tmp_path)
+    for step in steps:
+        last = LastFailure.read(folder.last_failure)
+        _require_no_retry(last, folder)
+        plan = SimpleNamespace(last_failure=last, job="7", saved=SimpleNamespace(folder=folder))
+        _store_failure(plan, Verdict(Blame.CODE, Incident(owner="replica0", step=step)), "it broke")
+    with pytest.raises(ConfigError, match="last two starts") if is_refused else contextlib.nullcontext():
+        _require_no_retry(LastFailure.read(folder.last_failure), folder)
+
+
+OF_RELEASE_5 = '{"reason": "it broke", "step": 3, "is_certain": true, "job": "7", "time": 1.0}'
+"""That release refused the first retry."""
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"step": 3}', OF_RELEASE_5])
 def test_damaged_record_of_the_last_failure_is_ignored(text, tmp_path):
-    failure = LastFailure(reason="it broke", step=3, is_certain=True, job="", time=time.time())
+    failure = LastFailure(reason="it broke", place="step 3", is_repeated=True, job="", time=time.time())
     failure.write(path := tmp_path / "last_failure.json")
     assert LastFailure.read(path) == failure
     path.write_text(text, encoding="utf-8")

@@ -43,7 +43,7 @@ from monarch_titan.monitor.opentelemetry import Spans
 from monarch_titan.monitor.prometheus import Prometheus
 from monarch_titan.options.sections import Monarch
 from tests.support import ROOT
-from tests.support.faulty_run import START, run_with_a_fault, until
+from tests.support.faulty_run import START, run_with_a_fault, until, with_a_repeat
 
 DOCS = ROOT / "docs"
 
@@ -258,6 +258,7 @@ def metrics(port):
     observer(Resumed(step=40, outer_step=2, replicas=[0], ignored=[]))
     observer(UploadFailed(url="s3://runs/a", error="no route"))
     observer(HostsChanged(hosts=["a"], state="down", reason="no answer", failures=1))
+    observer(list(with_a_repeat())[-1])
     return {family.name + "_total" * (family.type == "counter"): family for family in observer.collect()}
 
 
@@ -377,6 +378,19 @@ tests:
           - exp_labels: {instance: i, severity: critical}
             exp_annotations: {summary: i cannot train for lack of storage or hosts}
       - {eval_time: 11m, alertname: MonarchTitanOutage}
+  - name: a step keeps failing, and is then trained
+    interval: 1m
+    input_series:
+      - series: 'monarch_titan_give_up_timestamp_seconds{instance="i", place="step 7", suspect="code", error="no"}'
+        values: '3600x9 stale'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: MonarchTitanKeepsFailing
+        exp_alerts:
+          - exp_labels: {instance: i, place: step 7, suspect: code, error: 'no', severity: critical}
+            exp_annotations:
+              summary: 'At i, step 7 keeps failing, probably because of the code: no. The run gives up in 58m 0s'
+      - {eval_time: 11m, alertname: MonarchTitanKeepsFailing}
   - name: runs that end, each in its way
     interval: 1m
     input_series:

@@ -27,7 +27,7 @@ from monarch_titan.control.sources import Sources
 from monarch_titan.monitor.trackers import LOSS, Tracker
 from monarch_titan.training.rank import Rank
 from monarch_titan.training.trainer import rank_of
-from tests.support.faulty_run import START, run_with_a_fault
+from tests.support.faulty_run import START, run_with_a_fault, with_a_repeat
 from tests.support.outlier_run import left_out, undone, with_averaged_gradients
 
 STAND_IN = """
@@ -49,6 +49,9 @@ class Run:
 
     def define_metric(self, name, step_metric=None):
         write(metric=name, over=step_metric)
+
+    def alert(self, title, text, level):
+        write(alert=[title, text, level])
 
     def finish(self, exit_code):
         write(finish=exit_code)
@@ -329,3 +332,14 @@ def test_discarded_window_leaves_tensorboard(tmp_path, run):
         assert [(each.step, each.value) for each in found[name]] == [(step, 3.0) for step in range(1, 41)]
     assert [(each.step, each.value) for each in found["loss/validation"]] == [(15, 3.0), (30, 3.0)]
     assert found["replicas/outliers"][-1].value > 0
+
+
+@pytest.mark.parametrize("has_steps", [True, False])
+def test_first_repeat_is_an_alert_also_before_the_first_step(folder, wandb, has_steps):
+    events = [event for event in with_a_repeat() if has_steps or not isinstance(event, Step | OuterStep)]
+    track(folder, [*events, RunFinished(time=START + 200, status="failed", seconds=200)], wandb=True)
+    ((title, text, level),) = wandb("alert")
+    assert (title, level) == ("batch 30 of shard 1 keeps failing", "ERROR")
+    assert text.endswith("gives up in 58 minutes. The error: killed by SIGKILL")
+    (log := EventAccumulator(str(folder / "tb"))).Reload()
+    assert [each.tensor_proto.string_val for each in log.Tensors("alerts/text_summary")] == [[text.encode()]]

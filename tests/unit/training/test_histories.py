@@ -13,6 +13,7 @@ import pytest
 from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import (
     OuterStep,
+    RepeatEnded,
     ReplicaFailed,
     ReplicaFinished,
     ReplicaLeft,
@@ -390,61 +391,71 @@ def test_replica_that_resumes_without_its_shard_loses_no_batch():
     assert holds(history).outcome == "data"
 
 
-def crash_loop(kills, *, is_local=False):
+def crash_loop(kills):
     """Each process dies at the same batch, before its request for a quorum is reported. Spares give it other hosts."""
     faults = [Fault("kill", 6, at="quorum", of=1) for _ in range(kills)]
     options = PAIR | {"monarch.spares": 1, "torchtitan.config": "plain_job"}
-    return FaultHistory(options=options, faults=faults, is_local=is_local)
+    return FaultHistory(options=options, faults=faults)
 
 
-def test_three_kills_at_one_batch_are_blamed_on_the_data_and_the_next_start_trains_it():
+def test_three_kills_at_one_batch_are_named_and_end_nothing():
     result = holds(crash_loop(3))
-    assert [each.blame for each in result.of(ReplicaFailed)] == ["", "", "data"]
+    assert [each.place for each in result.of(ReplicaFailed)] == ["", *["batch 19 of shard 1"] * 2]
+    assert [each.outcome for each in result.of(RepeatEnded)] == ["trained"]
+
+
+SINGLE = {"monarch.num_replicas": 1, "fault_tolerance.enable": False}
+TWO_KILLS_AT_A_STEP = FaultHistory(
+    options=SINGLE | NO_COPIES | {"training.steps": 60, "checkpoint.interval": 30},
+    faults=[Fault("kill", 55, after=0.1), Fault("kill", 55, skip=24, after=0.1)],
+    is_local=True,
+)
+
+
+def test_two_kills_at_one_step_are_named_and_end_nothing():
+    assert [each.place for each in holds(TWO_KILLS_AT_A_STEP).of(ReplicaFailed)] == ["", "step 55"]
+
+
+def an_hour_old(plant, options=PAIR):
+    return FaultHistory(options=PLANTED | options, plant=plant, timing=Timing(step=20.0, start=120.0), age=3600)
 
 
 @pytest.mark.parametrize(
-    ("history", "name", "mistake"),
-    [(crash_loop(2), "REPEATS", 1), (crash_loop(3, is_local=True), "Incident.is_elsewhere_than", lambda *_: True)],
-    ids=["two kills", "one host"],
+    "history",
+    [
+        an_hour_old(Plant("step", 22, seconds=3500, is_typed=True)),
+        an_hour_old(Plant("batch", 9, "crash", of=1, seconds=900), PAIR | {"training.steps": 70}),
+    ],
+    ids=["step", "batch"],
+)
+def test_cause_that_passes_ends_nothing(history):
+    result = holds(history)
+    assert len(result.of(ReplicaFailed)) > 4 and result.of(RepeatEnded)[-1].outcome == "trained"
+
+
+@pytest.mark.parametrize(
+    ("name", "mistake", "history", "kind"),
+    [
+        ("incidents.Repeat.is_due", True, TWO_KILLS_AT_A_STEP, "run failed"),
+        ("incidents.REPEAT_SECONDS", 600, an_hour_old(Plant("step", 22, seconds=1800)), "needless end"),
+        ("incidents.Incident.patience", 7200, an_hour_old(Plant("step", 22)), "late verdict"),
+        (
+            "decision._is_excused",
+            lambda *_: False,
+            FaultHistory(
+                options=PLANTED | PAIR,
+                plant=Plant("storage", 15, at=("launched", "forward"), seconds=1800),
+                timing=QUICK_START,
+            ),
+            "needless end",
+        ),
+    ],
+    ids=["at the first repeat", "too early", "too late", "in an outage"],
 )
 @pytest.mark.ci()
-def test_oracle_notices_a_run_that_blames_the_data_too_early(monkeypatch, history, name, mistake):
-    holds(history)
-    monkeypatch.setattr(f"monarch_titan.control.decision.{name}", mistake)
-    assert "the data fails each time" in play(history).broken["run failed"]
-
-
-@pytest.mark.ci()
-def test_planted_outage_finds_a_run_that_ends_needlessly(monkeypatch):
-    monkeypatch.setattr("monarch_titan.control.decision._is_excused", lambda *_: False)
-    plant = Plant("storage", 15, at=("launched", "forward"), seconds=1800)
-    assert "needless end" in play(FaultHistory(options=PLANTED | PAIR, plant=plant, timing=QUICK_START)).broken
-
-
-def test_two_kills_at_one_step_are_blamed_on_the_code_and_the_next_start_trains_it():
-    single = {"monarch.num_replicas": 1, "fault_tolerance.enable": False}
-    options = single | NO_COPIES | {"training.steps": 60, "checkpoint.interval": 30}
-    faults = [Fault("kill", 55, after=0.1), Fault("kill", 55, skip=24, after=0.1)]
-    result = holds(FaultHistory(options=options, faults=faults))
-    assert [each.blame for each in result.of(ReplicaFailed)] == ["", "code"]
-
-
-@pytest.mark.ci()
-def test_oracle_notices_a_run_that_blames_the_code_after_a_short_replay(monkeypatch):
-    options = SHORT | NO_COPIES | {"monarch.num_replicas": 1, "fault_tolerance.enable": True, "training.steps": 8}
-    faults = [Fault("kill", 8, after=0.1), Fault("kill", 8, at="CheckpointSaved")]
-    history = FaultHistory(options=options, faults=faults, timing=Timing(start=3.0))
-    holds(history)
-    monkeypatch.setattr("monarch_titan.control.decision.LONG_REPLAY", 1)
-    assert "the code fails each time" in play(history).broken["run failed"]
-
-
-@pytest.mark.ci()
-def test_oracle_accepts_that_the_code_is_blamed_for_two_kills_at_the_last_step():
-    """The second comes before the save is reported. The run has got ahead in between, so nothing else excuses it."""
-    result = play(draw(700246))
-    assert result.broken == {}
-    assert "code" in [each.blame for each in result.of(ReplicaFailed)]
+def test_oracle_notices_a_wrong_end(monkeypatch, name, mistake, history, kind):
+    monkeypatch.setattr(f"monarch_titan.control.{name}", mistake)
+    assert kind in play(history).broken
 
 
 def test_failures_at_the_last_step_are_not_blamed_on_the_code_once_it_is_saved():

@@ -1,0 +1,167 @@
+"""Failures with their circumstances, and the clock of a step or a batch that keeps failing.
+
+A repeat shows where a fault is. Only time shows that it stays: a service or a file can be away for a while.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from monarch_titan.control.causes import Kind
+from monarch_titan.control.copies import StateFault
+from monarch_titan.runtime.timeouts import REPEAT_SECONDS, SHORTEST_REPEAT_SECONDS
+
+HANG_FACTOR = 6
+"""A batch that hangs gets this many times as long, because its read may only be blocked."""
+
+TRIES = 5
+"""Failures of one replica that count as much as ``SHORTEST_REPEAT_SECONDS``, so that a small job ends sooner."""
+
+HOST_SETS = 3
+"""Sets of hosts that must fail alike before a move is useless. Two bad ones in a row are too common."""
+
+
+class Blame(Enum):
+    UNKNOWN = ""
+    CODE = "code"
+    DATA = "data"
+    OUTAGE = "outage"
+    HOST = "host"
+
+    @property
+    def ends_run(self) -> bool:
+        """Whether only a person can help."""
+        return self in (Blame.CODE, Blame.DATA)
+
+
+@dataclass(kw_only=True, slots=True, eq=False)
+class Incident:
+    """A failure with its circumstances."""
+
+    owner: str
+    """The replica or spare, such as ``replica1``."""
+    cause: str = ""
+    """For messages only."""
+    kind: Kind = Kind.UNCLEAR
+    fault: StateFault | None = None
+    time: float = 0.0
+    began: float = 0.0
+    """The time at which its step began. A hang is noticed minutes later."""
+    age: float = 0.0
+    """Seconds for which the run had trained, in all its starts."""
+    hosts: tuple[str, ...] = ()
+    """The owner's hosts. In a local run, the owner's own name stands for its GPUs."""
+    rank: int | None = None
+    suspects: frozenset[str] = frozenset()
+    """The host of that rank, or all if no rank is known."""
+    step: int | None = None
+    """None while it starts, and in its first exchange with peers: the steps before that do not test the network."""
+    shard: int = 0
+    batches: range = range(0)
+    """The batches of that step in the shard. Empty once they are trained, and in a run without peers."""
+    trained: int = 0
+    """Steps that the attempt had trained before that step."""
+    had_worked: bool = False
+    """Whether a restart has failed at once in what the run has done before, so that a host or an outage is likely."""
+    had_begun: bool = False
+    """Whether its trainers were built, and so may have used a state."""
+    progress: int = 0
+    """The highest step that this start had committed."""
+
+    # Set afterwards
+    moved: bool = False
+    awaited_peer: bool = False
+    first: Incident | None = None
+    """The first failure that it repeats, which the list of failures may have dropped."""
+    step_passed: bool = False
+    """Whether a replica has got past that step since, or an outage has explained the failure."""
+    batch_passed: bool = False
+    """Whether a replica has got past those batches since."""
+
+    @property
+    def may_be_users(self) -> bool:
+        """Whether the code or the data can cause such a failure."""
+        return not self.kind.is_external and self.fault in (None, StateFault.DIVERGED)
+
+    @property
+    def patience(self) -> float:
+        """Seconds for which such failures may go on. A new job has little to lose, and probably a bug."""
+        return min(self.age, REPEAT_SECONDS)
+
+    def place(self, blame: Blame) -> str:
+        """Name its batches for the data, and else its step. Batches count from 0, as in ``batches_skipped``."""
+        if blame is not Blame.DATA:
+            return f"step {self.step}"
+        batches = self.batches
+        numbers = f"batch {batches[0]}" if len(batches) == 1 else f"batches {batches[0]} to {batches[-1]}"
+        return f"{numbers} of shard {self.shard}"
+
+    def has_batch_of(self, other: Incident) -> bool:
+        overlaps = max(self.batches.start, other.batches.start) < min(self.batches.stop, other.batches.stop)
+        return self.shard == other.shard and overlaps
+
+    def is_elsewhere_than(self, other: Incident) -> bool:
+        """Return whether the hosts of an earlier failure cannot have caused this one."""
+        if other.rank == self.rank:
+            return other.suspects.isdisjoint(self.hosts)
+        return set(other.hosts).isdisjoint(self.hosts)  # the rank that fails first may be a victim of another host
+
+
+def host_sets(failures: Sequence[Incident]) -> int:
+    """Return on how many different sets of hosts some failures have happened, up to ``HOST_SETS``."""
+    different: list[Incident] = []
+    for each in failures:
+        if len(different) < HOST_SETS and all(each.is_elsewhere_than(before) for before in different):
+            different.append(each)
+    return len(different)
+
+
+class Repeat:
+    """The failures at one step (``Blame.CODE``) or one batch (``Blame.DATA``), which no replica has got past.
+
+    Args:
+        longest: ``max_outage_seconds``.
+    """
+
+    def __init__(self, blame: Blame, failures: Sequence[Incident], longest: float) -> None:
+        self.blame = blame
+        self.failures = failures
+        self.first = failures[0].first or failures[0]
+        self.place = self.first.place(blame)
+        self.tries = Counter(each.owner for each in failures)
+        seconds = self.first.patience
+        usual_kind = statistics.mode(each.kind for each in failures)
+        if usual_kind is Kind.OUTAGE:  # one file is away, while the other replicas train
+            seconds = longest
+        elif usual_kind is Kind.HANG and blame is Blame.DATA:
+            seconds *= HANG_FACTOR
+        self.deadline = self.first.time + min(seconds, longest)
+        # In a run's first minute, two unrelated crashes would outlast that time.
+        shortest = SHORTEST_REPEAT_SECONDS if max(self.tries.values()) < TRIES else 0.0
+        self._due = max(self.deadline, self.first.time + min(shortest, longest))
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a step that began after the deadline has failed."""
+        return self.failures[-1].began >= self._due
+
+    @property
+    def is_due_next(self) -> bool:
+        """Whether the next repeat would come after the deadline."""
+        *_, before, last = self.failures
+        return last.time + (last.time - before.time) >= self._due
+
+    @property
+    def has_tried_other_hosts(self) -> bool:
+        """A replica that asks for other hosts gets its own again if there are none."""
+        return len(self.tries) > 1 or any(each.moved for each in self.failures)
+
+    @property
+    def clears_hosts(self) -> bool:
+        """Whether other hosts would not help. Hosts that have trained up to the failure have shown that they work."""
+        after_training = [each for each in self.failures if each.trained]
+        return host_sets(after_training) > 1 or host_sets(self.failures) >= HOST_SETS
