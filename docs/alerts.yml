@@ -60,7 +60,7 @@ groups:
           summary: "{{ $labels.instance }} cannot train for lack of storage or hosts"
 
       - alert: MonarchTitanKeepsFailing
-        expr: monarch_titan_give_up_timestamp_seconds - time()
+        expr: clamp_min(monarch_titan_give_up_timestamp_seconds - time(), 0)
         labels:
           severity: critical
         annotations:

@@ -360,7 +360,7 @@ class Controller:
             awaits_peer=decision.awaits_peer,
         )
         if (repeat := decision.repeat) is not None:
-            seconds_left = round(max(0.0, repeat.deadline - incident.time), 1)
+            seconds_left = round(repeat.seconds_left, 1)
             event = replace(event, place=repeat.place, suspect=repeat.blame.value, seconds_left=seconds_left)
         self._log(event)
         if action is Action.GIVE_UP and record.wanted:
@@ -374,7 +374,7 @@ class Controller:
 
     def _end_failed_attempt(self, record: ReplicaRecord, incident: Incident, decision: Decision) -> None:
         fault = incident.fault
-        record.fail(incident.kind, excused=not decision.counts)
+        record.fail(incident.kind, excused=not decision.counts, run_step=incident.progress)
         self._agreement.forget(record.replica_id)
         if fault is StateFault.BAD_HOST and record.hosts is not None:
             record.note_wrong_numbers()

@@ -26,10 +26,10 @@ class Situation:
     policy: RecoveryPolicy
     advice: Action | None
     """The answer of ``policy.next``. None if the owner is not wanted any more, or can never get hosts."""
+    has_own_limit: bool = False
+    """Whether the user has set ``max_failures``, or has a policy that goes on beyond it."""
     failures: int = 1
     """The owner's consecutive failures, with this one."""
-    first: Incident
-    """The first of them."""
     counted: int = 0
     """The earlier of them that count towards ``max_failures``."""
     has_hosts: bool = True
@@ -51,8 +51,12 @@ class Situation:
     peers_with_state: frozenset[str] = frozenset()
     has_healthy_peer: bool = False
     """Whether one of those has not failed since its last progress."""
-    peers_train: bool = False
-    """Whether the run has also got further since ``first``."""
+    has_advanced: bool = False
+    """Whether the run has got further since the first of the owner's consecutive failures."""
+
+    @property
+    def peers_train(self) -> bool:
+        return self.has_healthy_peer and self.has_advanced
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -63,7 +67,7 @@ class Decision:
     suspects: frozenset[str]
     """The hosts to exclude."""
     may_be_chance: bool
-    """Whether a passing fault would look the same: no peer has trained meanwhile, or only one place has failed."""
+    """Whether a passing fault would look the same: no peer has trained meanwhile, or the failures began at this place."""
     counts: bool
     """Whether the failure counts towards ``max_failures``. The others have a time limit, see ``control.patience``."""
     doubts_copy: bool
@@ -81,11 +85,13 @@ def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> De
     failures = [*earlier, failure]
     in_a_row = [each for each in failures if each.owner == failure.owner][-run.failures :]
     counts = not _is_excused(failure, in_a_row, run)
-    repeat = None
+    is_outage = not counts and _stops_all(failure, failures, run)
+    repeat = None if is_outage else _repeat(failure, failures, run)
+    action = _advice(in_a_row, run, repeat, counts=counts)
     bad_hosts: frozenset[str] = frozenset()
-    if not counts and _stops_all(failure, failures, run):
+    if is_outage:
         blame = Blame.OUTAGE  # the file server is down
-    elif (repeat := _at_step(failure, failures, run) or _at_batch(failure, failures, run)) and _stays(repeat, run):
+    elif repeat is not None and _stays(repeat, run, action):
         blame = repeat.blame  # a callback has raised at step 1,000 for an hour, or a document has made a kernel fail
     elif bad_hosts := _hosts_that_fail_most(failure, failures, run):
         blame = Blame.HOST  # a GPU crashes once a day, and passes its check
@@ -101,11 +107,10 @@ def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> De
     elif ends_run:
         action = Action.GIVE_UP
     else:
-        action = _advice(failure, run, repeat, counts=counts)
         action = _with_hosts(action, failure, failures, run, blame, repeat)
     moves = action is Action.REALLOCATE and run.has_hosts and failure.fault is not StateFault.BAD_HOST
     is_innocent = blame is Blame.OUTAGE and (failure.kind is Kind.OUTAGE or not failure.had_begun)
-    has_one_place = repeat is not None and repeat.tries[failure.owner] >= run.failures
+    has_one_place = repeat is not None and in_a_row[0] in repeat.failures
     return Decision(
         action=action,
         blame=blame,
@@ -116,7 +121,7 @@ def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> De
         doubts_copy=not (is_innocent or saves_only),
         saves_only=saves_only,
         awaits_peer=repeat is not None and _needs_peer(repeat) and action is not Action.GIVE_UP,
-        may_return=not ends_run and _may_return(failure, failures, run),
+        may_return=not ends_run and _may_return(failure, failures, run, repeat, counts=counts),
     )
 
 
@@ -132,34 +137,30 @@ def _stops_all(failure: Incident, failures: list[Incident], run: Situation) -> b
     return host_sets(alike) > 1 if run.is_cluster else len(alike) > 1
 
 
-def _at_step(failure: Incident, failures: list[Incident], run: Situation) -> Repeat | None:
-    """Return the repeat at the failure's step, unless a peer may get past that step and heal the others."""
-    at_step = [each for each in failures if each.step == failure.step and not each.step_passed]
-    at_step = [each for each in at_step if each.may_be_users and not each.had_worked]
-    owners = [each.owner for each in at_step]
-    # Each replica's first failure is no repeat: the power may have failed for all at once.
-    is_repeat = failure.step is not None and failure in at_step and owners.count(failure.owner) > 1
-    if is_repeat and run.peers_with_state.issubset(owners):
-        return Repeat(Blame.CODE, at_step, run.policy.max_outage_seconds)
-    return None
-
-
-def _at_batch(failure: Incident, failures: list[Incident], run: Situation) -> Repeat | None:
+def _repeat(failure: Incident, failures: list[Incident], run: Situation) -> Repeat | None:
+    """Return the failures at this one's step or batch, if it is not the first there."""
+    longest = run.policy.max_outage_seconds
     at_batch = [each for each in failures if each.has_batch_of(failure) and not each.batch_passed]
     at_batch = [each for each in at_batch if each.may_be_users or each.kind is Kind.OUTAGE]
-    has_peers = run.peers_with_state or any(each.owner != failure.owner for each in at_batch)
-    if has_peers and failure in at_batch[1:]:
-        return Repeat(Blame.DATA, at_batch, run.policy.max_outage_seconds)
-    return None
+    if failure in at_batch and len({each.owner for each in at_batch}) > 1:
+        return Repeat(Blame.DATA, at_batch, longest)  # it has followed the shard to a peer
+    at_step = [each for each in failures if each.step == failure.step and not each.step_passed]
+    at_step = [each for each in at_step if each.step is not None and each.may_be_users and not each.had_worked]
+    owners = [each.owner for each in at_step]
+    # Each replica's first failure is no repeat: the power may have failed for all at once.
+    if failure in at_step and owners.count(failure.owner) > 1 and run.peers_with_state.issubset(owners):
+        return Repeat(Blame.CODE, at_step, longest)
+    return Repeat(Blame.DATA, at_batch, longest) if run.peers_with_state and failure in at_batch[1:] else None
 
 
-def _stays(repeat: Repeat, run: Situation) -> bool:
+def _stays(repeat: Repeat, run: Situation, action: Action) -> bool:
     """Return whether the time is up, and neither other hosts nor a peer have got past the place."""
-    if not repeat.is_due or (run.is_cluster and not repeat.has_tried_other_hosts):
-        return False
-    if repeat.blame is Blame.CODE:
-        return all(repeat.tries[peer] > 1 for peer in run.peers_with_state)
-    return not _needs_peer(repeat)
+    if repeat.blame is Blame.DATA:
+        return repeat.is_due and host_sets(repeat.failures) > 1 and not _needs_peer(repeat)
+    if action is run.advice is Action.GIVE_UP and not run.peers_with_state:
+        return True  # the user's own limit ends the run, which should still save its copy and name the step
+    peers_repeat = all(repeat.tries[peer] > 1 for peer in run.peers_with_state)
+    return repeat.is_due and peers_repeat and (repeat.has_tried_other_hosts or not run.is_cluster)
 
 
 def _needs_peer(repeat: Repeat) -> bool:
@@ -206,22 +207,25 @@ def _is_excused(failure: Incident, in_a_row: list[Incident], run: Situation) -> 
         return True
     if failure.had_worked and not run.has_healthy_peer:
         return run.is_cluster or not failure.kind.is_of_gpu  # no start works, as when a licence server is away
-    has_outlasted = failure.time - run.first.time > run.policy.max_outage_seconds
+    has_outlasted = failure.time - in_a_row[0].time > run.policy.max_outage_seconds
     if not run.is_cluster or (has_outlasted and host_sets(in_a_row) >= HOST_SETS):
         return False  # there are no other hosts, or they have not helped
     return run.peers_train or failure.kind is Kind.GPU_FAULT
 
 
-def _advice(failure: Incident, run: Situation, repeat: Repeat | None, *, counts: bool) -> Action:
+def _may_pass(failures: list[Incident], run: Situation, repeat: Repeat | None) -> bool:
+    """Return whether some failures have their hour left. At one a minute, the default limits would be reached first."""
+    has_time = failures[-1].time < failures[0].time + min(failures[0].patience, run.policy.max_outage_seconds)
+    is_open = repeat is not None and (not repeat.is_due or _needs_peer(repeat))
+    return (has_time or is_open) and not (run.has_own_limit or run.is_ending)
+
+
+def _advice(in_a_row: list[Incident], run: Situation, repeat: Repeat | None, *, counts: bool) -> Action:
     """Return the policy's action, unless it gives up for failures that do not count, or that may still pass."""
     policy = run.policy
     if run.advice is not Action.GIVE_UP or run.failures < policy.max_failures:
         return run.advice or Action.GIVE_UP
-    # With a restart each minute, the default limit would end the hour of a step after a quarter of it.
-    deadline = run.first.time + min(run.first.patience, policy.max_outage_seconds)
-    may_pass = failure.time < deadline or (repeat is not None and (not repeat.is_due or _needs_peer(repeat)))
-    waits = may_pass and policy.max_failures == RecoveryPolicy().max_failures and not run.is_ending
-    if waits or not counts or run.counted + 1 < policy.max_failures:
+    if not counts or run.counted + 1 < policy.max_failures or _may_pass(in_a_row, run, repeat):
         return Action.RESPAWN if run.failures % policy.respawns else Action.REALLOCATE
     return Action.GIVE_UP
 
@@ -246,13 +250,20 @@ def _with_hosts(
     return Action.RESPAWN if stays else action
 
 
-def _may_return(failure: Incident, failures: list[Incident], run: Situation) -> bool:
+def _may_return(
+    failure: Incident, failures: list[Incident], run: Situation, repeat: Repeat | None, *, counts: bool
+) -> bool:
     if run.is_stopping:  # it must not queue for hosts, and a checkpoint gives it nothing new to save
         return run.has_hosts and (run.is_single or run.failures == 1)
     if run.is_single or failure.fault is StateFault.DIVERGED:  # all replicas have got a NaN, and would again
         return run.is_single
-    if run.has_trained or any(each.kind is Kind.NO_HOSTS or each.fault is StateFault.COPY_LOST for each in failures):
+    recent = [each for each in failures if each.progress == failure.progress]
+    since_return = (each for each in recent if each.returns == failure.returns)
+    if not counts or any(each.kind is Kind.NO_HOSTS or each.fault is StateFault.COPY_LOST for each in since_return):
         return True
-    # A new job has a bug. So has a resumed one that reaches no step, unless a host is the cause.
-    may_be_host = run.is_cluster and not failure.kind.always_counts and run.failures <= run.policy.respawns
-    return run.resumes and (failure.step is not None or may_be_host)
+    may_be_outside = failure.had_worked and (run.is_cluster or failure.kind is Kind.OUTAGE)
+    if not (run.has_trained or (run.resumes and (failure.step is not None or may_be_outside))):
+        return False  # a new job with a bug, or a resumed one whose changed code cannot start
+    # A memory leak strikes at another step each time, and each replay resets the count of failures.
+    counted = [each for each in recent if each.counted]
+    return len({each.returns for each in counted}) <= run.policy.respawns or _may_pass(counted, run, repeat)

@@ -91,9 +91,8 @@ class Ending:
         elif decision.saves_only:
             self._reason = self._reason or f"the run was stopped while step {failure.step} failed: {failure.cause}"
         else:
-            # A memory leak strikes at other steps each time, and each replay resets the count of failures.
-            has_no_limit = not decision.counts or (failure.trained and decision.repeat is None)
-            if has_no_limit and self._patience.lacks_replicas() and not self._patience.lacks_hosts():
+            # A lack of hosts has its own time limit.
+            if not decision.counts and self._patience.lacks_replicas() and not self._patience.lacks_hosts():
                 self._patience.wait_out(failure.cause, record.step, announce=decision.blame is Blame.OUTAGE)
             self._require_replicas()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -69,13 +69,12 @@ class Failures:
         self._log = log
         self._trained_seconds = trained_seconds
         self._trains_since = math.inf
-        self._all: deque[Incident] = deque(maxlen=KEPT_FAILURES)
+        self._has_own_limit = policy.max_failures != RecoveryPolicy().max_failures
+        self._all: list[Incident] = []
         self._open: deque[Incident] = deque(maxlen=KEPT_FAILURES)
         """Those whose step or batches no replica has got past yet."""
         self._repeats: dict[str, Repeat] = {}
         """Those among them that have repeated, by their place."""
-        self._firsts: dict[str, Incident] = {}
-        """Owner -> the first of its consecutive failures."""
         self._reached = 0
         """The highest step that a replica has begun."""
         self._of_spares: defaultdict[str, list[bool]] = defaultdict(list)
@@ -118,8 +117,9 @@ class Failures:
 
     def report_blocked_shards(self) -> None:
         """Warn, at the last step, of each batch that has failed more than once and was never trained."""
-        for place, repeat in self._repeats.items():
-            if repeat.blame is Blame.DATA:
+        untrained = [each for each in self._open if each.batches and not each.batch_passed]
+        for place, count in Counter(each.place(Blame.DATA) for each in untrained).items():
+            if count > 1:
                 self._exclusions.readmit_open()
                 self._log(RepeatEnded(place=place, outcome="untrained"))
 
@@ -149,15 +149,13 @@ class Failures:
         peers = [each for each in self._records if each is not record and each.has_state]
         has_newer_copy = record.copies.location is not None and record.copies.step > self.saved
         may_save = self._saves and record.wanted and record.hosts is not None and not record.attempt.saves_only
-        situation = self._situation(incident, advice, record.failures, record.failures - record.excused, peers)
-        has_advanced = incident.progress > situation.first.progress
         situation = replace(
-            situation,
+            self._situation(advice, record.failures, record.failures - record.excused, peers),
             has_hosts=record.hosts is not None,
             has_last_copy=has_newer_copy and may_save and incident.fault is None and not peers,
             peers_may_load=bool(self._load_step) and record.queued and not self._patience.lacks_hosts(),
             is_failing=run_fails,
-            peers_train=situation.has_healthy_peer and has_advanced,
+            has_advanced=record.failures > 0 and incident.progress > record.run_step_at_failure,
         )
         return incident, self._decide(incident, situation, record.hosts)
 
@@ -169,11 +167,11 @@ class Failures:
             incident = self._incident(owner, replace(failure, kind=Kind.NO_HOSTS), ())
         else:
             incident = self._incident(owner, failure, hosts.names)
-        replicas = [each for each in self._records if each.has_state]
-        situation = self._situation(incident, advice, len(earlier), sum(earlier), replicas)
-        # Replicas need less storage to train than to start.
-        peers_train = situation.has_healthy_peer and failure.kind is not Kind.OUTAGE
-        situation = replace(situation, has_hosts=hosts is not None, peers_train=peers_train)
+        situation = replace(
+            self._situation(advice, len(earlier), sum(earlier), [each for each in self._records if each.has_state]),
+            has_hosts=hosts is not None,
+            has_advanced=failure.kind is not Kind.OUTAGE,  # replicas need less storage to train than to start
+        )
         decision = self._decide(incident, situation, hosts)
         earlier.append(decision.counts)
         return decision
@@ -183,15 +181,17 @@ class Failures:
         return len(self._of_spares[spare])
 
     def _decide(self, incident: Incident, situation: Situation, hosts: Allocation | None) -> Decision:
-        decision = decide(incident, list(self._all), situation)
+        decision = decide(incident, self._all, situation)
+        incident.counted = decision.counts
         incident.moved = decision.action is Action.REALLOCATE
         incident.awaited_peer = decision.awaits_peer
         self._all.append(incident)
+        if len(self._all) > KEPT_FAILURES:  # the first failures of a standstill have started its clocks
+            del self._all[0 if self._all[0].progress < incident.progress else KEPT_FAILURES // 2]
         if incident.step is not None:
             self._open.append(incident)
-        if (repeat := decision.repeat) is not None:
-            incident.first = repeat.first
-            self._repeats[repeat.place] = repeat
+        if decision.repeat is not None:
+            self._repeats[decision.repeat.place] = decision.repeat
         if decision.blame is Blame.OUTAGE:
             self.note_passed(math.inf, "outage")
         if decision.awaits_peer:  # some dataloaders cannot be taken over, so it waits at most twice as long
@@ -207,22 +207,20 @@ class Failures:
         """Return the policy's action, and the cause to log."""
         policy = self._policy
         try:
-            return policy.next(failures, cause), cause
+            action = policy.next(failures, cause)
         except Exception as error:  # noqa: BLE001 (a user's policy must not end the run)
             problem = f"{type(policy).__name__}.next raised {one_line(error)}"
             return RecoveryPolicy.next(policy, failures), f"{cause} ({problem})"
+        self._has_own_limit |= failures >= policy.max_failures and action is not Action.GIVE_UP
+        return action, cause
 
-    def _situation(
-        self, incident: Incident, advice: Action | None, earlier: int, counted: int, peers: Sequence[ReplicaRecord]
-    ) -> Situation:
+    def _situation(self, advice: Action | None, earlier: int, counted: int, peers: list[ReplicaRecord]) -> Situation:
         """Return the situation of a failure that follows ``earlier`` ones in a row, of which ``counted`` count."""
-        if not earlier:
-            self._firsts[incident.owner] = incident
         return Situation(
             policy=self._policy,
             advice=advice,
+            has_own_limit=self._has_own_limit,
             failures=earlier + 1,
-            first=self._firsts[incident.owner],
             counted=counted if earlier else 0,
             is_cluster=self._is_cluster,
             is_single=self._restart.single,
@@ -248,7 +246,8 @@ class Failures:
         incident = replace(incident, fault=fault, had_begun=attempt.has_begun)
         in_first_exchange = attempt.in_exchange and not attempt.has_committed
         if (at := attempt.at) is None or in_first_exchange or waits_for_hosts:
-            return incident
+            has_new_bug = kind.always_counts and not self._patience.has_trained  # as after a change of the code
+            return replace(incident, age=0.0) if has_new_bug else incident
         trained = max(0, at.step - attempt.first_step)
         # After a return, the step that keeps failing may lie before one that the run has already begun.
         is_failing = any(each.step == at.step and each.trained and not each.step_passed for each in self._open)
@@ -274,4 +273,5 @@ class Failures:
             suspects=frozenset(suspects),
             had_worked=not failure.kind.always_counts and failure.kind is not Kind.NO_HOSTS,
             progress=self._patience.furthest,
+            returns=self._restart.return_count,
         )

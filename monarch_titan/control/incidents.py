@@ -71,12 +71,13 @@ class Incident:
     """Whether its trainers were built, and so may have used a state."""
     progress: int = 0
     """The highest step that this start had committed."""
+    returns: int = 0
+    """The times that this start had returned to a checkpoint."""
 
     # Set afterwards
+    counted: bool = True
     moved: bool = False
     awaited_peer: bool = False
-    first: Incident | None = None
-    """The first failure that it repeats, which the list of failures may have dropped."""
     step_passed: bool = False
     """Whether a replica has got past that step since, or an outage has explained the failure."""
     batch_passed: bool = False
@@ -130,30 +131,33 @@ class Repeat:
     def __init__(self, blame: Blame, failures: Sequence[Incident], longest: float) -> None:
         self.blame = blame
         self.failures = failures
-        self.first = failures[0].first or failures[0]
-        self.place = self.first.place(blame)
+        self.place = failures[0].place(blame)
         self.tries = Counter(each.owner for each in failures)
-        seconds = self.first.patience
+        seconds = failures[0].patience
         usual_kind = statistics.mode(each.kind for each in failures)
         if usual_kind is Kind.OUTAGE:  # one file is away, while the other replicas train
             seconds = longest
         elif usual_kind is Kind.HANG and blame is Blame.DATA:
             seconds *= HANG_FACTOR
-        self.deadline = self.first.time + min(seconds, longest)
         # In a run's first minute, two unrelated crashes would outlast that time.
-        shortest = SHORTEST_REPEAT_SECONDS if max(self.tries.values()) < TRIES else 0.0
-        self._due = max(self.deadline, self.first.time + min(shortest, longest))
+        self._needs_tries = seconds < SHORTEST_REPEAT_SECONDS and max(self.tries.values()) < TRIES
+        self._deadline = failures[0].time + min(SHORTEST_REPEAT_SECONDS if self._needs_tries else seconds, longest)
+
+    @property
+    def seconds_left(self) -> float:
+        """0 if the end depends only on the next few tries."""
+        return 0.0 if self._needs_tries else max(0.0, self._deadline - self.failures[-1].time)
 
     @property
     def is_due(self) -> bool:
         """Whether a step that began after the deadline has failed."""
-        return self.failures[-1].began >= self._due
+        return self.failures[-1].began >= self._deadline
 
     @property
     def is_due_next(self) -> bool:
         """Whether the next repeat would come after the deadline."""
         *_, before, last = self.failures
-        return last.time + (last.time - before.time) >= self._due
+        return last.time + (last.time - before.time) >= self._deadline
 
     @property
     def has_tried_other_hosts(self) -> bool:

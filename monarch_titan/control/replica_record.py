@@ -135,6 +135,8 @@ class ReplicaRecord:
     """Consecutive failures without progress, see ``_note_progress``."""
     excused: int = 0
     """How many of these failures do not count towards ``max_failures``."""
+    run_step_at_failure: int = 0
+    """The step that the run had reached at the first of these failures."""
     step: int = 0
     furthest: int = 0
     """The highest step that any attempt has reached."""
@@ -267,10 +269,11 @@ class ReplicaRecord:
         self.joined = self.joined and self.wanted
         self.changes.notify()
 
-    def fail(self, kind: Kind = Kind.UNCLEAR, *, excused: bool = False) -> None:
+    def fail(self, kind: Kind = Kind.UNCLEAR, *, excused: bool = False, run_step: int = 0) -> None:
         """End the attempt, and count it as a failure."""
         if not self.failures:
             self.excused = 0
+            self.run_step_at_failure = run_step
         self.failures += 1
         if excused:
             self.excused += 1

@@ -91,6 +91,8 @@ class Restart:
         self._log = log
         self._use_disk = True
         """Whether the failures that took the last state allow a return to a checkpoint."""
+        self.return_count = 0
+        """The times that the run has returned to a checkpoint."""
         self.saved = 0
         """The newest step that is known to be on the disk."""
 
@@ -238,6 +240,7 @@ class Restart:
             step = checkpoint.step
             outer_step = checkpoint.outer_step
             origin = Origin(step=step)
+            self.return_count += 1
             self._ledger.add(checkpoint.ledger)
         else:
             return False

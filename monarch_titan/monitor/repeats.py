@@ -6,21 +6,21 @@ from monarch_titan.control import events
 from monarch_titan.monitor.formats import duration
 
 
-def likely_cause(event: events.ReplicaFailed, replicas: int) -> str:
+def _likely_cause(event: events.ReplicaFailed, replicas: int) -> str:
     if event.suspect == "data":
         return "its data"
     # With one replica, a step and its batch cannot be told apart.
     return "the code, or a service that it calls" if replicas > 1 else "the code, the data or a service"
 
 
-def give_up_time(event: events.ReplicaFailed, now: float) -> str:
-    """Say when the run gives up, given the newest failure at the place."""
-    seconds = event.time + event.seconds_left - now
-    return f"in {duration(seconds)}" if seconds >= 1 else "after a few more tries"
-
-
 def warning(event: events.ReplicaFailed, replicas: int) -> str:
     """Return the warning for the first repeat."""
-    cause = likely_cause(event, replicas)
-    end = f"Unless that passes, the run gives up {give_up_time(event, event.time)}"
-    return f"{event.place} keeps failing, probably because of {cause}. {end}"
+    when = f"in {duration(event.seconds_left)}" if event.seconds_left else "after a few more tries"
+    cause = _likely_cause(event, replicas)
+    return f"{event.place} keeps failing, probably because of {cause}. Unless that passes, the run gives up {when}"
+
+
+def countdown(event: events.ReplicaFailed, now: float) -> str:
+    """Return the line of the live view, given the newest failure at the place."""
+    seconds = event.time + event.seconds_left - now
+    return f"{event.place.capitalize()} keeps failing" + (f"; giving up in {duration(seconds)}" if seconds > 0 else "")

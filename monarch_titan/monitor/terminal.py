@@ -24,7 +24,7 @@ from rich.text import Text
 from monarch_titan.control import events
 from monarch_titan.monitor.formats import duration, first_line, loss_at, loss_text, plural
 from monarch_titan.monitor.notes import Note
-from monarch_titan.monitor.repeats import give_up_time
+from monarch_titan.monitor.repeats import countdown
 from monarch_titan.monitor.replica_summary import ReplicaSummary, State
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoint
 from monarch_titan.monitor.summary import RunSummary
@@ -253,8 +253,8 @@ def frame(summary: RunSummary, *, now: float, height: int) -> RenderableType:
 def _usage(summary: RunSummary, now: float) -> list[Text]:
     """Return the lines about an outage, repeated failures, the GPU hours and the hosts, the most important first."""
     lines = [(summary.all_hours(now).line, ""), (summary.hosts.headline, "")]
-    for place, event in list(summary.repeats.items())[: 0 if summary.finished else MAX_HOST_LINES]:
-        lines.insert(0, (f"{place.capitalize()} keeps failing; giving up {give_up_time(event, now)}", "red"))
+    if not summary.finished:
+        lines[:0] = [(countdown(event, now), "red") for event in list(summary.repeats.values())[-MAX_HOST_LINES:]]
     if (outage := summary.outage) is not None:
         lasted = f"{duration(now - outage.time)} of at most {duration(outage.limit_seconds)}"
         lines.insert(0, (f"Outage for {lasted}: {first_line(outage.reason)}", "red"))

@@ -156,7 +156,7 @@ class ReplicaFailed(Event):
     suspect: str = ""
     """The likely cause of that: ``code`` for a step, ``data`` for a batch."""
     seconds_left: float = 0.0
-    """The run gives up if ``place`` still fails after this time."""
+    """The run gives up if ``place`` still fails after this time; with 0, after a few more tries."""
 
 
 @event_kind

@@ -27,8 +27,8 @@ HOUR = 3600
 BAD_HOST_BATCHES = 8
 """A host that has failed at this many batches must be excluded."""
 TAKEOVER_STEPS = 50
-LATEST_VERDICT = 3
-"""Replays after its time: the one under way, one on other hosts, and the final save."""
+LATEST_VERDICT = 2
+"""Replays after its time: the one under way, and one on other hosts or in a peer."""
 MAX_STRIKES = 600
 NOTICE_SECONDS = 0.01
 """From a moment to its failure. A report that a process sends in its last half millisecond is lost."""
@@ -70,17 +70,22 @@ def draw(seed):
     if kind == "batch" and age:
         options["training.steps"] = step + rng.choice([60, 180])  # enough for the hour, or not
     seconds = rng.choice([30, 300, 1800]) if kind in OUTAGES else 0
+    shows = rng.choice(["exception", "crash", "hang"])
+    is_typed = rng.random() < 0.25
     if passes and kind not in OUTAGES:
-        seconds = round(rng.choice([0.1, 0.3, 0.6, 0.95]) * min(HOUR, age + (step - 2) * timing.step))
+        seconds = round(rng.choice([0.1, 0.3, 0.6, 0.95]) * min(HOUR, age + (step - 3) * timing.step))
+        is_read = shows == "hang" or (shows == "exception" and is_typed)
+        if kind == "batch" and replicas > 1 and is_read:  # a read that blocks or fails gets longer
+            seconds *= 2
     plant = Plant(
         kind,
         step,
-        rng.choice(["exception", "crash", "hang"]),
+        shows,
         at=rng.choice(MOMENTS[kind]),
         of=rng.randrange(replicas),
         seconds=seconds,
         chance=rng.choice([1.0, 0.3, 0.15]) if kind == "host" else 1.0,
-        is_typed=rng.random() < 0.25,
+        is_typed=is_typed,
     )
     unrelated = ["kill", "kill", "freeze", "kill_lighthouse", *([] if is_local else ["lose_host"])]
     faults = [
@@ -101,6 +106,7 @@ class Planted:
         self._scheduler = scheduler
         self._note_broken = note_broken
         self._first_step_at = None
+        """The time at which the first step was done."""
         self._since = None
         """The time at which the host has broken, or the outage has begun."""
         self._host = None
@@ -120,7 +126,7 @@ class Planted:
         """Fail a replica on one of its own threads, if the cause applies. ``batch`` is a shard and a number."""
         plant = self._plant
         scheduler = self._scheduler
-        if self._first_step_at is None and moment == "forward":
+        if self._first_step_at is None and furthest > 1:
             self._first_step_at = scheduler.now
         if self._since is None and furthest >= plant.step and (plant.kind != "host" or replica.number == plant.of):
             self._since = scheduler.now
@@ -162,7 +168,8 @@ class Planted:
 
     def _error(self, text):
         error = self._scheduler.random.choice([RuntimeError, UnheardOf])(text)
-        if self._plant.is_typed and self._plant.kind in OUTAGES:
+        is_file_away = self._plant.kind == "batch" and self._plant.seconds
+        if self._plant.is_typed and (self._plant.kind in OUTAGES or is_file_away):
             error.__cause__ = OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
         elif self._plant.is_typed and self._plant.kind != "host":
             error.__cause__ = KeyError(text)
@@ -235,8 +242,11 @@ class Planted:
         # The longest way from a failure to the next: the pause, a start, the steps since a checkpoint, and a hang.
         steps = history.option("checkpoint.interval") if self._blames_code else TAKEOVER_STEPS + 20
         replay = 60 + timing.start + steps * timing.step + (660 if is_hang else 0)
-        if self._named_at - self._first_struck_at > limit + replay:
+        # Each unrelated fault may cost another.
+        if self._named_at - self._first_struck_at > replay * (1 + len(history.faults)):
             self._note_broken("late warning", f"after {self._named_at - self._first_struck_at:.0f} s")
         self.lateness = (self._scheduler.now - self._first_struck_at - limit) / replay
-        if self.lateness > LATEST_VERDICT + len(history.faults):  # each unrelated fault may cost a replay
+        if self.lateness < 0:
+            self._note_broken("early verdict", f"before {limit:.0f} s")
+        elif self.lateness > LATEST_VERDICT + len(history.faults):
             self._note_broken("late verdict", f"{self.lateness:.1f} replays after {limit:.0f} s")

@@ -202,7 +202,8 @@ class _Run(Watcher):
 
     def _may_fail(self, error):
         """Return whether the run has lost all states where it cannot return to a checkpoint."""
-        has_trained = self._trained_step > self._cluster.plan.checkpoint.step
+        first_step = self._cluster.plan.checkpoint.step
+        has_trained = self._trained_step > first_step or (first_step and not self._history.is_local)
         can_return = has_trained and self._history.option("checkpoint.enable")
         must_return = can_return and not (self._strike.is_stopping or self._oracle.is_damaged)
         return self._has_lost_all_states and not must_return and "fails each time" not in str(error)

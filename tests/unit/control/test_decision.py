@@ -12,7 +12,7 @@ from monarch_titan.control.recovery import Action, RecoveryPolicy
 
 POLICY = RecoveryPolicy()
 HOUR = 3600
-PEERS_TRAIN = {"peers_with_state": frozenset({"peer"}), "has_healthy_peer": True, "peers_train": True}
+PEERS_TRAIN = {"peers_with_state": frozenset({"peer"}), "has_healthy_peer": True, "has_advanced": True}
 
 
 def at(step, hosts, *, trained=0, batch=None, owner="a", rank=0, **fields):
@@ -43,9 +43,11 @@ def decisions(*failures, minutes=1, age=24 * HOUR, **situation):
         failure = replace(given, time=time, began=time + given.began, age=age)
         counts = {"failures": len(own) + 1, "counted": sum(result.counts for _, result in own)}
         fields = {"policy": POLICY, "is_cluster": True, "has_trained": True, **counts, **situation}
-        run = Situation(advice=fields["policy"].next(fields["failures"]), first=own[0][0] if own else failure, **fields)
+        has_own_limit = fields["policy"].max_failures != POLICY.max_failures
+        run = Situation(advice=fields["policy"].next(fields["failures"]), has_own_limit=has_own_limit, **fields)
         results.append(result := decide(failure, tuple(earlier), run))
-        earlier.append(replace(failure, moved=result.action is Action.REALLOCATE, awaited_peer=result.awaits_peer))
+        moved = result.action is Action.REALLOCATE
+        earlier.append(replace(failure, counted=result.counts, moved=moved, awaited_peer=result.awaits_peer))
     return results
 
 
@@ -67,6 +69,7 @@ def first(wanted, results):
 
 AT_STEP = at(741, "a", trained=240)
 LOCAL = {"is_cluster": False}
+RESUMED = {"has_trained": False, "resumes": True}
 
 
 @pytest.mark.parametrize("kind", [kind for kind in Kind if not kind.is_external])
@@ -131,9 +134,14 @@ def test_replicas_keep_their_hosts_if_others_fail_alike(hosts, trained, moves):
 
 
 @pytest.mark.parametrize("limit", [3, 20])
-def test_users_limit_of_failures_does_not_wait_for_the_hour(limit):
-    policy = RecoveryPolicy(max_failures=limit, respawns=3)
-    assert first(Action.GIVE_UP, decisions(*[AT_STEP] * 30, policy=policy, **LOCAL)) == limit - 1
+def test_users_limit_of_failures_does_not_wait_for_the_hour_and_still_saves_the_copy(limit):
+    results = decisions(*[AT_STEP] * 30, policy=RecoveryPolicy(max_failures=limit, respawns=3), has_last_copy=True)
+    assert first(Blame.CODE, results) == limit - 1 and results[limit - 1].saves_only
+
+
+@pytest.mark.parametrize(("age", "seconds"), [(24 * HOUR, 3540), (600, 540), (100, 0)])
+def test_time_that_is_left_at_the_first_repeat(age, seconds):
+    assert decisions(AT_STEP, AT_STEP, age=age)[1].repeat.seconds_left == seconds
 
 
 @pytest.mark.parametrize(("age", "number"), [(0, 15), (24 * HOUR, 60)])
@@ -176,10 +184,20 @@ def test_batch_is_named_at_once_and_a_peer_tries_it_after_an_hour():
 
 
 @pytest.mark.parametrize(("kind", "hours"), [(Kind.UNCLEAR, 1), (Kind.MISTAKE, 1), (Kind.HANG, 6), (Kind.OUTAGE, 6)])
-@pytest.mark.parametrize("is_cluster", [True, False])
-def test_batch_that_no_peer_takes_over_is_blamed_at_the_next_try(kind, hours, is_cluster):
-    results = decisions(*at_batch("a" * 80, kind=kind), minutes=5, is_cluster=is_cluster, **PEERS_TRAIN)
+def test_batch_that_no_peer_takes_over_is_blamed_at_the_next_try(kind, hours):
+    results = decisions(*at_batch("aaaa" + "b" * 76, kind=kind), minutes=5, **PEERS_TRAIN)
     assert first(Blame.DATA, results) == first(Action.GIVE_UP, results) == 12 * hours + 1
+
+
+def test_batch_that_has_failed_on_one_gpu_alone_is_not_blamed():
+    results = decisions(*at_batch("a" * 80), **LOCAL, **PEERS_TRAIN)
+    assert first(Blame.DATA, results) is None and first(Action.GIVE_UP, results) == 61
+
+
+def test_batch_that_has_also_stopped_the_last_peer_stays_the_place():
+    by_peer = at(130, "p", owner="peer", trained=3, batch=28, kind=Kind.HANG)
+    results = decisions(*at_batch("aa", kind=Kind.HANG), *[by_peer] * 9, minutes=10)
+    assert {each.repeat.place for each in results[2:]} == {"batch 28 of shard 0"} and first(Blame.CODE, results) is None
 
 
 @pytest.mark.parametrize("fields", [{"batch_passed": True}, {"kind": Kind.NO_HOSTS}], ids=["trained", "lost hosts"])
@@ -265,9 +283,11 @@ def test_respawns_exclude_the_host_of_most_failures(ranks, suspects):
         pytest.param(AT_STEP, {}, 9, id="a run that has trained"),
         pytest.param(replace(AT_STEP, fault=StateFault.DIVERGED), {}, 0, id="a NaN"),
         pytest.param(AT_STEP, {"has_trained": False}, 0, id="a new job"),
-        pytest.param(AT_STEP, {"has_trained": False, "resumes": True}, 9, id="a resumed run, at a step"),
-        pytest.param(at(None, "a"), {"has_trained": False, "resumes": True}, 4, id="or at its start, by a host"),
-        pytest.param(at(None, "a", kind=Kind.MISTAKE), {"has_trained": False, "resumes": True}, 0, id="or by a bug"),
+        pytest.param(AT_STEP, RESUMED, 9, id="a resumed run, at a step"),
+        pytest.param(at(None, "a"), RESUMED, 9, id="or at its start, by a host"),
+        pytest.param(at(None, "a"), RESUMED | LOCAL, 0, id="which a local run cannot change"),
+        pytest.param(at(None, "a", kind=Kind.OUTAGE), RESUMED | LOCAL, 9, id="or by its storage"),
+        pytest.param(at(None, "a", kind=Kind.MISTAKE, had_worked=False), RESUMED, 0, id="or by a bug"),
         pytest.param(AT_STEP, {"is_stopping": True}, 1, id="a stop"),
     ],
 )
@@ -275,8 +295,18 @@ def test_returns_to_a_checkpoint(failure, situation, returns):
     assert sum(each.may_return for each in decisions(*[failure] * 9, **situation)) == returns
 
 
+@pytest.mark.parametrize(
+    ("situation", "returns"),
+    [({"minutes": 5}, 12), ({"minutes": 50}, 4), ({"policy": RecoveryPolicy(max_failures=2, respawns=2)}, 2)],
+    ids=["the hour", "four returns", "the user's limit"],
+)
+def test_failures_without_a_fixed_step_end_the_run_after_some_returns(situation, returns):
+    failures = [at(600 + number, "a", trained=100, returns=number) for number in range(20)]
+    assert [each.may_return for each in decisions(*failures, failures=1, **LOCAL, **situation)].index(False) == returns
+
+
 def test_decision_changes_no_argument():
     failures = [at(741, "a", trained=240) for _ in range(2)]
     before = repr(failures)
-    decide(failures[1], failures[:1], Situation(policy=POLICY, advice=Action.RESPAWN, failures=2, first=failures[0]))
+    decide(failures[1], failures[:1], Situation(policy=POLICY, advice=Action.RESPAWN, failures=2))
     assert repr(failures) == before

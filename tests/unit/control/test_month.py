@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from monarch_titan.control import events
+from monarch_titan.control.recovery import Action, RecoveryPolicy
 from tests.simulators.histories.clock import now
 from tests.simulators.month.allocations import Allocations
 from tests.simulators.month.case import DAY, HOUR, Case
@@ -151,13 +152,14 @@ def test_step_that_fails_for_a_while_costs_no_run_and_no_host(site, surplus, mon
     assert excluded_at_the_end(run) == []
 
 
-def test_failures_without_a_fixed_step_cannot_hold_a_run_for_ever(monkeypatch):
-    """The controller sees no repeat here, as with a memory leak. Each replay resets the count of failures."""
-    monkeypatch.setattr("monarch_titan.control.decision._at_step", lambda *_: None)
-    monkeypatch.setattr("monarch_titan.control.decision._at_batch", lambda *_: None)
-    failing(monkeypatch, "mistake", lambda step, _: step == 741)
-    run = Replay(Case(replicas=2, days=1), [])
-    assert "monarch.recovery.max_outage_seconds" in run.failure
+def test_own_policy_keeps_a_limit_beyond_the_default(monkeypatch):
+    class Own(RecoveryPolicy):
+        def next(self, failures, cause=""):
+            return Action.GIVE_UP if failures >= 20 else Action.RESPAWN
+
+    monkeypatch.setattr("tests.simulators.month.replay.RecoveryPolicy", Own)
+    run = Replay(small(Case(), replicas=1), [fault("mistake", 0, 2, 99)])
+    assert len(run.events(events.ReplicaFailed)) == 20
 
 
 def test_waiting_replica_comes_before_a_spare():

@@ -1,5 +1,6 @@
 """How the controller ends a run whose code or data is to blame, and which later starts are refused."""
 
+import asyncio
 import contextlib
 import os
 import sys
@@ -122,17 +123,31 @@ def test_host_that_fails_at_one_batch_returns_the_first_time():
 def test_clock_outlasts_the_list_of_failures(monkeypatch):
     monkeypatch.setattr("monarch_titan.control.failures.KEPT_FAILURES", 2)
     monkeypatch.setattr("monarch_titan.control.incidents.REPEAT_SECONDS", 1000.0)
-    deadlines = []
 
     async def scenario(run):
-        for _ in range(6):
+        for seconds in (0.5, 0, 0, 0, 0):
             run[0].begin(21)
             await fail(run, 0)
-        deadlines.extend(each.deadline for each in run.controller._failures._repeats.values())
-        deadlines.append(run.controller._failures._firsts["replica0"].time + 1000)
+            await asyncio.sleep(seconds)
 
-    train(scenario, num_replicas=1, min_replicas=1, checkpoints=SavedSteps(), load_step=20, trained_seconds=9999)
-    assert deadlines[0] == deadlines[1]
+    run = train(scenario, num_replicas=1, min_replicas=1, checkpoints=SavedSteps(), load_step=20, trained_seconds=9999)
+    assert 900 < run.events(ReplicaFailed)[-1].seconds_left <= 999.5
+
+
+def test_batch_that_takes_its_host_down_is_not_blamed_but_named_at_the_end():
+    async def scenario(run):
+        for replica in range(3):
+            run[replica].commit(1)
+        for outer_step in range(2, 12):
+            run[1].begin(20 * outer_step - 11, batch=28)
+            run[1].hosts.gone.set_result("host n1 does not answer")
+            await settle()
+            await settle()
+            run[0].commit(outer_step)
+
+    run = train(scenario, checkpoints=SavedSteps(), **CLUSTER)
+    assert run.reason is None
+    assert [(each.place, each.outcome) for each in run.events(RepeatEnded)] == [("batch 28 of shard 1", "untrained")]
 
 
 def test_stop_while_a_step_keeps_failing_saves_the_copy_before_it():
