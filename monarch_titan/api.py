@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from rich.console import Console
 
 from monarch_titan import upstream
 from monarch_titan.config.copies import copy_tree
-from monarch_titan.config.loader import load
+from monarch_titan.config.loader import Source, load
 from monarch_titan.control.events import Event
 from monarch_titan.errors import ConfigError
 from monarch_titan.monitor.report import print_report
@@ -22,7 +22,7 @@ from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 
 @upstream.quiet_libraries()
 def train(
-    config: MonarchTrainer.Config | str | os.PathLike[str],
+    config: MonarchTrainer.Config | Source,
     *,
     observers: Iterable[Callable[[Event], None]] = (),
     quiet: bool = False,
@@ -32,7 +32,7 @@ def train(
     Without observers, ``sys.stderr`` shows the same output as ``monarch-titan train``.
 
     Args:
-        config: the result of ``load()`` or of a configuration function, the path of a TOML file, or a recipe's name.
+        config: the result of ``load()`` or of a configuration function, or a file, recipe or ``DictConfig`` to load.
             It may be the ``Config`` of TorchTitan's trainer or of a subclass. It stays unchanged.
         observers: called with every event, in order, each on its own thread. An observer that raises or falls behind is
             dropped with a warning, and training continues.
@@ -44,7 +44,7 @@ def train(
         Interrupted: a signal or a time limit stopped the run, after a final checkpoint unless it was told to stop at
             once.
     """
-    if isinstance(config, str | os.PathLike):
+    if isinstance(config, str | os.PathLike | Mapping):
         config = load(config)
     if not hasattr(config, "monarch"):  # the Config of another trainer has our sections, but not our class
         config = _with_our_sections(config)

@@ -61,6 +61,10 @@ class UnknownOption(WrongKey):
         return error
 
 
+class CallbackFailed(RuntimeError):
+    """A callback raised an exception, which is its cause. No handler of the training loop takes it for its own."""
+
+
 class RunFailed(RuntimeError):
     """The run cannot continue or did not succeed. The message gives the reason."""
 

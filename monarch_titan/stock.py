@@ -20,6 +20,8 @@ from pathlib import Path
 from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, MethodType
 from typing import Any
 
+from monarch_titan.errors import one_line
+
 RECORD = Path(__file__).with_name("stock.json")
 
 OWN_PACKAGE = __name__.partition(".")[0]
@@ -100,6 +102,26 @@ def is_stock(code: Any) -> bool:
     if isinstance(code, type):
         return all(is_stock_module(base.__module__) for base in code.__mro__) and not users_methods(code)
     return next(users_modules(code), None) is None
+
+
+def with_users_line(error: BaseException, *, is_users: bool = False) -> str:
+    """Describe an exception in one line, with the file and line of the user's code that has led to it.
+
+    Args:
+        is_users: whether that code is known to be the cause, even if it has called this package.
+    """
+    places = []
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        module = frame.f_globals.get("__name__", "")
+        if not is_stock_module(module):
+            places.append((frame.f_code.co_filename, line))
+        elif package_of(module) == OWN_PACKAGE and not is_users:
+            places.clear()  # a failed quorum below super().train_step() is no fault of that line
+    if not places or not str(error).strip():  # without a message, one_line names the place
+        return one_line(error)
+    # The innermost frame may be that of an installed library which the user's code has called.
+    file, line = next((place for place in reversed(places) if "-packages/" not in place[0]), places[0])
+    return f"{one_line(error)} ({os.path.basename(file)}:{line})"
 
 
 def is_running(function: str) -> bool:

@@ -9,7 +9,4 @@ training:
 activation_checkpoint:
   mode: none  # the activations fit, so nothing is computed twice
 optimizer:
-  param_groups:
-    "0":
-      optimizer_kwargs:
-        lr: 1.1e-4  # half of TorchTitan's, as DiLoCo's scaling laws suggest for 4 replicas (arXiv 2503.09799)
+  lr: 1.1e-4  # half of TorchTitan's, as DiLoCo's scaling laws suggest for 4 replicas (arXiv 2503.09799)

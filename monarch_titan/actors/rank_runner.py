@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import bdb
 import contextlib
 import threading
 import traceback
@@ -18,10 +19,16 @@ from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import Event
 from monarch_titan.control.reports import Report, TrainerFinished
-from monarch_titan.errors import one_line
+from monarch_titan.errors import CallbackFailed
+from monarch_titan.stock import with_users_line
 
 if TYPE_CHECKING:
     from monarch_titan.training.context import Assignment, ReplicaContext
+
+DEBUG_ADVICE = (
+    "to debug one replica, run torchrun --standalone --nproc-per-node N -m monarch_titan train with the same arguments "
+    "and another dump_folder"
+)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -174,12 +181,19 @@ class RankRunner:
 def cause_of(error: BaseException, state_fault: StateFault | None = None) -> Cause:
     """Log the traceback and return a one-line cause for the user."""
     with contextlib.suppress(OSError):  # a full disk must not mask the original error
-        traceback.print_exception(error)
+        # A report shows the last lines of the log, which must be the callback's.
+        traceback.print_exception(error.__cause__ if isinstance(error, CallbackFailed) else error)
     cause = upstream.root_cause(error)
     return Cause(
-        text=one_line(cause),
+        text=_describe(cause),
         kind=kind_of(cause),
         timed_out=isinstance(cause, TimeoutError),
         state_fault=state_fault,
         damaged_file=damaged_file(error),
     )
+
+
+def _describe(error: BaseException) -> str:
+    if isinstance(error.__cause__ or error, bdb.BdbQuit):  # pdb.set_trace() has found no terminal
+        return f"a debugger was started in a rank: {DEBUG_ADVICE}"
+    return str(error) if isinstance(error, CallbackFailed) else with_users_line(error)

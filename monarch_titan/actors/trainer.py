@@ -19,7 +19,7 @@ from setproctitle import setproctitle
 
 from monarch_titan import upstream
 from monarch_titan.actors.hangs import save_flight_record
-from monarch_titan.actors.rank_runner import Cause, RankRunner
+from monarch_titan.actors.rank_runner import DEBUG_ADVICE, Cause, RankRunner
 from monarch_titan.actors.relay import through_guard
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.contracts import Launch, Order
@@ -101,6 +101,8 @@ class TrainerActor(Actor):
         self.log: Log | None = None
         self.files: FileScan | None = None
         """Only the first rank of each host has one."""
+        self.breakpoints: set[str] = set()
+        """The places of those that were reported."""
         self.backlog = EventBacklog(setup.dump_folder, setup.controller_timeout_seconds + RETRANSMIT_SECONDS)
         # build() and train() must share one thread: torch keeps modes of autograd and of device meshes per thread.
         self.thread = ThreadPoolExecutor(1, thread_name_prefix="trainer")
@@ -122,6 +124,7 @@ class TrainerActor(Actor):
 
     def _train(self) -> Cause | None:
         enable_dumps()
+        sys.breakpointhook = self._skip_breakpoint  # Monarch's would start one debug server per rank, on the same port
         select_gloo_interface()
         folder = self.setup.folder(self.runner.launch)
         self._redirect_output(folder)
@@ -183,6 +186,14 @@ class TrainerActor(Actor):
         logging.getLogger(__name__).warning(reason)
         # Two ranks per host are enough. The second one reveals settings that depend on the rank.
         if int(os.environ["LOCAL_RANK"]) < 2:
+            self._report(CodeWarning(reason=reason))
+
+    def _skip_breakpoint(self, *_: object, **__: object) -> None:
+        caller = sys._getframe(1)
+        place = f"{Path(caller.f_code.co_filename).name}:{caller.f_lineno}"
+        reason = f"breakpoint() at {place} is skipped, because a rank has no terminal: {DEBUG_ADVICE}"
+        if place not in self.breakpoints:
+            self.breakpoints.add(place)
             self._report(CodeWarning(reason=reason))
 
     def _warn_of_handler(self, number: int) -> None:

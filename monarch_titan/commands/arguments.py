@@ -162,14 +162,14 @@ def expand_model_options(parser: Parser, options: argparse.Namespace) -> None:
         options.overrides[:0] = ["dataloader.dataset=local_text", f"dataloader.dataset_path={quoted(options.data)}"]
     if options.model:
         options.overrides.insert(0, f"torchtitan.model={quoted(options.model)}")
-    if not paths and not any(word.startswith("torchtitan.model=") for word in options.overrides):
+    if not paths and not any(word.lstrip("+").startswith("torchtitan.model=") for word in options.overrides):
         parser.error(
             f"the following arguments are required: {source.upper()} or --model{', FILE' if takes_file else ''}"
         )
 
 
 def _is_override(word: str) -> bool:
-    return bool(re.match(r"[\w-]+(\.[\w-]+)*=", word)) and not (word.endswith(".toml") or os.path.exists(word))
+    return bool(re.match(r"\+*[\w-]+(\.[\w-]+)*=", word)) and not (word.endswith(".toml") or os.path.exists(word))
 
 
 def plan_options(command: argparse.ArgumentParser) -> None:

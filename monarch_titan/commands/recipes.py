@@ -45,7 +45,7 @@ def recipes_show(options: argparse.Namespace) -> int:
     """Print a recipe as TOML."""
     from monarch_titan.config import recipes
 
-    choices, rest = recipes.split(options.overrides)
+    choices, rest = recipes.split(options.overrides, options.name or "")
     if (text := _for_published_model(options)) is None and rest:
         raise ConfigError(f"{rest[0]!r} must be group=option; other options are for train and for recipes copy.")
     print(text or recipes.show(options.name, choices), end="")
@@ -65,10 +65,9 @@ def _for_published_model(options: argparse.Namespace) -> str | None:
     """Return the options that are chosen for ``torchtitan.model``, or None if the recipe has no such model."""
     from monarch_titan.config import published, recipes
     from monarch_titan.config.loader import find, load_given, names_model
-    from monarch_titan.options.given import with_source
 
-    choices, _ = recipes.split(options.overrides)
-    if options.name and not names_model(with_source(recipes.compose(options.name, choices), f"recipe {options.name}")):
+    choices, _ = recipes.split(options.overrides, options.name or "")
+    if options.name and not names_model(recipes.read(options.name, choices)):
         return None
     given = find(options.name, options.overrides)
     # Without this setting, the file keeps working when monarch.num_replicas is raised.

@@ -119,7 +119,7 @@ def _adjust_sections(config: MonarchTrainer.Config, sources: Mapping[str, str]) 
         fault_tolerance.sync_steps = interval * fragments
     options = installed.titan_options(config)
     shared = config.monarch.shard_validation and options.validates and fault_tolerance.sync_steps > 0
-    if shared and VALIDATION not in sources:
+    if shared and fault_tolerance.semi_sync_method != "none" and VALIDATION not in sources:
         options.validation_interval = (
             -(-options.validation_interval // fault_tolerance.sync_steps) * fault_tolerance.sync_steps
         )

@@ -9,20 +9,20 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan, upstream
 from monarch_titan.checkpoints.saved.look import find_run
 from monarch_titan.checkpoints.saved.previous import previous_in
-from monarch_titan.config import legacy, published
+from monarch_titan.config import legacy, published, references
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options, needs_checkpoints
 from monarch_titan.config.notes import notes
 from monarch_titan.config.origins import CALLBACKS, REPLICA_SECTIONS, record_loading, sources_in, values_of
-from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
+from monarch_titan.config.sources import COMMAND_LINE, gather, with_new_names, with_overrides
 from monarch_titan.errors import ConfigError, WrongKey
 from monarch_titan.options.given import (
     NO_EFFECT,
@@ -36,17 +36,23 @@ from monarch_titan.options.given import (
     merge,
     require,
     with_source,
+    without,
 )
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.records import Origins
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.changed_defaults import COMPILE, RAMP, run_defaults
+from monarch_titan.titan.configuration.one_optimizer import suggesting_short_names, without_overridden
 from monarch_titan.titan.configuration.registry import expect_replica
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
+Source = str | os.PathLike[str] | Mapping[Any, Any]
+"""A file, a recipe's name, or a ``DictConfig``."""
+
+YAML = (".yaml", ".yml")
 
 STAYS_UNCOMPILED = (
     "the model stays uncompiled, as when the run began; new runs of this recipe use compile.enable=true "
@@ -67,11 +73,11 @@ class Loaded:
 
 
 @upstream.quiet_libraries()
-def load(path: str | os.PathLike[str], *overrides: str) -> MonarchTrainer.Config:
+def load(path: Source, *overrides: str) -> MonarchTrainer.Config:
     """Load a recipe, or a TOML file for any version of TorchTitan, and check every key and type.
 
     Args:
-        path: the file, or the name of a recipe.
+        path: a TOML file, a recipe's name or YAML file, or a ``DictConfig`` with the keys of such a file.
         overrides: ``key=value`` arguments in Hydra's grammar, applied in order; for a recipe also ``group=option``.
 
     Raises ConfigError with a one-line message that names the source, the option and the rule. Conflicts between options
@@ -80,35 +86,43 @@ def load(path: str | os.PathLike[str], *overrides: str) -> MonarchTrainer.Config
     return load_given(find(path, overrides)).config
 
 
-def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> SourcedValue:
-    """Read the options of a file or a recipe, if one is named, and apply ``key=value`` arguments.
+def find(name: Source | None, overrides: Iterable[str] = ()) -> SourcedValue:
+    """Read the options of a file, a recipe or a ``DictConfig``, if one is given, and apply ``key=value`` arguments.
 
     Raises ConfigError if there is no such file or recipe.
     """
     if name is None:
         return with_overrides(with_source({}, COMMAND_LINE), overrides)
+    if isinstance(name, Mapping):
+        return _with_arguments(with_new_names(with_source(upstream.content_of(name), "DictConfig")), overrides)
     path = Path(name)
-    if path.suffix == ".toml" or path.exists() or len(path.parts) > 1:
+    if path.suffix not in YAML and (path.suffix == ".toml" or path.exists() or len(path.parts) > 1):
         return gather(path, overrides)
+    return _recipe(str(path), overrides)
+
+
+def _recipe(name: str, overrides: Iterable[str]) -> SourcedValue:
     from monarch_titan.config import recipes
 
-    choices, rest = recipes.split(overrides)
-    tree = recipes.compose(path.name, choices)
-    source = f"recipe {path.name}"
-    given = with_overrides(with_source(tree, source), rest)
-    if "compile" not in tree or not _resumes_uncompiled(given):
+    choices, rest = recipes.split(overrides, name)
+    recipe = recipes.read(name, choices)
+    given = _with_arguments(recipe, rest)
+    if "compile" not in recipe.value or not _resumes_uncompiled(given):
         return given
-    origins = recipes.origins(path.name, choices)
+    origins = recipes.origins(name, choices)
     if any(
-        origin.file != recipes.COMPILED.resolve() for name, origin in origins.items() if name.startswith("compile.")
+        origin.file != recipes.COMPILED.resolve() for path, origin in origins.items() if path.startswith("compile.")
     ):
         return given
-    given = with_overrides(
-        with_source({name: table for name, table in tree.items() if name != "compile"}, source), rest
-    )
+    given = _with_arguments(without(recipe, "compile"), rest)
     if "compile" not in given.value:
         given.value["dump_folder"] = dataclasses.replace(given.value["dump_folder"], note=STAYS_UNCOMPILED)
     return given
+
+
+def _with_arguments(recipe: SourcedValue, overrides: Iterable[str]) -> SourcedValue:
+    """Apply the arguments, resolve the references, and expand the arguments' environment variables."""
+    return with_overrides(references.with_arguments(recipe, overrides), ())
 
 
 def _resumes_uncompiled(given: SourcedValue) -> bool:
@@ -131,6 +145,7 @@ def load_given(given: SourcedValue) -> Loaded:
         given = translation.native
         rows = translation.rows
     else:
+        given = without_overridden(given)
         rows = applied_rows(given)
     given = _with_local_validation(_expand_home(given))
     check_sections(given)
@@ -191,7 +206,8 @@ def base_config(base: Base) -> MonarchTrainer.Config:
 def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> MonarchTrainer.Config:
     """Apply the options to ``base``, the configuration that ``[torchtitan]`` names. Legacy names are not accepted."""
     given = _with_local_validation(_expand_home(given))
-    config = installed.options().apply_options(base or _base_of(given), given)
+    with suggesting_short_names(given):
+        config = installed.options().apply_options(base or _base_of(given), given)
     sources = sources_in(given)
     if needs_checkpoints(config, sources):
         return build(merge(with_source({"checkpoint": {"enable": True}}, given.source), given), base)

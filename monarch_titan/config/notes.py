@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib.util
 import itertools
 import os
 from collections import Counter
@@ -30,6 +31,9 @@ MOUNTED_BUCKETS = ("fuse.rclone", "fuse.gcsfuse", "fuse.s3fs", "fuse.goofys", "f
 DATASET_FILES = {"c4": 1024}
 """The number of files of each streamed dataset that TorchTitan knows by name."""
 
+FLASH_ATTENTION = {"H100-80GB": 3, "H200": 3, "B200": 4}
+"""The GPUs on which TorchTitan's ``varlen`` attention needs that package, with its version."""
+
 RANKS_PER_CORE = 4
 """The number of ranks per CPU core above which a note is shown."""
 
@@ -49,6 +53,8 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *loss_notes(config),
         *checkpoint_delay_notes(config),
         *installed.rules().notes(config),
+        *flash_attention_notes(config),
+        *callback_notes(config),
         *titan.published_notes(config),
         *torchft_trainer.notes(),
         *download_notes(config),
@@ -64,6 +70,52 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *trace_protocol_notes(config),
         *contradictions(config),
     ]
+
+
+def flash_attention_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if the attention needs a version of FlashAttention that is not installed here.
+
+    TorchTitan activates it for ``varlen`` attention on some GPUs, without a fallback.
+    """
+    import torch
+
+    from monarch_titan.titan.checks.common_rules import uses_varlen
+
+    options = installed.titan_options(config)
+    target = (config.monarch.target_gpu or "").lower()
+    gpus = [name for name in FLASH_ATTENTION if name.lower() == target or (not target and options.may_use_gpus)]
+    missing = [name for name in gpus if not _has_flash_attention(FLASH_ATTENTION[name])]
+    if not missing or not uses_varlen(options) or (torch.version.hip is not None and not target):
+        return []
+    needed = " or ".join(f"FlashAttention {each}" for each in dict.fromkeys(FLASH_ATTENTION[name] for name in missing))
+    return [
+        f"on {', '.join(missing)}, this model's varlen attention needs {needed}, which is not installed here, so the "
+        'ranks would fail: install it on all hosts, or set torchtitan.attn_backend = "flex"'
+    ]
+
+
+def _has_flash_attention(version: int) -> bool:
+    if version == 3:
+        return importlib.util.find_spec("flash_attn_interface") is not None
+    package = importlib.util.find_spec("flash_attn")  # a search for flash_attn.cute would import the package
+    folders = (package and package.submodule_search_locations) or []
+    return any(Path(folder, "cute").is_dir() for folder in folders)
+
+
+def callback_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note for each method of a callback that looks like a hook, but is none."""
+    from monarch_titan.training import callbacks
+
+    hooks = [name for name in vars(callbacks.Callback) if name.startswith("on_")]
+    lines = []
+    for entry in config.monarch.callbacks:
+        with contextlib.suppress(Exception):  # the checks report a callback that cannot be imported
+            callback = callbacks.load_callback(entry)
+            lines += [
+                f"{callback.__name__}.{name} is never called, because the hooks are {', '.join(hooks)}"
+                for name in callbacks.unknown_hooks(callback)
+            ]
+    return lines
 
 
 def mount_notes(config: MonarchTrainer.Config) -> list[str]:

@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 Setting = tuple[str, Any, str]
 """An option, its value and the reason."""
 
-LR = "optimizer.param_groups.0.optimizer_kwargs.lr"
 REMAT = "activation_checkpoint.mode"
 COPIES = "monarch.recovery.copy_interval"
 
@@ -156,7 +155,7 @@ def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) 
     if config.torchtitan.lora.rank:
         factor = LORA_LR
         trained = "adapters on a model"
-    yield LR, min(MAX_LR, float(f"{factor / file.dim:.2g}")), f"for {trained} of width {file.dim}"
+    yield names.RATE, min(MAX_LR, float(f"{factor / file.dim:.2g}")), f"for {trained} of width {file.dim}"
     limit = 2000 if scratch else 100
     warmup = min(limit, (options.schedule_steps or steps) // 10)
     yield "lr_scheduler.warmup_steps", warmup, f"a tenth of the steps, at most {limit}"

@@ -7,19 +7,19 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.config import recipes
+from monarch_titan.config import recipes, references
 from monarch_titan.config.loader import find, load_given
-from monarch_titan.config.sources import COMMAND_LINE, parse_override, with_new_names
+from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.options.given import OptionStatus, leaves, lookup, merge, nested, with_source
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
+from monarch_titan.titan.configuration.names import RATE
+from monarch_titan.titan.configuration.one_optimizer import without_overridden
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
-
-RATE = "optimizer.param_groups.0.optimizer_kwargs.lr"
 
 EDIT_FIRST = {
     "dump_folder": "the run resumes from the checkpoints in this folder",
@@ -40,15 +40,12 @@ def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     """Return the TOML text for ``file``, which trains as the recipe does with these overrides. Raises ConfigError."""
     given = find(name, overrides)
     config = load_given(given).config
-    choices, rest = recipes.split(overrides)
-    changes = with_source({}, COMMAND_LINE)
-    for override in rest:  # references to environment variables stay as they are
-        change = parse_override(override)
-        path = override.partition("=")[0]
-        if isinstance(text := lookup(config, path), str) and text == override.partition("=")[2]:
-            change = nested(path, with_source(text, COMMAND_LINE))  # such as a folder named 1.10
-        changes = merge(changes, with_new_names(change))
-    tree = merge(with_source(recipes.compose(name, choices), f"recipe {name}"), changes)
+    choices, rest = recipes.split(overrides, name)
+    tree = without_overridden(references.with_arguments(recipes.read(name, choices), rest))
+    changed = {path: item for path, item in leaves(tree) if COMMAND_LINE in item.sources()}
+    for path, item in changed.items():
+        if item.text is not None and item.text == lookup(config, path):  # such as a folder named 1.10
+            tree = merge(tree, nested(path, with_source(item.text, COMMAND_LINE)))
     if "compile" not in given.value:  # the run in dump_folder began without it
         tree.value.pop("compile", None)
     for path, value in _present_values(config):
@@ -61,7 +58,6 @@ def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     ]
     heading = [f"A copy of the recipe {name}.", "", f"    monarch-titan train {shlex.quote(str(file))}"]
     text = as_toml(tree.plain(), heading, rows, first=("training", "optimizer", "dataloader"))
-    changed = dict(leaves(changes))
     reasons = {path: origin for path, origin in recipes.origins(name, choices).items() if path not in changed}
     return recipes.with_reasons(text, reasons)
 

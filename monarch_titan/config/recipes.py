@@ -1,8 +1,8 @@
 """Recipes: named, complete configurations that Hydra composes from small YAML files.
 
 A recipe is ``NAME.yaml``. A group is a folder beside the recipes, and each YAML file in it is an option. The recipe's
-defaults list selects one option per group; ``group=option`` selects another. The result is loaded like the content of a
-TOML file.
+defaults list selects one option per group; ``group=option`` selects another, or adds a group. The result is loaded like
+the content of a TOML file. Wherever a recipe is named, the path of its YAML file will do.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.config import recipe_files
+from monarch_titan.config import recipe_files, references
 from monarch_titan.config.recipe_files import Origin
-from monarch_titan.config.sources import line_numbers, with_new_names
+from monarch_titan.config.sources import line_numbers, with_new_names, without_plus
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError, closest, message_of
-from monarch_titan.options.given import lookup, with_source
+from monarch_titan.options.given import SourcedValue, with_source
 from monarch_titan.released import RENAMED
+from monarch_titan.titan.configuration.one_optimizer import without_overridden
 
 VARIABLE = "MONARCH_TITAN_RECIPES"
 """Environment variable with folders of a user's own recipes and groups."""
@@ -52,15 +53,19 @@ class Recipe:
 # Search path ---------------------------------------------------------------------------------------------------------
 
 
-def search_path() -> list[Path]:
+def search_path(name: str = "") -> list[Path]:
     """List the folders with recipes and groups: ``MONARCH_TITAN_RECIPES``, ``./recipes``, then the package's.
 
-    The first folder that has a file wins. Raises ConfigError if the variable names a missing folder.
+    The first folder that has a file wins. If ``name`` is a YAML file, its folder comes before all others.
+
+    Raises ConfigError if the variable names a missing folder.
     """
     folders = [Path(part) for part in os.environ.get(VARIABLE, "").split(os.pathsep) if part]
     for folder in folders:
         if not folder.is_dir():
             raise ConfigError(f"{VARIABLE} must name folders that exist, got {json.dumps(str(folder))}.")
+    if _is_file(name):
+        folders.insert(0, Path(name).parent)
     here = Path("recipes")
     if any(here.glob("*.yaml")) or any(here.glob("*/*.yaml")):
         folders.append(here)
@@ -76,12 +81,25 @@ def available() -> list[Recipe]:
     return [_recipe(path) for _, path in sorted(paths.items())]
 
 
-def _find(name: str) -> Path | None:
-    return _in_search_path(f"{name}.yaml") if name and name == Path(name).name else None
+def _is_file(name: str) -> bool:
+    return name.endswith(".yaml") and Path(name).is_file()
 
 
-def _in_search_path(file: str) -> Path | None:
-    return next((path for folder in search_path() if (path := folder / file).is_file()), None)
+def _config_name(name: str) -> str:
+    """Return Hydra's name for a recipe. Raises ConfigError if there is no such recipe."""
+    if _is_file(name):
+        return Path(name).name
+    if name and name == Path(name).name and _in_folders(f"{name}.yaml", search_path()):
+        return name
+    if name.endswith(".yml"):
+        raise ConfigError.must("a recipe's file", "end in .yaml, as Hydra requires", json.dumps(name))
+    names = [recipe.name for recipe in available()]
+    hint = _nearest(name.removesuffix(".yaml"), names, f"there are: {', '.join(names)}")
+    raise ConfigError(f"there is no recipe {json.dumps(name, ensure_ascii=False)}; {hint}")
+
+
+def _in_folders(file: str, folders: list[Path]) -> Path | None:
+    return next((path for folder in folders if (path := folder / file).is_file()), None)
 
 
 def _recipe(path: Path) -> Recipe:
@@ -96,10 +114,10 @@ def _recipe(path: Path) -> Recipe:
     return Recipe(name=path.stem, path=path, page=None, summary=summary)
 
 
-def options() -> dict[str, list[str]]:
-    """All groups on the search path with their options."""
+def options(name: str = "") -> dict[str, list[str]]:
+    """All groups on the search path of a recipe with their options."""
     by_name: dict[str, set[str]] = {}
-    for folder in search_path():
+    for folder in search_path(name):
         for path in folder.glob("[!.]*/*.yaml"):
             by_name.setdefault(path.parent.name, set()).add(path.stem)
     return {group: sorted(options) for group, options in sorted(by_name.items())}
@@ -108,15 +126,15 @@ def options() -> dict[str, list[str]]:
 # Composition ---------------------------------------------------------------------------------------------------------
 
 
-def split(overrides: Iterable[str]) -> tuple[dict[str, str], list[str]]:
-    """Split arguments into group choices, such as ``cluster=slurm``, and overrides for the loader.
+def split(overrides: Iterable[str], name: str = "") -> tuple[dict[str, str], list[str]]:
+    """Split a recipe's arguments into group choices, such as ``cluster=slurm``, and overrides for the loader.
 
     Raises ConfigError for a key that resembles a group's name, which no configuration option does.
     """
-    known = options()
+    known = options(name)
     choices = {}
     rest = []
-    for override in overrides:
+    for override in map(without_plus, overrides):
         key, equals, value = override.partition("=")
         if equals and key in known:
             choices[key] = value
@@ -128,13 +146,13 @@ def split(overrides: Iterable[str]) -> tuple[dict[str, str], list[str]]:
 
 
 def groups(name: str) -> dict[str, list[str]]:
-    """The groups of a recipe with all options of each.
+    """The groups in a recipe's defaults list with all options of each.
 
     Raises ConfigError if there is no such recipe or Hydra cannot read it.
     """
-    with _composition(name) as overrides:
-        chosen = _defaults(name, overrides).overrides.known_choices
-    known = options()
+    with _composition(name):
+        chosen = _defaults(name, []).overrides.known_choices
+    known = options(name)
     return {group: known[group] for group in sorted(chosen) if group in known}
 
 
@@ -143,38 +161,65 @@ def _defaults(name: str, overrides: list[str]) -> Any:
     from hydra.core.global_hydra import GlobalHydra
     from hydra.types import RunMode
 
-    return GlobalHydra.instance().config_loader().compute_defaults_list(name, overrides, RunMode.RUN)
+    return GlobalHydra.instance().config_loader().compute_defaults_list(_config_name(name), overrides, RunMode.RUN)
 
 
-def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any]:
-    """Compose a recipe into a tree of dictionaries with string keys, lists, scalars and None.
+def read(name: str, choices: Mapping[str, str] = NO_CHOICES) -> SourcedValue:
+    """Merge the files of a recipe, and leave its references for ``references.with_arguments``.
 
     Args:
         name: the recipe.
-        choices: options that replace the recipe's defaults, by group.
+        choices: options by group. They replace those of the recipe's defaults list, or are added at its end.
 
     Raises ConfigError if there is no such recipe, group or option, or if Hydra cannot read or compose the files.
     """
-    if choices:
-        _check(name, choices)
-    with _composition(name, choices) as overrides:
-        import hydra
+    overrides = _group_overrides(name, choices)
+    files: list[Any] = []
 
-        upstream.edit_hydra_files(_translated)
-        tree = _resolved(hydra.compose(name, overrides))
-    return _translated(_plain(tree, name), name)  # an interpolation may give an old value
+    def note_file(content: dict[str, Any], file: str) -> dict[str, Any]:
+        content = _translated(content, file)
+        files.append(_plain(content, name))
+        return content
+
+    with _composition(name):
+        import hydra
+        from omegaconf import OmegaConf
+
+        upstream.edit_hydra_files(note_file)
+        tree = _plain(OmegaConf.to_container(hydra.compose(_config_name(name), overrides)), name)
+    return _with_layers(tree, files, f"recipe {name}")
+
+
+def _with_layers(merged: Any, files: list[Any], source: str) -> SourcedValue:
+    """Give each value the layer of the last file that has it. ``...`` stands for a file without it.
+
+    A user's value then wins over the same option under another name in a recipe that the user's extends.
+    """
+    if not isinstance(merged, dict):
+        layer = max((index for index, value in enumerate(files) if value is not ...), default=0)
+        return with_source(merged, source, layer=layer)
+    tables = [file if isinstance(file, dict) else {} for file in files]
+    items = {key: _with_layers(item, [table.get(key, ...) for table in tables], source) for key, item in merged.items()}
+    return SourcedValue(value=items, source=source)
+
+
+def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any]:
+    """Compose a recipe into a tree of dictionaries with string keys, lists, scalars and None. Raises like read()."""
+    return without_overridden(references.with_arguments(read(name, choices))).plain()
 
 
 def origins(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Origin]:
-    """Return the file and the reason of each option of a recipe. Raises like compose()."""
-    with _composition(name, choices) as overrides:
+    """Return the file and the reason of each option of a recipe. Raises like read()."""
+    overrides = _group_overrides(name, choices)
+    with _composition(name):
         merged = [(each.config_path, each.package) for each in _defaults(name, overrides).defaults]
-    files = [(_in_search_path(f"{path}.yaml"), table) for path, table in merged]
+    folders = search_path(name)
+    files = [(_in_folders(f"{path.removesuffix('.yaml')}.yaml", folders), table) for path, table in merged]
     return recipe_files.origins((file, table) for file, table in files if file is not None)
 
 
 def show(name: str, choices: Mapping[str, str] = NO_CHOICES) -> str:
-    """Return the composed recipe as equivalent TOML, with ``"null"`` for None. Raises like compose()."""
+    """Return the composed recipe as equivalent TOML, with ``"null"`` for None. Raises like read()."""
     arguments = "".join(f" {group}={option}" for group, option in choices.items())
     heading = [f"The recipe {name}, composed.", "", f"    monarch-titan train {name}{arguments}"]
     return with_reasons(as_toml(compose(name, choices), heading), origins(name, choices))
@@ -197,49 +242,33 @@ def _translated(tree: dict[str, Any], name: str) -> dict[str, Any]:
     return tree | with_new_names(with_source({key: tree[key] for key in sections}, f"recipe {name}")).plain()
 
 
-def _resolved(config: Any) -> Any:
-    """Resolve the interpolations of a composed recipe, which may refer to options by their old names."""
-    from omegaconf import OmegaConf
-
-    tree = OmegaConf.to_container(config)
-    aliases = []
-    for old, new in RENAMED.items():
-        section, _, key = old.rpartition(".")
-        if isinstance(table := lookup(tree, section), dict) and new.rpartition(".")[2] in table:
-            table[key] = f"${{{new}}}"
-            aliases.append((section, key))
-    tree = OmegaConf.to_container(OmegaConf.create(tree), resolve=True, throw_on_missing=True)
-    for section, key in aliases:
-        del lookup(tree, section)[key]
-    return tree
-
-
-def _check(name: str, choices: Mapping[str, str]) -> None:
-    known = groups(name)
+def _group_overrides(name: str, choices: Mapping[str, str]) -> list[str]:
+    """Return Hydra's overrides for the choices. Raises ConfigError for an unknown group or option."""
+    if not choices:
+        return []
+    listed = groups(name)
+    known = options(name)
     for group, option in choices.items():
         if group not in known:
-            hint = _nearest(group, known, f"it has: {', '.join(known) or 'none'}")
-            raise ConfigError(f"the recipe {name} has no group {json.dumps(group)}; {hint}")
+            hint = _nearest(group, known, f"there are: {', '.join(known)}")
+            raise ConfigError(f"there is no group {json.dumps(group)}; {hint}")
         if option not in known[group]:
             rule = f"be one of {', '.join(known[group])}"
             raise ConfigError(f"{group} must {rule}, got {json.dumps(option, ensure_ascii=False)}.")
+    return [f"{'' if group in listed else '+'}{group}={quoted(option)}" for group, option in choices.items()]
 
 
 @contextlib.contextmanager
-def _composition(name: str, choices: Mapping[str, str] = NO_CHOICES) -> Generator[list[str]]:
-    """Set up Hydra on the search path, yield the overrides to compose with, and turn its errors into ConfigError."""
-    if _find(name) is None:
-        names = [recipe.name for recipe in available()]
-        hint = _nearest(name, names, f"there are: {', '.join(names)}")
-        raise ConfigError(f"there is no recipe {json.dumps(name, ensure_ascii=False)}; {hint}")
+def _composition(name: str) -> Generator[None]:
+    """Set up Hydra on the search path of a recipe, and turn its errors into ConfigError."""
     # Imported late: this takes 0.1 s, and only recipes need it.
     import yaml
     from hydra.errors import HydraException
     from omegaconf.errors import OmegaConfBaseException
 
     try:
-        with _hydra(search_path()):
-            yield [f"{group}={quoted(option)}" for group, option in choices.items()]
+        with _hydra(search_path(name)):
+            yield
     except (HydraException, OmegaConfBaseException, yaml.YAMLError, UnicodeDecodeError) as error:
         # Hydra hides an OmegaConf error behind one without a message.
         message = message_of(error if str(error) else error.__cause__ or error)

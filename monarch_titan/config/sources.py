@@ -20,7 +20,7 @@ import tomli
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import with_dataloader_sources
 from monarch_titan.options.given import SourcedValue, nested, stack, with_source
-from monarch_titan.options.variables import REFERENCE, SHELL_OPTIONS, expand_variables
+from monarch_titan.options.variables import OTHER_REFERENCE, REFERENCE, SHELL_OPTIONS, expand_variables
 from monarch_titan.released import meant_value, new_value, renamed_keys
 
 COMMAND_LINE = "command line"
@@ -149,11 +149,16 @@ def line_numbers(text: str) -> dict[str, int]:
 
 def parse_override(override: str) -> SourcedValue:
     """Parse one ``key=value`` argument into nested tables."""
-    key, equals, text = override.partition("=")
+    key, equals, text = without_plus(override).partition("=")
     context = f"{COMMAND_LINE}: {override!r}"
     if not equals or not re.fullmatch(r"[\w-]+(\.[\w-]+)*", key):
         raise ConfigError(f"{context} is not of the form key=value, as in training.steps=100.")
     return nested(key, dataclasses.replace(with_source(_parse_value(key, text, context), COMMAND_LINE), text=text))
+
+
+def without_plus(override: str) -> str:
+    """Remove Hydra's ``+`` or ``++``. Any option can be set, whether or not a file has it, so they change nothing."""
+    return override.removeprefix("+").removeprefix("+")
 
 
 def _parse_value(key: str, text: str, context: str) -> Any:
@@ -213,7 +218,7 @@ def _with_environment(given: SourcedValue, path: str = "") -> SourcedValue:
         case list():
             return dataclasses.replace(given, value=[_with_environment(item, path) for item in given.value])
         case str() if "${" in given.value and path not in SHELL_OPTIONS:
-            if other := re.search(r"\$\{[^}]*\}", REFERENCE.sub("", given.value)):
+            if other := OTHER_REFERENCE.search(REFERENCE.sub("", given.value)):
                 rule = "a reference must be ${oc.env:NAME}, an environment variable"
                 raise ConfigError(f"{rule}; got {other[0]}.", where=given.where)
             value = text = expand_variables(given.value, given.where)

@@ -24,6 +24,8 @@ class Kind(Enum):
     HANG = auto()
     MISTAKE = auto()
     """An exception that programs raise for their own mistakes, or a wrong training state."""
+    IMPORT = auto()
+    """A module that cannot be imported, on one host or on all."""
     NO_MEMORY = auto()
     """A lack of memory, which another process on the host can cause as well."""
     GPU_ERROR = auto()
@@ -94,8 +96,11 @@ def kind_of(error: BaseException) -> Kind:
         return Kind.GPU_FAULT
     if any("AcceleratorError" in _class_names(each) for each in errors):
         return Kind.GPU_ERROR
-    # A KeyError that was being handled is usually a miss in a cache.
-    return Kind.MISTAKE if any(map(_is_mistake, _with_causes(error, set(), implicit=False))) else Kind.UNCLEAR
+    # A KeyError that was being handled is usually a miss in a cache, and an ImportError an optional package.
+    raised = list(_with_causes(error, set(), implicit=False))
+    if any(map(_is_mistake, raised)):
+        return Kind.MISTAKE
+    return Kind.IMPORT if any(isinstance(each, ImportError) for each in raised) else Kind.UNCLEAR
 
 
 def _with_causes(error: BaseException, seen: set[int], *, implicit: bool = True) -> Iterator[BaseException]:

@@ -14,6 +14,7 @@ from monarch_titan.control.causes import Kind
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.incidents import HOST_SETS, Blame, Incident, Repeat, host_sets
 from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.runtime.timeouts import SHORTEST_REPEAT_SECONDS
 
 HOST_LEAD = 4
 """Failures by which a host must be ahead of all others, unless ``respawns`` is higher."""
@@ -67,7 +68,7 @@ class Decision:
     suspects: frozenset[str]
     """The hosts to exclude."""
     may_be_chance: bool
-    """Whether a passing fault would look the same: no peer has trained meanwhile, or the failures began at this place."""
+    """Whether a passing fault would look the same: no peer has trained meanwhile, or all failures are at one place."""
     counts: bool
     """Whether the failure counts towards ``max_failures``. The others have a time limit, see ``control.patience``."""
     doubts_copy: bool
@@ -245,6 +246,10 @@ def _with_hosts(
     if blame is Blame.OUTAGE and not failure.kind.is_of_gpu:
         may_be_hosts = run.is_cluster and failure.kind is not Kind.OUTAGE
         stays = not may_be_hosts or host_sets(_failed_restarts(failure, failures)) >= HOST_SETS
+    elif failure.kind is Kind.IMPORT and not run.has_healthy_peer:
+        # A package is missing in the environment. Only in a job that has run before may one host lack its mount.
+        alike = [each for each in failures if each.kind is Kind.IMPORT and each.progress == failure.progress]
+        stays = not (run.has_trained or run.resumes) or host_sets(alike) > 1
     else:  # with NO_HOSTS, it is a peer that lacks hosts
         stays = failure.kind is Kind.NO_HOSTS or (repeat is not None and repeat.clears_hosts)
     return Action.RESPAWN if stays else action
@@ -266,4 +271,8 @@ def _may_return(
         return False  # a new job with a bug, or a resumed one whose changed code cannot start
     # A memory leak strikes at another step each time, and each replay resets the count of failures.
     counted = [each for each in recent if each.counted]
-    return len({each.returns for each in counted}) <= run.policy.respawns or _may_pass(counted, run, repeat)
+    if len({each.returns for each in counted}) <= run.policy.respawns or _may_pass(counted, run, repeat):
+        return True
+    # In a run's first minute, a burst of unrelated crashes would outlast its age.
+    deadline = counted[0].time + min(SHORTEST_REPEAT_SECONDS, run.policy.max_outage_seconds)
+    return failure.time < deadline and not run.has_own_limit

@@ -177,6 +177,17 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
     )
 
 
+def memory_warnings(config: MonarchTrainer.Config) -> list[str]:
+    """Return a warning if the job does not fit ``monarch.target_gpu``. An estimate is no reason to refuse a start."""
+    if config.monarch.target_gpu is None:
+        return []
+    try:
+        shortage = measure(config).shortage()
+    except ConfigError:  # the model cannot be counted
+        return []
+    return [f"the job will probably run out of memory: {shortage}"] if shortage else []
+
+
 def check_memory(config: MonarchTrainer.Config) -> None:
     """Raise ConfigError if a local CPU run lacks the memory even for the state of its replicas, and to heal one.
 

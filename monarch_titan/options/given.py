@@ -19,6 +19,9 @@ NO_EFFECT = "it has no effect"
 FREE_TABLES = ("monarch.callback_options.", "monarch.kubernetes.resources.", "monarch.kubernetes.controller_resources.")
 """Tables whose keys may have dots, such as ``"amd.com/gpu"``. A path quotes such a key, as TOML does."""
 
+EVERYDAY = ("optimizer.lr", "training.seq_len", "checkpoint.enable", "checkpoint.interval", "lr_scheduler.warmup_steps")
+"""Options that everybody changes. Messages call them so on both versions of TorchTitan, as the manual does."""
+
 QUOTED_KEY = r'"(?:\\.|[^"\\])*"'
 
 
@@ -144,6 +147,17 @@ def nested(path: str, item: SourcedValue) -> SourcedValue:
     return item
 
 
+def without(given: SourcedValue, path: str) -> SourcedValue:
+    """Remove the value at a path through tables, and each table that had nothing else."""
+    key, _, rest = path.partition(".")
+    table = dict(given.value)
+    if rest:
+        table[key] = without(table[key], rest)
+    if not rest or not table[key].value:
+        del table[key]
+    return dataclasses.replace(given, value=table)
+
+
 def lookup(tree: Any, path: str, default: Any = None) -> Any:
     """Return the item at a dotted path through tables, lists and attributes. A SourcedValue gives a SourcedValue."""
     for name in _unquoted_keys(path):
@@ -227,6 +241,8 @@ def with_location(error: ConfigError, rows: Sequence[OptionStatus], source: str)
         for row in placed:
             if is_within(option, row.new):
                 name = option if row.old == row.new else f"{row.old} ({option} now)"
+                if row.old in EVERYDAY and option == row.new:
+                    name = row.old
                 return at(str(error).replace(option, name, 1), where=row.where)
             if option == row.old:
                 return at(error, where=row.where)

@@ -380,8 +380,9 @@ class Monarch(Watched, metaclass=OldNames):
     leave the option set: it has no effect once the run has saved a checkpoint after the skip."""
 
     shard_validation: bool = False
-    """Split the validation data across replicas instead of each evaluating all of it. ``validator.freq`` must then be a
-    multiple of ``fault_tolerance.sync_steps``, because replicas have equal parameters only after an outer step."""
+    """Split the validation data across replicas instead of each evaluating all of it. Unless the replicas are
+    synchronous, ``validator.freq`` must then be a multiple of ``fault_tolerance.sync_steps``, because they have equal
+    parameters only after an outer step."""
 
     filter_validation_files: bool | None = None
     """Ignore cards and metadata among the validation files, and refuse several splits. Default: true."""

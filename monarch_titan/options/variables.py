@@ -9,6 +9,9 @@ from monarch_titan.errors import ConfigError
 
 REFERENCE = re.compile(r"\$\{\s*oc\.env\s*:\s*([^},\s][^},]*)(?:,([^}]*))?\}")
 
+OTHER_REFERENCE = re.compile(r"\$\{[^}]*\}")
+"""Any reference, such as one to an option, in a text whose ``REFERENCE`` matches are removed."""
+
 SHELL_OPTIONS = {"monarch.slurm.setup"}
 """Options that hold shell code. Their references are expanded only when the code is submitted."""
 

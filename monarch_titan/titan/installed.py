@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from monarch_titan import versions
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.options.given import EVERYDAY
 from monarch_titan.stock import releases
 from monarch_titan.titan.configuration.names import name_in_0_4
 
@@ -57,8 +58,8 @@ def _require_adapter(fork: Path) -> None:
 
 
 def option_name(option: str) -> str:
-    """Return the installed version's name for an option of TorchTitan 0.3, for messages."""
-    return option if version() == "v3" else name_in_0_4(option)
+    """Return the name that messages use for an option of TorchTitan 0.3: usually the installed version's."""
+    return option if version() == "v3" or option in EVERYDAY else name_in_0_4(option)
 
 
 def titan_options(config: Any) -> TitanOptions:
@@ -330,6 +331,10 @@ class CheckpointFormat(Protocol):
     @property
     def options(self) -> Any:
         """The checkpointer's configuration."""
+
+    @property
+    def optimizing(self) -> list[Any]:
+        """The configurations of the optimizers and of their schedule."""
 
     @property
     def model(self) -> Any:

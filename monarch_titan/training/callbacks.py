@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from monarch_titan.errors import one_line
+import torch
+
+from monarch_titan.errors import CallbackFailed
 from monarch_titan.runtime.import_path import imported, path_of
+from monarch_titan.snapshots.snapshot import is_plain
+from monarch_titan.stock import with_users_line
 from monarch_titan.titan.trainer import ADAPTER
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.progress import Progress, TimeCategory
 from monarch_titan.training.state import pickles
 from monarch_titan.training.state.parts import Part, Use
+from monarch_titan.training.tensors import local
 
 if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed
@@ -23,6 +29,11 @@ logger = logging.getLogger(__name__)
 CALLBACKS = "callbacks"
 """The name of the callbacks' part of the state."""
 
+ERASES_STATE = (
+    "creates tensors of the callback's state, but runs after that state is loaded, so each restart may erase them: "
+    "create them in on_setup"
+)
+
 
 class Callback:
     """Base class of callbacks: override the methods you need. Each rank of each replica has its own instance.
@@ -32,7 +43,14 @@ class Callback:
     """
 
     trainer: Any
-    """The rank's ``MonarchTrainer``. Set before ``on_begin``. Not available on the controller."""
+    """The rank's ``MonarchTrainer``. Set before ``on_setup``. Not available on the controller."""
+
+    def on_setup(self) -> None:
+        """Called on every rank at each start or restart, with the model built, before any state is loaded.
+
+        Create the tensors of the callback's state here. The weights are still random, even if the run starts from
+        trained ones.
+        """
 
     def on_begin(self) -> None:
         """Called before the first step after each start or restart of a replica, once its state is recovered."""
@@ -140,24 +158,62 @@ def options(config: Monarch, path: str) -> dict[str, Any]:
     return config.callback_options.get(path.rpartition(".")[2], {})
 
 
-class CallbackFailed(RuntimeError):
-    """A callback raised an exception."""
-
-
 def call(callbacks: Mapping[str, Callback], method: str, *arguments: Any) -> None:
     """Call a method of each callback in order. Raises CallbackFailed, which names the failing callback."""
     for path, callback in callbacks.items():
         try:
             getattr(callback, method)(*arguments)
         except Exception as error:
-            raise CallbackFailed(f"{path}.{method} raised {one_line(error)}") from error
+            raise CallbackFailed(f"{path}.{method} raised {with_users_line(error, is_users=True)}") from error
+
+
+def unknown_hooks(callback: type[Callback]) -> list[str]:
+    """List the methods that are named like hooks, but that neither the run nor the class's own methods call."""
+    members = [member for base in callback.__mro__ for member in vars(base).values()]
+    functions = [inspect.unwrap(member) for member in members if inspect.isfunction(member)]
+    used = {name for function in functions if inspect.isfunction(function) for name in function.__code__.co_names}
+    named = [name for name in dir(callback) if name.startswith("on_") and callable(getattr(callback, name))]
+    return [name for name in named if not hasattr(Callback, name) and name not in used]
+
+
+def _tensors_of(callback: Callback) -> dict[str, torch.Tensor]:
+    """Return the tensors of a callback's state by their path. Without an ``on_begin``, it is not asked."""
+    if getattr(callback.on_begin, "__func__", None) is Callback.on_begin:
+        return {}
+    try:
+        return dict(_tensors_in(callback.state_dict(), ""))
+    except Exception:  # noqa: BLE001 (before on_begin, it may lack the attributes that it returns)
+        return {}
+
+
+def _tensors_in(value: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
+    if isinstance(value, torch.Tensor):
+        if is_plain(shard := local(value)):  # others have no address
+            yield path, shard
+    elif isinstance(value, torch.nn.Module):
+        yield from _tensors_in(value.state_dict(), path)
+    elif isinstance(value, Mapping | list | tuple):
+        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from _tensors_in(item, f"{path}.{key}")
+
+
+def _has_new_tensors(callback: Callback, before: Mapping[str, torch.Tensor]) -> bool:
+    """Return whether a callback's state has a tensor that ``before`` lacks, or one in place of another."""
+    after = _tensors_of(callback)
+    if after.keys() - before.keys():
+        return True
+    moved = [path for path, tensor in after.items() if tensor.data_ptr() != before[path].data_ptr()]
+    # A state_dict that returns copies, such as tensor.cpu(), has other tensors at every call.
+    again = _tensors_of(callback) if moved else {}
+    return any(path in again and again[path].data_ptr() == after[path].data_ptr() for path in moved)
 
 
 class Callbacks:
-    """The callbacks of one rank. ``trainer`` is only handed on to them."""
+    """The callbacks of one rank. ``trainer`` is only handed on to them, and ``warn`` takes a method and a text."""
 
-    def __init__(self, config: Monarch, clock: Clock, trainer: object) -> None:
+    def __init__(self, config: Monarch, clock: Clock, trainer: object, warn: Callable[[str, str], None]) -> None:
         self._clock = clock
+        self._warn = warn
         self._callbacks = build_callbacks(config, config.callbacks)
         for callback in self._callbacks.values():
             callback.trainer = trainer
@@ -167,15 +223,22 @@ class Callbacks:
         """Return their part of the state."""
         return [Part(CALLBACKS, Use.ALL, self._save, self.load_state_dict, heal=self.heal, template=self._template)]
 
-    def after(self, method: str, outer_step: int) -> None:
-        """Call ``on_begin`` or ``on_step``, then the hooks of the healing and the outer step that came before it."""
+    def follow(self, outer_step: int) -> None:
+        """Call the hooks of the healing and the outer step that came before ``on_begin`` or ``on_step``."""
         healed = self._healed
         self._healed = False
-        self.call(method)
         if healed:
             self.call("on_heal")
         if self._clock.committed:
             self.call("on_outer_step", outer_step)
+
+    def begin(self) -> None:
+        """Call ``on_begin``, and warn of each callback whose state has other tensors afterwards."""
+        for path, callback in self._callbacks.items():
+            before = _tensors_of(callback)
+            call({path: callback}, "on_begin")
+            if _has_new_tensors(callback, before):
+                self._warn(f"{path}.on_begin", ERASES_STATE)
 
     def call(self, method: str, *arguments: Any) -> None:
         """Call a method of each callback."""

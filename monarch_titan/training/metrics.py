@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any, SupportsFloat
 
 from monarch_titan import upstream
-from monarch_titan.control.events import Metrics, Step, Validation, WriteFailed
+from monarch_titan.control.events import CodeWarning, Metrics, Step, Validation, WriteFailed
 from monarch_titan.errors import message_of
 from monarch_titan.float8.counters import counter
 from monarch_titan.training.batches.validation import Validations
@@ -19,6 +18,11 @@ PATHS = ("all_gather", "reduce_scatter", "dispatch")
 """The FP8 communication paths within a replica."""
 
 REPORTED = ("bytes", "plain_bytes", "seconds")
+
+NO_NUMBER = (
+    'the logged value "{name}" is a {kind} and not one number, so the events and the charts omit it: print writes it '
+    "to the rank's log"
+)
 
 
 def wandb_names(context: ReplicaContext, environment: Mapping[str, str]) -> dict[str, str]:
@@ -65,6 +69,7 @@ class StepReporter:
         self._loss_tokens = loss_tokens
         self._validated = validated
         self._write_failed = False
+        self._dropped: set[str] = set()
         self._float8 = Traffic()
         self.has_logged = False
         """Whether the metrics of any step have come."""
@@ -82,11 +87,7 @@ class StepReporter:
             self._context.report(Validation(replica=self._context.replica, step=step, loss=loss, loss_tokens=tokens))
             return
         if "time_metrics/end_to_end(s)" not in metrics:
-            values = {}
-            for name, value in metrics.items():
-                with contextlib.suppress(TypeError, ValueError, RuntimeError):  # a text or a picture, for a tracker
-                    values[name] = float(value)
-            self._context.report(Metrics(replica=self._context.replica, step=step, values=values))
+            self._context.report(Metrics(replica=self._context.replica, step=step, values=self._numbers(metrics)))
             return
         self.has_logged = True
         tokens, seconds = self._window(metrics)
@@ -108,6 +109,18 @@ class StepReporter:
                 mfu=significant(metrics.get("mfu(%)")) if upstream.accelerator() else None,  # or it assumes an A100
             )
         )
+
+    def _numbers(self, metrics: dict[str, Any]) -> dict[str, float]:
+        """Return the values that are numbers, and name each of the others once."""
+        numbers = {}
+        for name, value in metrics.items():
+            try:
+                numbers[name] = float(value)
+            except (TypeError, ValueError, RuntimeError):  # a text or a picture, which a replica's tracker may take
+                if name not in self._dropped:
+                    self._dropped.add(name)
+                    self._context.report(CodeWarning(reason=NO_NUMBER.format(name=name, kind=type(value).__name__)))
+        return numbers
 
     def _forward(self, metrics: dict[str, Any], step: int) -> None:
         try:

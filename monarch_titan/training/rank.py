@@ -125,6 +125,7 @@ class Rank(titan.Adapter):
         """Each dataloader that was built from the configuration before training, with its builder."""
         self._reporter: StepReporter | None = None
         self._missed_logs = 0
+        self._is_set_up = False
         self._has_begun = False
 
     @functools.cached_property
@@ -162,7 +163,7 @@ class Rank(titan.Adapter):
         # Code that was written for torchrun may publish what it takes for the last step, also in a checkpointer.
         if not self._extends_ours and not (self.is_stock and is_stock(type(self.checkpointer))):
             self.clock.hide_stops()
-        self.callbacks = Callbacks(config.monarch, self.clock, self.trainer)
+        self.callbacks = Callbacks(config.monarch, self.clock, self.trainer, self.checks.warn)
         metrics: Any = self.metrics_processor  # our wrappers are no subclasses of TorchTitan's logger
         if (context := self.context) is not None:
             if isinstance(self.checkpointer, ReplicaCheckpoints):
@@ -260,17 +261,28 @@ class Rank(titan.Adapter):
 
     # The loop --------------------------------------------------------------------------------------------------------
 
+    def set_up_callbacks(self) -> None:
+        """Call ``on_setup``, once. The trainer is built, and its loop has not loaded anything yet."""
+        if self._is_set_up:
+            return
+        self._is_set_up = True
+        before = set(self.registered_states())
+        self.callbacks.call("on_setup")
+        if self.replica_checkpoints is not None:
+            self.replica_checkpoints.allow_missing(self.registered_states().keys() - before)
+
     def begin_training(self) -> None:
         """Build the loop and recover the state, once. The trainer has loaded its weights by now."""
         if self._has_begun:
             return
         self._has_begun = True
+        self.set_up_callbacks()  # if a user's code takes steps without calling train
         clock = self.clock
         has_not_loaded = self._check_components()
         self.follow_schedules()
         clock.start()
         if (context := self.context) is None:
-            self.callbacks.after("on_begin", 0)
+            self.callbacks.begin()
             return
         self._configured_accumulation = self.gradient_accumulation_steps
         self._full_tokens = self.full_step_tokens()
@@ -289,11 +301,16 @@ class Rank(titan.Adapter):
         loop.recover()
         if has_not_loaded and self.replica_checkpoints is not None:
             self._expect_late_load(self.replica_checkpoints, loop)
-        # The recovery may have included an outer step. The peers save after it if that is due, so do the same.
-        if context.saves_only or (loop.sync.window and (clock.committed or clock.interrupted)):
+        if context.saves_only:  # before any callback, which may be what has failed
             self.save_checkpoint()
-        self.callbacks.after("on_begin", loop.sync.outer_step)
+        self.callbacks.begin()
         self._restore_late_states(last_chance=False)
+        self.callbacks.follow(loop.sync.outer_step)
+        self._restore_late_states(last_chance=False)  # those that on_heal or on_outer_step has registered
+        # The recovery may have included an outer step. The peers save after its callbacks if that is due. An earlier
+        # save would lack that step's update of a moving average.
+        if not context.saves_only and loop.sync.window and (clock.committed or clock.interrupted):
+            self.save_checkpoint()
         # The seed depends on the step, which is unknown before healing. Such a replica uses its attempt instead,
         # negated so that it differs from the steps.
         seed_step = -context.attempt if loop.sync.needs_peer_state else self.step
@@ -406,7 +423,8 @@ class Rank(titan.Adapter):
         if self.replica_checkpoints is not None:
             self.replica_checkpoints.expect_save()
         if not clock.went_back:
-            self.callbacks.after("on_step", loop.sync.outer_step if loop else 0)
+            self.callbacks.call("on_step")
+            self.callbacks.follow(loop.sync.outer_step if loop else 0)
         self._restore_late_states(last_chance=True)
         if self.config.monarch.callbacks and not self.has_peers:  # no outer step would apply their request
             request = clock.submit()

@@ -7,7 +7,7 @@ Each entry gives its reason and the affected version. A test in ``tests/unit/ups
 """
 
 from monarch_titan.upstream.compiler import key_compile_caches_by, on_compilation, share_compile_caches
-from monarch_titan.upstream.configuration import edit_hydra_files, quiet_libraries
+from monarch_titan.upstream.configuration import content_of, edit_hydra_files, quiet_libraries
 from monarch_titan.upstream.dataloading import (
     after_worker_signal_handlers,
     as_unfinished,
@@ -30,6 +30,7 @@ from monarch_titan.upstream.distributed import (
     all_to_all_rows,
     changes_of,
     draw_whole_tensors,
+    flattened,
     flight_record,
     in_backward,
     nested,
@@ -111,12 +112,14 @@ __all__ = [
     "close_local_monarch",
     "connect_group",
     "connect_nccl",
+    "content_of",
     "copy_all",
     "dataset_states",
     "disable_nccl_monitor",
     "draw_whole_tensors",
     "edit_hydra_files",
     "ends_with_its_run",
+    "flattened",
     "flight_record",
     "float8_grouped_mm",
     "forget_thread_pools",

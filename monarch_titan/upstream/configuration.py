@@ -8,6 +8,8 @@ import logging
 from collections.abc import Callable, Generator
 from typing import Any
 
+from monarch_titan.errors import ConfigError, message_of
+
 
 def edit_hydra_files(edit: Callable[[Any, str], dict[str, Any]]) -> None:
     """Pass the content and name of each file through ``edit`` before the current Hydra instance merges it.
@@ -28,6 +30,21 @@ def edit_hydra_files(edit: Callable[[Any, str], dict[str, Any]]) -> None:
         return file
 
     loader._load_single_config = load_edited
+
+
+def content_of(config: Any) -> Any:
+    """Return the plain tree of a ``DictConfig``, with its references.
+
+    A part of a larger configuration may refer to the rest, so its references are resolved here.
+    """
+    from omegaconf import OmegaConf
+    from omegaconf.errors import OmegaConfBaseException
+
+    try:
+        config = config if OmegaConf.is_config(config) else OmegaConf.create(dict(config))
+        return OmegaConf.to_container(config, resolve=config._get_parent() is not None, enum_to_str=True)
+    except OmegaConfBaseException as error:
+        raise ConfigError(f"DictConfig: {message_of(error).rstrip('.')}.") from error
 
 
 @contextlib.contextmanager

@@ -183,6 +183,13 @@ def stored_at(file: str, offset: int, length: int) -> Any:
     return _StorageInfo(file, offset, length)
 
 
+def flattened(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the dotted entries that a checkpoint makes of a state, and the paths that ``nested`` needs."""
+    from torch.distributed.checkpoint._nested_dict import flatten_state_dict
+
+    return flatten_state_dict(state)
+
+
 def nested(flat: dict[str, Any], paths: dict[str, Any]) -> dict[str, Any]:
     """Return the state that a checkpoint's dotted entries came from, given the ``planner_data`` of its metadata."""
     from torch.distributed.checkpoint._nested_dict import unflatten_state_dict

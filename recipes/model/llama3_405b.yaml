@@ -9,10 +9,7 @@ torchtitan:
   flavor: 405B
 hf_assets_path: ./assets/hf/Llama-3.1-405B
 optimizer:
-  param_groups:
-    "0":
-      optimizer_kwargs:
-        lr: 8e-5
+  lr: 8e-5
 lr_scheduler:
   warmup_steps: 600
 training:

@@ -67,8 +67,8 @@ def test_trainer_of_the_manual_trains_and_torch_reads_its_model(
 
 
 def test_parts_of_the_manual_train_and_the_second_model_survives_its_replica(tmp_path: Path) -> None:
-    on_both = [_code("your_code.md", "python", heading) for heading in ("### A second model", "### Recovery")]
-    (tmp_path / "my_parts.py").write_text("\n".join([(PROGRAMS / "released_parts.py").read_text(), *on_both]))
+    released = [(PROGRAMS / f"released_{name}.py").read_text() for name in ("parts", "average")]
+    (tmp_path / "my_parts.py").write_text("\n".join([*released, _code("your_code.md", "python", "### Recovery")]))
     (tmp_path / "my.toml").write_text((PROGRAMS / "released_parts.toml").read_text())
     rows = ({"question": f"What is {number} and {number}?", "answer": f"{2 * number}."} for number in range(300))
     (tmp_path / "questions.jsonl").write_text("\n".join(map(json.dumps, rows)))

@@ -11,9 +11,9 @@ from safetensors.torch import load_file
 from monarch_titan import titan
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
-from monarch_titan.config.published import LR
 from monarch_titan.control.events import OuterStep, ReplicaFailed, RowsLeftOut, Step
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan.configuration.names import RATE as LR
 from tests.support import ROOT
 from tests.support.published import reference_logits, save_model, titan_logits, titan_model, turns
 from tests.support.runs.harness import PEER_WAITS, TrainingRun

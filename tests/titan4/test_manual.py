@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import sys
 
 import pytest
@@ -17,6 +18,7 @@ def write_examples(folder):
     section = (ROOT / "docs/reference/your_code.md").read_text(encoding="utf-8").partition("## Your own trainer")[2]
     for file, language in (("my_job.py", "python"), ("my.toml", "toml")):
         (folder / file).write_text("\n".join(re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)))
+    shutil.copy(ROOT / "tests/support/programs/released_average.py", folder)
     rows = ({"question": f"What is {number} and {number}?", "answer": f"{2 * number}."} for number in range(300))
     (folder / "questions.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
@@ -49,6 +51,7 @@ def test_own_trainer_and_parts(tmp_path):
         "loss.loss_fn.z=1.0",
         "optim.lr_scheduler.every=1",
         "model.local_compile_regions=[]",
+        "monarch.callbacks=[released_average.Average]",
     )
     with TrainingRun(tmp_path, *options, config=tmp_path / "my.toml") as run:
         assert run.finish() == 0, run.terminal()

@@ -37,21 +37,21 @@ def _versions_are_read_once(monkeypatch):
 
 
 @functools.cache
-def _published_recipe(name, choices, compose=recipes.compose):
-    return compose(name, dict(choices))
+def _published_recipe(name, choices, read=recipes.read):
+    return read(name, dict(choices))
 
 
 @pytest.fixture(autouse=True)
 def _recipes_are_composed_once(monkeypatch):
     """Hydra takes 0.2 s for each. ``test_recipes.py`` does without this, and so does a test with its own recipes."""
-    compose = recipes.compose
+    read = recipes.read
 
     def composed(name, choices=recipes.NO_CHOICES):
-        if recipes.search_path() != [recipes.PUBLISHED.resolve()]:
-            return compose(name, choices)
+        if recipes.search_path(name) != [recipes.PUBLISHED.resolve()]:
+            return read(name, choices)
         return copy.deepcopy(_published_recipe(name, tuple(choices.items())))
 
-    monkeypatch.setattr(recipes, "compose", composed)
+    monkeypatch.setattr(recipes, "read", composed)
 
 
 @pytest.fixture

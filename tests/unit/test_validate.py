@@ -80,7 +80,7 @@ def test_base_that_is_wrong_is_told_once(write):
         (
             OLD,
             "[optimizer]\nlr = -1\n",
-            "run.toml:5: optimizer.lr (optimizer.param_groups.0.optimizer_kwargs.lr now) must be valid for AdamW",
+            "run.toml:5: optimizer.lr must be valid for AdamW",
         ),
         (NEW, "[monarch]\nhosts_per_replica = 2\n", "run.toml:5: monarch.hosts_per_replica must be 1"),
     ],

@@ -46,6 +46,8 @@ class ResumePoint:
     """Replica -> its folder of the step, for each replica whose checkpoint is intact."""
     plain: Path | None = None
     """The folder of the step, if TorchTitan has saved it. Replicas get their folders when the start has checked it."""
+    tokens: int = 0
+    """The tokens that TorchTitan had trained by then, if it has saved the step."""
     start: str = ""
     """The id of the start that saved it; empty before format 4."""
     options: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import pickle
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +25,7 @@ from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.stored_options import degree
 from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
-from monarch_titan.titan.saving.reader_keys import RANK, readers_in, world_size_in
+from monarch_titan.titan.saving.reader_keys import RANK, named_part, readers_in, world_size_in
 from monarch_titan.titan.text.local_text import DATA_RANKS
 from monarch_titan.training.checkpoints.rank_layout import RankLayout
 from monarch_titan.training.checkpoints.save import COMMITTED, LOADER, TRAINED
@@ -142,7 +143,7 @@ def _readers(saved: SavedRun, point: ResumePoint) -> list[dict[str, Any]]:
 
     Raises KeyError if a state is unknown.
     """
-    loaders = loader_states(saved, point)
+    loaders = merged(loader_states(saved, point))
     ranks = loaders.pop("world_size", 1)
     by_rank = {
         int(key.removeprefix(RANK)): upstream.dataset_states(pickle.loads(each)) for key, each in loaders.items()
@@ -151,8 +152,18 @@ def _readers(saved: SavedRun, point: ResumePoint) -> list[dict[str, Any]]:
     return [by_rank[rank][worker] if rank in by_rank else {} for worker in range(workers) for rank in range(ranks)]
 
 
-def loader_states(saved: SavedRun, point: ResumePoint) -> dict[str, Any]:
-    """Return the merged states of the dataloaders of all shards that were read. Raises KeyError if one is unknown."""
+def merged(states: Iterable[dict[str, Any]]) -> dict[str, Any]:
+    """Unite the states of several ranks by their flat keys, as torch does when all of them save."""
+    values: dict[str, Any] = {}
+    paths: dict[str, Any] = {}
+    for own_values, own_paths in map(upstream.flattened, states):
+        values |= own_values
+        paths |= own_paths
+    return upstream.nested(values, paths)
+
+
+def loader_states(saved: SavedRun, point: ResumePoint) -> list[dict[str, Any]]:
+    """Return the state of each rank's dataloader in all shards that were read. Raises KeyError if one is unknown."""
     checkpoints = [point.step_dirs[replica] for replica in point.replicas]
     if not (counts := _values(saved, checkpoints[0], COMMITTED).get(COMMITTED)):  # the replica had no peers
         own = {key.removeprefix(LOADER): value for key, value in _values(saved, checkpoints[0], LOADER).items()}
@@ -166,22 +177,22 @@ def loader_states(saved: SavedRun, point: ResumePoint) -> dict[str, Any]:
         return _states_at(counts, saved, point, of_all=True)
 
 
-def _states_at(counts: list[int], saved: SavedRun, point: ResumePoint, *, of_all: bool) -> dict[str, Any]:
-    """Return the merged states of the dataloaders after each shard's count of batches. Raises KeyError."""
+def _states_at(counts: list[int], saved: SavedRun, point: ResumePoint, *, of_all: bool) -> list[dict[str, Any]]:
+    """Return the states of the dataloaders after each shard's count of batches. Raises KeyError."""
     positions = ledger(saved.folder.all_checkpoints(), point, saved.files.fetch, of_all=of_all).of(range(len(counts)))
-    merged = {}
+    states = []
     for shard, count in enumerate(counts):
         if count:
-            merged |= _whole_shard([positions[shard][rank][count] for rank in range(point.saved_ranks)], point)
-    return merged
+            states += _whole_shard([positions[shard][rank][count] for rank in range(point.saved_ranks)], point)
+    return states
 
 
-def _whole_shard(states: list[dict[str, Any]], point: ResumePoint) -> dict[str, Any]:
-    """Merge the states of a shard's dataloaders. Raises KeyError unless they have all of its readers."""
-    merged = {key: value for state in states for key, value in state.items()}
-    if len(readers_in(merged)) * point.saved_replicas < world_size_in(merged):
+def _whole_shard(states: list[dict[str, Any]], point: ResumePoint) -> list[dict[str, Any]]:
+    """Return the states of a shard's dataloaders. Raises KeyError unless they have all of its readers."""
+    shard = named_part(merged(states))
+    if len(readers_in(shard)) * point.saved_replicas < world_size_in(shard):
         raise KeyError(RANK)
-    return merged
+    return states
 
 
 def _values(saved: SavedRun, checkpoint: Path, prefix: str) -> dict[str, Any]:

@@ -183,5 +183,10 @@ class RunCheckpoints:
 def resumed_event(point: ResumePoint) -> Resumed:
     """Return the event for the checkpoint that a start resumes from."""
     return Resumed(
-        step=point.step, outer_step=point.outer_step, replicas=point.replicas, ignored=point.ignored, notes=point.notes
+        step=point.step,
+        outer_step=point.outer_step,
+        replicas=point.replicas,
+        ignored=point.ignored,
+        notes=point.notes,
+        tokens=point.tokens,
     )

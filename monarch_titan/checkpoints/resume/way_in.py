@@ -11,11 +11,12 @@ import contextlib
 import dataclasses
 import shutil
 import tempfile
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan
+from monarch_titan import titan, versions
 from monarch_titan.checkpoints.folder.choice import ResumePoint, move_aside, newest, steps_in
 from monarch_titan.checkpoints.folder.files import (
     BORROWED,
@@ -29,13 +30,16 @@ from monarch_titan.checkpoints.folder.files import (
     write_positions,
 )
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.saved.plain import TORCHFT_POSITIONS, is_of_torchft
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_folder, write_atomically
 from monarch_titan.titan import installed
+from monarch_titan.titan.checks.plain_checks import check_entries, check_version
+from monarch_titan.titan.configuration.names import STEP_BATCH
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.plain_step import StepEntries
-from monarch_titan.titan.saving.reader_keys import of_reader, readers_in, world_size_in
+from monarch_titan.titan.saving.reader_keys import named_part, of_reader, readers_in, world_size_in
 from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.checkpoints.rank_layout import RankLayout
 from monarch_titan.training.checkpoints.rank_values import DATALOADER
@@ -55,6 +59,8 @@ class CheckedStep:
     """The merged state of its dataloaders; empty if the data begins anew."""
     batches: int
     """The batches that each of its readers has drawn."""
+    tokens: int
+    """The tokens that all of them have trained."""
     notes: list[str]
 
 
@@ -77,17 +83,24 @@ def check_step(config: MonarchTrainer.Config, folder: Path) -> CheckedStep:
         raise ConfigError.must("dump_folder", rule, f"{str(folder)!r}, where {one_line(error)}: {remedy}") from error
     if problem:
         raise ConfigError.must("dump_folder", rule, f"{str(folder)!r}, where {problem}: {remedy}")
+    check_version(config, entries.keys())
     titan.check_plain(config, folder)
-    _require_same_readers(config, folder, loaders)
+    _require_same_readers(config, folder, named_part(loaders))
+    check_entries(config, folder, entries.keys())
+    readers = world_size_in(named_part(loaders))
     tokens *= options.cp  # a rank counts its part of each sequence
     batch_tokens = options.microbatch_tokens if options.is_language_model else 0
     notes = [f"TorchTitan has saved {folder}: it is never changed, and must stay until this run has a checkpoint"]
-    notes += _batch_notes(config, tokens * world_size_in(loaders) // entries.step)
+    notes += _batch_notes(config, tokens * readers // entries.step)
+    notes += _validation_notes(config)
+    if is_of_torchft(folder) and not options.loads_data_position:
+        notes.append(f"the data positions of TorchTitan's TorchFT trainer, in {TORCHFT_POSITIONS}, are not read")
     if config.monarch.data_shards > 1 and config.fault_tolerance.semi_sync_method != "none":
         method = 'fault_tolerance.semi_sync_method = "none"'
         notes.append(f"the replicas now train apart between outer steps; to keep the loss curve, set {method}")
     batches = max(1, tokens // batch_tokens if batch_tokens else entries.step)
-    return CheckedStep(entries=entries, loaders=loaders, batches=batches, notes=notes)
+    tokens *= readers or config.monarch.num_replicas * options.dp_ranks
+    return CheckedStep(entries=entries, loaders=loaders, batches=batches, tokens=tokens, notes=notes)
 
 
 def plain_notes(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
@@ -95,7 +108,7 @@ def plain_notes(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
     return check_step(config, point.plain).notes if point.step and point.plain is not None else []
 
 
-def _require_same_readers(config: MonarchTrainer.Config, folder: Path, loaders: dict[str, Any]) -> None:
+def _require_same_readers(config: MonarchTrainer.Config, folder: Path, loaders: Mapping[str, Any]) -> None:
     """Raise ConfigError unless each data-parallel rank finds its position. All load a state that names no rank."""
     options = installed.titan_options(config)
     shards = config.monarch.data_shards
@@ -104,6 +117,11 @@ def _require_same_readers(config: MonarchTrainer.Config, folder: Path, loaders: 
     exclude = option_name("checkpoint.exclude_from_loading")
     anew = f"read the data from its beginning with {exclude} = ['dataloader']"
     lacks_own_state = not loaders and options.loads_data_position and options.data.name == "local_text"
+    if is_of_torchft(folder) and 0 < found < before:
+        raise ConfigError(
+            f"{folder} must have the data position of each rank, but TorchTitan's TorchFT trainer keeps those in "
+            f"{TORCHFT_POSITIONS}, which this package cannot read: {anew}, or stay with that trainer."
+        )
     if lacks_own_state or 0 < found < before or (found and read_options(folder).get(DATA_LAYOUT)):
         remedy = f"resume the run that has saved it, or a branch of that, or {anew}"
         raise ConfigError(f"{folder} must have the whole data position of each rank, got only a part: {remedy}.")
@@ -124,13 +142,27 @@ def _batch_notes(config: MonarchTrainer.Config, before: int) -> list[str]:
         return []
     replicas = config.monarch.num_replicas
     now = replicas * options.step_batch * options.seq_len
-    option = option_name("training.global_batch_size")
+    option, unit = "training.global_batch_size", options.seq_len
+    if versions.torchtitan() > 3 and option not in config.torchtitan.origins.sources:
+        option, unit = STEP_BATCH, 1
     if before == now:
         return []
     if not before:
         return [f"a step has {now:,} tokens in all replicas, because {option} is that of one: compare that with before"]
     change = f"a step had {before:,} tokens on average, and now has {now:,}"
-    return [f"{change}: {option} is that of one replica, which needs {before // replicas:,} tokens to keep the number"]
+    return [f"{change}: to keep the number, set {option} = {before // replicas // unit}, which is for one replica"]
+
+
+def _validation_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if a validation covers less data than under torchrun."""
+    options = installed.titan_options(config)
+    is_divided = config.monarch.shard_validation or config.monarch.num_replicas == 1
+    if is_divided or not options.validates or options.validation_steps < 0:
+        return []
+    return [
+        "all replicas validate on the same batches, fewer than before, so the validation loss may jump: to keep it, "
+        "set monarch.shard_validation = true"
+    ]
 
 
 def borrow(config: MonarchTrainer.Config, run: RunFolder, point: ResumePoint) -> ResumePoint:
@@ -160,6 +192,7 @@ def borrow(config: MonarchTrainer.Config, run: RunFolder, point: ResumePoint) ->
         step_dirs=step_dirs,
         saved_replicas=config.monarch.data_shards,
         saved_ranks=config.monarch.ranks_per_replica,
+        tokens=step.tokens,
         notes=[*point.notes, *step.notes],
     )
 

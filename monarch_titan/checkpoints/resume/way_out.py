@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import versions
+from monarch_titan import upstream, versions
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
-from monarch_titan.checkpoints.resume.data_layout import loader_states
-from monarch_titan.checkpoints.saved.plain import note_handed_over
+from monarch_titan.checkpoints.resume.data_layout import loader_states, merged
+from monarch_titan.checkpoints.saved.plain import TORCHFT_POSITIONS, is_of_torchft, note_handed_over
 from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.files import link_or_copy, sync_paths
@@ -23,8 +23,8 @@ from monarch_titan.titan.configuration.changed_defaults import ROUTING, TOKENIZA
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.checkpoint_reader import written_by
 from monarch_titan.titan.saving.plain_step import StepEntries
-from monarch_titan.titan.saving.reader_keys import readers_in, world_size_in
-from monarch_titan.training.checkpoints.rank_values import DATALOADER
+from monarch_titan.titan.saving.reader_keys import RANK, named_part, readers_in, world_size_in
+from monarch_titan.training.checkpoints.rank_values import DATALOADER, hash_of
 from monarch_titan.training.checkpoints.save import LOADER, is_of_torchtitan
 
 
@@ -34,9 +34,10 @@ def hand_over(saved: SavedRun, point: ResumePoint, checkpoint: Path, target: Pat
     point = dataclasses.replace(point, replicas=[*first, *(each for each in point.replicas if each not in first)])
     try:
         # After resharding, positions count from those of the earlier readers, which only our data manifest has.
-        loaders = {} if point.data_layout else loader_states(saved, point)
+        states = [] if point.data_layout else loader_states(saved, point)
     except KeyError:
-        loaders = {}
+        states = []
+    loaders = merged(states)
 
     def keeps(key: str) -> bool:
         return is_of_torchtitan(key) and not key.startswith(LOADER)
@@ -61,24 +62,40 @@ def hand_over(saved: SavedRun, point: ResumePoint, checkpoint: Path, target: Pat
             note_handed_over(saved.folder, point.step)
     except OSError as error:
         raise ConfigError(f"{checkpoint} cannot be exported to {target}: {error.strerror or error}.") from error
-    notes = [*_data_notes(point, loaders), *_model_notes(point, entries.keys())]
+    notes = [*_data_notes(point, states, target), *_model_notes(point, entries.keys())]
     if later := [step for step in steps_in(target.parent) if step > point.step]:
         load_step = f"{option_name('checkpoint.load_step')} = {point.step}"
         notes.append(f"TorchTitan would resume from its own step-{max(later)}, unless you set {load_step}")
     return notes
 
 
-def _data_notes(point: ResumePoint, loaders: dict[str, Any]) -> Iterator[str]:
+def _data_notes(point: ResumePoint, states: list[dict[str, Any]], target: Path) -> Iterator[str]:
     anew = f"set {option_name('checkpoint.exclude_from_loading')} = ['dataloader'], and the data begins anew"
+    loaders = named_part(merged(states))
     readers = world_size_in(loaders)
+    if is_of_torchft(target):
+        yield (
+            f"TorchTitan's TorchFT trainer ignores this step's data positions and loads its older ones from "
+            f"{TORCHFT_POSITIONS}, so it would repeat the data that the replicas have trained"
+        )
     if point.options.get("dataloader.dataset") == "local_text":
         yield f"TorchTitan alone cannot read local_text: with another dataset, {anew}"
     elif not loaders or len(readers_in(loaders)) < readers:
         yield f"the checkpoint lacks the position of a data shard: {anew}"
-    elif readers:
+    elif readers and not is_of_torchft(target):
         yield f"the data continues with {readers} data-parallel rank{'s' if readers > 1 else ''}; with others, {anew}"
-    elif point.saved_replicas > 1:
-        yield "the dataloader's state names no rank, so all ranks continue at the position of one of them"
+    if key := _disputed_key(states):
+        yield f"the dataloader's {key} differs between ranks but names none, so all continue with that of one of them"
+
+
+def _disputed_key(states: list[dict[str, Any]]) -> str:
+    """Return a flat key for which the ranks' states have different values, or an empty string."""
+    hashes: dict[str, bytes] = {}
+    for state in states:
+        for key, value in upstream.flattened(state)[0].items():
+            if RANK not in key and hashes.setdefault(key, hash_of(value)) != hash_of(value):
+                return key
+    return ""
 
 
 def _model_notes(point: ResumePoint, keys: list[str]) -> Iterator[str]:

@@ -19,6 +19,9 @@ from monarch_titan.titan import installed
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
+TORCHFT_POSITIONS = "ft-replicat-*"
+"""The folders in which TorchTitan's TorchFT trainer keeps the data position of each replica."""
+
 
 def or_plain(config: MonarchTrainer.Config, saved: SavedRun, own: ResumePoint, wanted: int | None) -> ResumePoint:
     """Return the run's ``own`` checkpoint or else, as torchrun would choose it, TorchTitan's.
@@ -41,6 +44,11 @@ def or_plain(config: MonarchTrainer.Config, saved: SavedRun, own: ResumePoint, w
         return ResumePoint(step=step_of(folder), plain=folder, ignored=own.ignored)
     initial = own if own.step else _whole_initial_state(config, own)
     return initial if wanted in (None, initial.step) else own
+
+
+def is_of_torchft(step: Path) -> bool:
+    """Return whether TorchTitan's TorchFT trainer keeps its replicas' data positions beside a step."""
+    return any(step.parent.glob(TORCHFT_POSITIONS))
 
 
 def note_handed_over(run: RunFolder, step: int) -> None:

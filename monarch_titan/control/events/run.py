@@ -82,6 +82,8 @@ class Resumed(Event):
     """Newer checkpoints that were skipped, with the reason, one line each."""
     notes: list[str] = field(default_factory=list)
     """Effects of options changed since the checkpoint was written, one line each."""
+    tokens: int = 0
+    """The tokens that TorchTitan had trained, if it has saved the checkpoint without this package; else 0."""
 
 
 @event_kind

@@ -230,12 +230,15 @@ def schedule_notes(options: TitanOptions) -> list[str]:
     ]
 
 
+def uses_varlen(options: TitanOptions) -> bool:
+    """Return whether a block of the model has TorchTitan's attention for sequences of variable length."""
+    kernels = filter(None, (lookup(layer, "attention.inner_attention") for layer in blocks_of(options.model)))
+    return any("Varlen" in class_name(kernel) for kernel in kernels)
+
+
 def attention_notes(options: TitanOptions) -> list[str]:
     """Return a note if gpt-oss would train on GPUs with a kernel that lacks the gradient of its log-sum-exp."""
-    if not options.may_use_gpus or class_name(options.model) != "GptOssModel":
-        return []
-    kernels = filter(None, (lookup(layer, "attention.inner_attention") for layer in blocks_of(options.model)))
-    if not any("Varlen" in class_name(kernel) for kernel in kernels):
+    if not (options.may_use_gpus and class_name(options.model) == "GptOssModel" and uses_varlen(options)):
         return []
     return [
         "gpt-oss with varlen attention needs FlashAttention 4: otherwise torch 2.13 computes a wrong gradient, and "

@@ -15,7 +15,16 @@ STEP_BATCH = "training.num_tokens_per_train_step"
 OPTIMIZERS = "optim.optimizer.optimizers"
 REGIONS = "model.local_compile_regions"
 
+RATE = "optimizer.lr"
+
+SHORT_NAMES = {
+    f"optimizer.{name}": f"optimizer.param_groups.0.optimizer_kwargs.{name}"
+    for name in ("lr", "betas", "eps", "weight_decay")
+}
+"""This package's names for the arguments of a job's only optimizer, with those of 0.3."""
+
 RENAMED = {
+    **{short: f"{OPTIMIZERS}.0.{short.removeprefix('optimizer.')}" for short in SHORT_NAMES},
     "training.seq_len": CONTEXT,
     "training.max_norm": "optim.max_norm",
     "training.gc_freq": "garbage_collector.gc_freq",

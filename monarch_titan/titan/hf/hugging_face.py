@@ -135,6 +135,9 @@ def save_tokenizer(
         del settings["tokenizer_class"]  # in transformers 5 it drops further rules, such as SmolLM2's for digits
     # The default class depends on the model family, and Qwen's splits text by different rules.
     defaults: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast"}
+    if (settings.get("tokenizer_class") or defaults["tokenizer_class"]) == "PreTrainedTokenizerFast":
+        # In transformers 4, this class also returns token_type_ids, which generate refuses.
+        defaults["model_input_names"] = ["input_ids", "attention_mask"]
     defaults |= {kind: library.id_to_token(number) for kind, number in names.items() if number is not None}
     if not settings:
         defaults |= {"pad_token": defaults.get("eos_token"), "model_max_length": positions}

@@ -28,6 +28,15 @@ def world_size_in(state: Mapping[str, Any]) -> int:
     return int(state.get("world_size") or state.get("dp_world_size") or len(readers_in(state)))
 
 
+def named_part(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the state itself or, if a user's dataloader wraps TorchTitan's, the state of the first of those."""
+    if not readers_in(state):
+        for part in (named_part(each) for each in state.values() if isinstance(each, Mapping)):
+            if readers_in(part) and part.keys() & {"world_size", "dp_world_size"}:
+                return part
+    return state
+
+
 def of_reader(state: Mapping[str, Any], reader: int) -> dict[str, Any]:
     """Return the state of one dataloader, given the merged state of all."""
     return {key: value for key, value in state.items() if readers_in({key: value}) <= {reader}}

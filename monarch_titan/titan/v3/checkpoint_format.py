@@ -26,6 +26,10 @@ class CheckpointFormat:
         return self._config.checkpoint
 
     @property
+    def optimizing(self) -> list[Any]:
+        return [self._config.optimizer, self._config.lr_scheduler]
+
+    @property
     def model(self) -> Any:
         return self._config.model_spec.model
 

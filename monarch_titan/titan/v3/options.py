@@ -17,7 +17,8 @@ from monarch_titan.options.given import OptionStatus, SourcedValue, lookup
 from monarch_titan.options.overlay import apply, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.released import STALE_OVERRIDES
-from monarch_titan.titan.configuration.names import refuse_names_of_0_4
+from monarch_titan.titan.configuration import one_optimizer
+from monarch_titan.titan.configuration.names import SHORT_NAMES, refuse_names_of_0_4
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER, LOCAL_TEXT, has_replicas
 from monarch_titan.titan.v3.base_config import base_config
 from monarch_titan.titan.v3.quantization import check_converters
@@ -44,7 +45,8 @@ def apply_options(config: Any, given: SourcedValue) -> Any:
     select_components(config, content)
     if (tables := given.value["torchtitan"].value.get("converters")) is not None:
         check_converters(tables)
-    config = apply(config, _with_model_only(_without_mode(given)))
+    config = apply(config, _with_model_only(_without_mode(one_optimizer.with_long_names(given, config))))
+    one_optimizer.require_one(given, config, len(getattr(config.optimizer, "param_groups", ())))
     config.override.imports = [entry for entry in config.override.imports if not str(entry).startswith(STALE_OVERRIDES)]
     _ignore_unusable_dispatcher(config)
     return config
@@ -62,8 +64,9 @@ def _ignore_unusable_dispatcher(config: Any) -> None:
 
 
 def renamed_rows(base: Any, given: SourcedValue, rows: list[OptionStatus]) -> list[OptionStatus]:
-    """Return the status of each key under this version's names, which ``rows`` has already."""
-    return rows
+    """Return the status of each key under this version's names. ``rows`` has them, except for the short names."""
+    long = {short: SHORT_NAMES[short] for short in one_optimizer.short_names_in(given, base)}
+    return [dataclasses.replace(row, new=long.get(row.new, row.new)) for row in rows]
 
 
 @functools.cache
@@ -75,7 +78,7 @@ def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozense
     kinds = [mode for mode in checkpointing_modes().values() if dataclasses.is_dataclass(mode)]
     mode_paths = [f"activation_checkpoint.{path}" for mode in kinds for path in ["mode", *paths(mode())]]
     own = {name: section() for name, section in SECTIONS.items()} | {"dataloader": LocalTextDataLoader.Config()}
-    return frozenset([*paths(config), *mode_paths, *paths(own)])
+    return frozenset([*paths(config), *mode_paths, *paths(own), *SHORT_NAMES])
 
 
 def extra_keys(config: Any) -> dict[str, dict[str, str]]:

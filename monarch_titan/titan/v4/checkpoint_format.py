@@ -34,6 +34,11 @@ class CheckpointFormat:
         return self._config.checkpointer or CheckpointManager.Config(initial_load_model_only=False)
 
     @property
+    def optimizing(self) -> list[Any]:
+        optim = self._config.optim
+        return [optim, optim.optimizer, *optim.optimizer.optimizers, optim.lr_scheduler]
+
+    @property
     def has_adapter(self) -> bool:
         return compat.owner(type(self.model)).state_dict_adapter_cls is not None
 

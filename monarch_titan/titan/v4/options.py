@@ -31,7 +31,7 @@ from monarch_titan.options.overlay import apply, changed_fields, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.options.settings import Settings
 from monarch_titan.released import STALE_OVERRIDES
-from monarch_titan.titan.configuration import names
+from monarch_titan.titan.configuration import names, one_optimizer
 from monarch_titan.titan.configuration.names import ASYNC_TP, BALANCED, CONTEXT, MICROBATCH, OPTIMIZERS, REGIONS
 from monarch_titan.titan.user_code.tree import deep_copy
 from monarch_titan.titan.v4 import components, datasets, models
@@ -62,6 +62,7 @@ def apply_options(base: Any, given: SourcedValue) -> Any:
     config.parallelism = parallelism
     with _suggesting_all_names(given):
         _apply_sections(config, settings, given)
+    one_optimizer.require_one(given, base, len(config.optim.optimizer.optimizers))
     with located(places, given.source):
         _transform(config, switches, capacity)
     return config

@@ -20,7 +20,7 @@ import contextlib
 import functools
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -42,6 +42,7 @@ from monarch_titan.checkpoints.folder.files import (
 from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable
 from monarch_titan.checkpoints.folder.retention import keep_before_spikes, newest_until, retire
 from monarch_titan.control.events import CodeWarning, ExportRefused, WriteFailed
+from monarch_titan.options.given import is_within
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
@@ -109,6 +110,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
     """The step that was saved as the last one."""
     __started = 0
     """The step of the newest save in the background, which may not be complete."""
+    __may_be_missing = frozenset[str]()
     __loads_positions = False
     """Whether the data resumes at the positions of a checkpoint."""
 
@@ -186,12 +188,17 @@ class ReplicaCheckpoints(titan.Checkpointer):
             return
         folder = step_folder(Path(self.folder), step)
         reader = installed.checkpoint_reader(folder, self.__saved.model_parts)
-        keys = reader.read_metadata().state_dict_metadata
-        stored = [name for name in names if any(f"{key}.".startswith(f"{name}.") for key in keys)]
-        self.__load_by_rank(stored, folder, reader)
+        self.allow_missing(names)
+        self.__load_by_rank(names, folder, reader)
+
+    def allow_missing(self, names: Iterable[str]) -> None:
+        """Let entries of ``states`` keep their values if the checkpoint lacks them, as when a callback is new."""
+        self.__may_be_missing = self.__may_be_missing.union(names)
 
     def __load_by_rank(self, names: list[str], folder: Path, reader: dcp.StorageReader) -> None:
-        state = {name: self.states[name] for name in names if name not in self.exclude_from_loading}
+        keys = reader.read_metadata().state_dict_metadata
+        missing = [name for name in self.__may_be_missing if not any(is_within(key, name) for key in keys)]
+        state = {name: self.states[name] for name in names if name not in (*self.exclude_from_loading, *missing)}
         with torch.no_grad():  # each rank alone, because only some may have such an entry
             load_alone(state, reader, self.__planner(folder))
         self.states.update(state)

@@ -106,6 +106,7 @@ class Steps:
         rank = self._rank
         if self._is_released:
             rank.checks.refuse("train", code_checks.ONE_LOOP)
+        rank.set_up_callbacks()
         result = None
         self._has_finished = False
         self._step_follows = None

@@ -10,14 +10,15 @@ from monarch_titan.checkpoints.folder.files import is_borrowed
 from monarch_titan.checkpoints.resume.way_in import check_step
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
-from monarch_titan.control.events import Restarted, Resumed
+from monarch_titan.control.events import Event, Restarted, Resumed
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.saving.plain_step import StepEntries
 from tests.support.buckets import steps_in
 from tests.support.checkpoints import flip
+from tests.support.made_events import fold
 from tests.support.threads.actions import kill, kill_for
-from tests.support.threads.model import batch
+from tests.support.threads.model import NumberedBatches, batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
 
@@ -80,7 +81,10 @@ def test_start_says_that_diloco_and_another_batch_change_the_curve(plain, monkey
         return " ".join(check_step(load(CONFIG, *SAVING, *options), plain).notes)
 
     monkeypatch.setattr(TitanOptions, "is_language_model", True)
-    assert "a step had 16 tokens on average, and now has 48" in told("training.global_batch_size=3")
+    advice = "a step had 16 tokens on average, and now has 48: to keep the number, set training.global_batch_size = 1,"
+    assert advice in told("training.global_batch_size=3")
+    assert "set monarch.shard_validation" in told("validator.enable=true", "validator.steps=2")
+    assert "validation" not in told("validator.enable=true", "validator.steps=2", "monarch.shard_validation=true")
     assert "a step has 16 tokens in all replicas" in told(ANEW)
     assert 'semi_sync_method = "none"' in told() and "tokens" not in told() and "loss" not in told(SYNCHRONOUS)
 
@@ -129,6 +133,44 @@ def test_validate_knows_the_step_and_writes_nothing(run, plain, capsys):
     assert main(validate) == 0 and "TorchTitan has saved" in capsys.readouterr().out
     assert main([*validate, "monarch.num_replicas=3"]) == 2 and "got 3 x 1" in capsys.readouterr().err
     assert contents(run.folder) == before
+
+
+def test_count_of_tokens_continues(run, plain):
+    run.train(*SAVING, SYNCHRONOUS)
+    assert fold(*run.events(Event)).all_committed_tokens == 8 * 2 * 8
+
+
+@pytest.mark.parametrize(
+    ("part", "options", "missing"),
+    [
+        ("optimizer", (), "the optimizer's exp_avg"),
+        ("lr_scheduler", (), "a learning-rate schedule"),
+        ("nothing", ("optimizer.param_groups.0.optimizer_kwargs.amsgrad=true",), "the optimizer's max_exp_avg_sq"),
+    ],
+)
+def test_step_that_lacks_what_the_job_loads_is_refused_with_the_option_that_then_works(
+    run, plain, part, options, missing
+):
+    (newest := plain.with_name("step-5")).mkdir()
+    StepEntries(plain).describe(newest, lambda key: not key.startswith(part), {}, place=str)
+    with pytest.raises(ConfigError, match=f"step-5 must have {missing}, which this job loads") as error:
+        check_step(load(CONFIG, *SAVING, *options), newest)
+    remedy = str(error.value).rpartition("or set ")[2].replace(" ", "").removesuffix(".")
+    check_step(load(CONFIG, *SAVING, *options, remedy), newest)
+
+
+def test_both_ways_say_that_a_job_of_torchft_loses_its_positions(run, plain, capsys):
+    (plain.parent / "ft-replicat-1").mkdir()
+    (newest := plain.with_name("step-5")).mkdir()
+    StepEntries(plain).describe(newest, lambda key: "dp_rank_1" not in key, {}, place=str)
+    with pytest.raises(ConfigError, match=r"TorchFT trainer keeps those in ft-replicat-\*.*exclude_from_loading"):
+        run.train(*SAVING)
+    shutil.rmtree(newest)
+    run.train(*SAVING, ANEW)
+    assert "TorchFT" in notes(run)
+    assert export(run) == 0
+    said = capsys.readouterr().err
+    assert "TorchFT trainer ignores this step's data positions" in said and "the data continues" not in said
 
 
 def only_weights(step, target):
@@ -240,6 +282,29 @@ def test_export_has_each_shards_own_position_and_nothing_of_ours(run, capsys):
     names = {key.partition(".")[0] for key in pickle.loads((step / ".metadata").read_bytes()).state_dict_metadata}
     assert names == {"embedding", "head", "gain", "usage", "optimizer", "lr_scheduler", "dataloader", "train_state"}
     assert (step / "linked__0_share0.distcp").samefile(run.checkpoint(8) / "__0_share0.distcp")
+
+
+def test_dataloader_that_wraps_torchtitans_leaves_and_returns_with_all_positions(run, monkeypatch, capsys):
+    save, restore = NumberedBatches.state_dict, NumberedBatches.load_state_dict
+    monkeypatch.setattr(NumberedBatches, "state_dict", lambda loader: {"web": save(loader), "mix": 1})
+    monkeypatch.setattr(NumberedBatches, "load_state_dict", lambda loader, state: restore(loader, state["web"]))
+    run.train(*SAVING, SYNCHRONOUS, "training.steps=4")
+    assert export(run) == 0
+    said = capsys.readouterr().err
+    assert "the data continues with 2 data-parallel ranks" in said and "differs" not in said
+    state = StepEntries(run.folder / "checkpoint/step-4").state("dataloader")
+    assert state == {"web": {"dp_rank_0": 4, "dp_rank_1": 4, "world_size": 2}, "mix": 1}
+    keep_only_plain_steps(run)
+    with pytest.raises(ConfigError, match="must be 2, as when TorchTitan saved"):
+        run.train(*SAVING, "monarch.num_replicas=3")
+    run.train(*SAVING, SYNCHRONOUS)
+    run.assert_weights(Reference().synchronous_steps(8))
+
+
+def test_export_names_a_position_that_differs_between_ranks_under_one_key(run, capsys):
+    run.before(step=3, replica=1, do=kill_for(2))
+    run.train(CHECKPOINTS, SYNCHRONOUS)
+    assert export(run) == 0 and "the dataloader's next differs between ranks" in capsys.readouterr().err
 
 
 def test_torchtitan_can_save_an_exported_step_again_without_changing_ours(run):

@@ -106,7 +106,8 @@ def test_host_that_misreads_an_intact_file_rules_nothing_out(run, monkeypatch):
     verify = verification.verify
     monkeypatch.setattr(verification, "verify", misread)
     run.train(ALONE, *SAVING)
-    assert run.events(ReplicaFailed, "cause") == [f"FileDamaged: {OWN} has changed"]
+    (cause,) = run.events(ReplicaFailed, "cause")
+    assert cause.startswith(f"FileDamaged: {OWN} has changed")
     assert run.events(Restarted, "step") == [8]
 
 

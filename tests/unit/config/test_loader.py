@@ -248,7 +248,6 @@ def test_sections_are_validated_when_all_is_applied(write, order):
         ("traning.steps=1", "unknown option traning; did you mean training?"),
         ("steps=1", "unknown option steps; did you mean training.steps?"),
         ("monarch.respawns=1", "unknown option monarch.respawns; did you mean monarch.recovery.respawns?"),
-        ("optimizer.lr=1", "unknown option optimizer.lr; did you mean optimizer.param_groups.0.optimizer_kwargs.lr?"),
         ("loss.loss_fn.x=1", "unknown option loss.loss_fn.x; there are: global_vocab_size."),
         ("tokenizer.x=1", "unknown option tokenizer.x; there are: none."),
         ("training._x=1", "unknown option training._x; there are: local_batch_size,"),
@@ -300,7 +299,7 @@ def test_sections_are_validated_when_all_is_applied(write, order):
         ("training.steps", "'training.steps' is not of the form key=value, as in training.steps=100."),
         ("=1", "'=1' is not of the form key=value"),
         ("a..b=1", "'a..b=1' is not of the form key=value"),
-        ("+training.steps=1", "'+training.steps=1' is not of the form key=value"),
+        ("+++training.steps=1", "'+++training.steps=1' is not of the form key=value"),
         ("~training.steps", "'~training.steps' is not of the form key=value"),
         (
             "training.steps=1,2",

@@ -10,12 +10,13 @@ from monarch_titan import titan, upstream
 from monarch_titan.cli import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
-from monarch_titan.config.published import COPIES, LR, REMAT
+from monarch_titan.config.published import COPIES, REMAT
 from monarch_titan.config.writer import to_toml
 from monarch_titan.estimate import job, throughput
 from monarch_titan.launch import local
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
+from monarch_titan.titan.configuration.names import RATE as LR
 from tests.support.checkpoints import seal
 from tests.support.published import edit_config, save_model
 

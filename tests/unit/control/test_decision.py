@@ -297,8 +297,12 @@ def test_returns_to_a_checkpoint(failure, situation, returns):
 
 @pytest.mark.parametrize(
     ("situation", "returns"),
-    [({"minutes": 5}, 12), ({"minutes": 50}, 4), ({"policy": RecoveryPolicy(max_failures=2, respawns=2)}, 2)],
-    ids=["the hour", "four returns", "the user's limit"],
+    [
+        pytest.param({"minutes": 5}, 12, id="the hour"),
+        pytest.param({"minutes": 50}, 4, id="four returns"),
+        pytest.param({"minutes": 0.5, "age": 20}, 10, id="five minutes in a young run"),
+        pytest.param({"policy": RecoveryPolicy(max_failures=2, respawns=2)}, 2, id="the user's limit"),
+    ],
 )
 def test_failures_without_a_fixed_step_end_the_run_after_some_returns(situation, returns):
     failures = [at(600 + number, "a", trained=100, returns=number) for number in range(20)]
@@ -310,3 +314,23 @@ def test_decision_changes_no_argument():
     before = repr(failures)
     decide(failures[1], failures[:1], Situation(policy=POLICY, advice=Action.RESPAWN, failures=2))
     assert repr(failures) == before
+
+
+# A package that is missing
+
+
+def test_import_that_fails_in_a_new_job_blames_no_host():
+    results = decisions(*16 * [at(None, "a", kind=Kind.IMPORT, had_worked=False)], age=0, has_trained=False)
+    assert [each.action for each in results] == [*15 * [Action.RESPAWN], Action.GIVE_UP]
+    assert not any(each.suspects for each in results)
+
+
+@pytest.mark.parametrize("situation", [RESUMED, PEERS_TRAIN])
+def test_import_that_has_worked_elsewhere_moves_the_replica(situation):
+    results = decisions(*4 * [at(None, "a", kind=Kind.IMPORT, had_worked=False)], **situation)
+    assert (results[-1].action, results[-1].suspects) == (Action.REALLOCATE, {"a"})
+
+
+def test_import_that_fails_on_the_next_host_too_moves_no_further():
+    failures = [at(None, host, kind=Kind.IMPORT, had_worked=False) for host in 4 * "a" + 8 * "b"]
+    assert [each.suspects for each in decisions(*failures, **RESUMED) if each.suspects] == [{"a"}]

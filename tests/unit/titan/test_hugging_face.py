@@ -146,6 +146,8 @@ def test_generation_stops_at_the_token_that_ends_documents(tmp_path, assets, mak
     config, generation, tokenizer = exported(tmp_path, assets(template, **files), make)
     for known in (config, generation, tokenizer):
         assert (known.bos_token_id, known.eos_token_id) == (BEGIN, END)
+    # transformers 4 would add token_type_ids, which generate refuses.
+    assert tokenizer.init_kwargs["model_input_names"] == ["input_ids", "attention_mask"]
     trained = HuggingFaceTokenizer(tokenizer_path=str(tmp_path / "assets"))
     text = "It 's  3.14 , isn't it ?\n"
     assert tokenizer(text)["input_ids"] == trained.encode(text, add_bos=True, add_eos=False)

@@ -47,7 +47,7 @@ def test_the_numbers_kept_for_0_4_are_those_of_0_3(module, name):
     [
         ("training.max_context_length=64", "use training.seq_len"),
         ("checkpointer.interval=5", "use checkpoint,"),
-        ("optim.optimizer.optimizers.0.lr=0.1", "use optimizer.param_groups"),
+        ("optim.optimizer.optimizers.0.lr=0.1", "use optimizer.lr"),
         ("model.local_compile_regions=[]", "use compile.enable"),
         ("torchtitan.module=torchtitan_recipes.models.llama3", "name a model of 0.3"),
     ],

@@ -156,7 +156,9 @@ def test_what_is_no_exception_to_its_library_is_told_all_the_same():
     assert cause_of(damaged).text == "FileNotFoundError: no __0_0.distcp"
 
     runner = RankRunner(0, None, print, dict)
-    assert runner.train(lambda: sys.exit("no such data")).text == "SystemExit: no such data"
+    assert runner.train(lambda: sys.exit("no such data")).text.startswith(
+        "SystemExit: no such data (test_assignment.py:"
+    )
 
 
 def test_rank_that_still_loads_its_libraries_remembers_the_end_of_a_peer():

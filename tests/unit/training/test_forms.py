@@ -77,7 +77,8 @@ def train(folder, form, names, *, for_monarch):
         "weights": [digest(run.replicas[each].model.parameters()) for each in run.events(ReplicaFinished, "replica")],
         "calls": sorted(calls),
         "outer steps": sorted(run.events(OuterStep, "replica", "step", "weight", committed=True)),
-        "warnings": sorted(run.events(CodeWarning, "reason")),
+        "warnings": sorted(each for each in run.events(CodeWarning, "reason") if "not one number" not in each),
+        "texts": sorted(each for each in run.events(CodeWarning, "reason") if "not one number" in each),
     }
 
 

@@ -37,6 +37,12 @@ def test_replica_with_an_empty_share_is_not_awaited(run, monkeypatch, steps):
     assert "skipped" not in summary.validation
 
 
+def test_synchronous_replicas_divide_a_validation_at_any_step(run, monkeypatch):
+    data = read_in_validation(monkeypatch, one_batch)
+    run.train(SYNCHRONOUS, *VALIDATES, data, "validator.freq=3", "monarch.shard_validation=true")
+    assert sorted(run.events(Validation, "replica", "loss_tokens", step=3)) == [(0, 8), (1, 6)]
+
+
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_data_that_fails_gives_no_loss_and_training_continues(run, monkeypatch, is_sharded):
     def failing(shard):

@@ -4,6 +4,7 @@ import re
 
 import hydra
 from hydra.experimental.callback import Callback
+from omegaconf import OmegaConf
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
 
 from monarch_titan import upstream
@@ -23,6 +24,13 @@ def test_hydra_merges_files_before_any_public_hook_sees_them(tmp_path):
         assert hydra.compose("main") == {"size": {"old": 1, "new": 2, "other": 3}}
         upstream.edit_hydra_files(renamed)
         assert hydra.compose("main") == {"size": {"new": 2, "other": 3}}
+
+
+def test_omegaconf_does_not_tell_whether_a_configuration_is_part_of_another():
+    config = OmegaConf.create({"a": 1, "part": {"b": "${a}"}})
+    assert upstream.content_of(config) == {"a": 1, "part": {"b": "${a}"}}
+    assert upstream.content_of(config.part) == {"b": 1}
+    assert not [name for name in dir(OmegaConf) if re.search("parent|root", name)]
 
 
 def test_torchtitan_warns_about_its_own_default(caplog):

@@ -213,7 +213,8 @@ def test_changes_of_a_gradient_are_counted_but_not_under_a_public_name_or_throug
 def test_entries_of_a_checkpoint_get_their_nesting_back(tmp_path):
     metadata = dcp.save({"a": {"b.c": 1, "d": [{"e": 2}]}}, checkpoint_id=tmp_path, no_dist=True)
     assert upstream.nested({"a.b.c": 3, "a.d.0.e": 4}, metadata.planner_data) == {"a": {"b.c": 3, "d": [{"e": 4}]}}
-    assert not hasattr(dcp, "unflatten_state_dict")
+    assert upstream.flattened({"a": {"b.c": 3, "d": [{"e": 4}]}}) == ({"a.b.c": 3, "a.d.0.e": 4}, metadata.planner_data)
+    assert not hasattr(dcp, "unflatten_state_dict") and not hasattr(dcp, "flatten_state_dict")
 
 
 def test_lists_of_tensors_have_no_public_operators():

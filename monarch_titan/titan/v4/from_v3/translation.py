@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from monarch_titan.errors import ConfigError, UnknownOption, closest
-from monarch_titan.options.given import NO_EFFECT, SourcedValue, is_within, leaves
+from monarch_titan.options.given import NO_EFFECT, SourcedValue, is_within, leaves, lookup
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.options.settings import Settings, with_value
 from monarch_titan.titan.checks.common_rules import NO_GRAPHS
@@ -73,8 +73,8 @@ def _keys(given: SourcedValue) -> Iterator[tuple[str, SourcedValue]]:
 def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None:
     value = item.plain()
     path = names.name_in_0_4(key)
-    if key == "dataloader.infinite" and hasattr(base.dataloader, "infinite"):
-        path = key  # a user's loader
+    if key in ("dataloader.infinite", *names.SHORT_NAMES) and lookup(base, key, ...) is not ...:
+        path = key  # a field of a user's class
     if value is None and path in ("checkpointer", "validator"):
         path = f"{path}.enable"
         item = with_value(item, False)
@@ -121,8 +121,6 @@ def _refuse_unknown(base: Any, key: str, item: SourcedValue) -> None:
         else []
     )
     near = closest(name, old + fields)
-    if section == "optimizer" and name in param_groups.ARGUMENTS:
-        raise UnknownOption.named(key, f"{OPTIMIZERS}.0.{name}", where=item.where)
     if near in old and section in ("training", "parallelism", "compile", "optimizer"):
         raise UnknownOption.named(key, f"{section}.{near}", where=item.where)
 

@@ -1,0 +1,112 @@
+"""A recipe's ``${...}`` references. As in Hydra, they are resolved after the arguments, which may hold some, too."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Iterable
+from typing import Any
+
+from monarch_titan.config.sources import COMMAND_LINE, parse_override, with_new_names
+from monarch_titan.errors import ConfigError, reason_of
+from monarch_titan.options.given import SourcedValue, key_path, leaves, lookup, merge, nested, stack
+from monarch_titan.options.settings import with_value
+from monarch_titan.options.variables import OTHER_REFERENCE, REFERENCE, SHELL_OPTIONS, expand_variables
+from monarch_titan.released import RENAMED
+from monarch_titan.titan.configuration.names import SHORT_NAMES, name_in_0_4
+
+MISSING = "???"
+"""OmegaConf's mark for a value that an argument must give."""
+
+
+def with_arguments(recipe: SourcedValue, overrides: Iterable[str] = ()) -> SourcedValue:
+    """Apply ``key=value`` arguments, then resolve the references. Raises ConfigError.
+
+    An argument keeps its references to environment variables, unless it has others as well.
+    """
+    given = recipe
+    for override in overrides:
+        argument = with_new_names(parse_override(override))
+        # With `a: ${b}`, the argument a.x=1 must not replace the whole table that `a` stands for.
+        entered = [path for path in _referring(given) if _is_table(lookup(argument, path))]
+        given = stack(_resolved(given, entered), argument)
+    return with_new_names(_resolved(given, _referring(given)))  # a reference may give an old value
+
+
+def _is_table(item: SourcedValue | None) -> bool:
+    return item is not None and isinstance(item.value, dict)
+
+
+def _referring(given: SourcedValue) -> list[str]:
+    return [path for path, item in leaves(given) if _refers(item, path)]
+
+
+def _refers(item: SourcedValue, path: str) -> bool:
+    """Return whether a value, or an item of it, is OmegaConf's to resolve."""
+    match item.value:
+        case dict():
+            return any(_refers(each, path) for each in item.value.values())
+        case list():
+            return any(_refers(each, path) for each in item.value)
+        case str() if item.source == COMMAND_LINE:
+            return path not in SHELL_OPTIONS and bool(OTHER_REFERENCE.search(REFERENCE.sub("", item.value)))
+        case str():
+            return "${" in item.value or item.value == MISSING
+    return False
+
+
+def _resolved(given: SourcedValue, paths: list[str]) -> SourcedValue:
+    """Replace the values at some paths by what they refer to."""
+    if not paths:
+        return given
+    from omegaconf import OmegaConf
+    from omegaconf.errors import OmegaConfBaseException
+
+    def walk(table: SourcedValue, content: Any, prefix: str) -> SourcedValue:
+        items = dict(table.value)
+        for key, item in table.value.items():
+            if (path := key_path(prefix, key)) in paths:
+                value = content[key]
+                if OmegaConf.is_config(value):
+                    value = OmegaConf.to_container(value, resolve=True, throw_on_missing=True)
+                items[key] = with_value(item, value)
+            elif _is_table(item):
+                items[key] = walk(item, content[key], f"{path}.")
+        return dataclasses.replace(table, value=items)
+
+    try:
+        return walk(given, OmegaConf.create(_content(_under_all_names(given))), "")
+    except OmegaConfBaseException as error:
+        reason = f"{error.full_key or 'a value'} cannot be resolved: {reason_of(error).rstrip('.')}."
+        raise ConfigError(reason, where=lookup(given, str(error.full_key), given).where) from error
+
+
+def _under_all_names(given: SourcedValue) -> SourcedValue:
+    """Give the deciding value of each option to its other names, too.
+
+    Else ``${training.seq_len}`` would miss the argument ``training.max_context_length=512``.
+    """
+    items = dict(leaves(given))
+    deciding = {name_in_0_4(path): items[path] for path in sorted(items, key=lambda path: items[path].layer)}
+    text = " ".join(str(items[path].plain()) for path in _referring(given))
+    # Only names that are referred to are added, because a reference to a whole table would copy the others.
+    others = (*RENAMED, *SHORT_NAMES, *SHORT_NAMES.values())
+    added = [name for name in others if re.search(rf"\.{re.escape(name.rpartition('.')[2])}\b", text)]
+    for path in (*items, *added):
+        item = deciding.get(name_in_0_4(RENAMED.get(path, path)))
+        if item is not None and item is not items.get(path):
+            given = merge(given, nested(path, item))
+    return given
+
+
+def _content(given: SourcedValue, path: str = "") -> Any:
+    """Return the plain tree for OmegaConf, to which an argument's literal ``${`` is no reference."""
+    match given.value:
+        case dict():
+            return {key: _content(item, f"{path}.{key}".lstrip(".")) for key, item in given.value.items()}
+        case list():
+            return [_content(item, path) for item in given.value]
+        case str() if not _refers(given, path):
+            text = given.value if path in SHELL_OPTIONS else expand_variables(given.value, given.where)
+            return text.replace("${", "\\${")
+    return given.value

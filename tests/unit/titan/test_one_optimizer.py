@@ -1,0 +1,77 @@
+"""``optimizer.lr`` sets the rate of a job's only optimizer, on either version of TorchTitan and from any source."""
+
+import pytest
+
+from monarch_titan import titan
+from monarch_titan.cli import main
+from monarch_titan.config.loader import load
+from monarch_titan.errors import ConfigError
+from tests.support import ROOT
+
+pytestmark = [pytest.mark.slow, pytest.mark.both_versions]
+
+LONG = "optimizer.param_groups.0.optimizer_kwargs.lr"
+BASE = 'torchtitan = { module = "llama3", config = "llama3_debugmodel" }\n'
+GROUP = "{{pattern:'{}',optimizer_name:AdamW,optimizer_kwargs:{{lr:0.25}}}}"
+TWO = f"optimizer.param_groups=[{GROUP.format('norm')},{GROUP.format('.*')}]"
+
+
+@pytest.fixture(autouse=True)
+def _elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(text, name="run.toml"):
+    with open(name, "w", encoding="utf-8") as file:
+        file.write(text)
+    return name
+
+
+def arguments(*given):
+    return [group["optimizer_kwargs"] for group in titan.recorded(load(*given))["optimizer"]["param_groups"]]
+
+
+def rates(*given):
+    return [each["lr"] for each in arguments(*given)]
+
+
+def test_short_names_change_only_their_arguments():
+    (before,) = arguments(write(BASE))
+    (after,) = arguments(write(f"{BASE}optimizer.lr = 0.5\n"), "optimizer.betas=[0.5,0.75]", "optimizer.weight_decay=0")
+    assert after == before | {"lr": 0.5, "betas": [0.5, 0.75], "weight_decay": 0}
+
+
+def test_later_source_wins_under_either_name():
+    assert rates(write(f"{BASE}optimizer.lr = 0.5\n"), f"{LONG}=0.25") == [0.25]
+    assert rates(write(f"{BASE}{LONG} = 0.5\n"), "optimizer.lr=0.25") == [0.25]
+    assert rates(write(f"{BASE}optimizer.lr = 0.5\n"), TWO) == [0.25, 0.25]
+    with pytest.raises(ConfigError, match=r"run.toml:2: optimizer.lr and .* set the same option"):
+        load(write(f"{BASE}optimizer.lr = 0.5\n{LONG} = 0.25\n"))
+
+
+def test_own_recipe_with_the_long_name_wins_over_the_recipe_that_it_extends(capsys):
+    long = 'optimizer: {param_groups: {"0": {optimizer_kwargs: {lr: 0.5}}}}\n'
+    write("defaults: [llama3_debug, _self_]\noptimizer: {lr: 0.25}\n", "short.yaml")
+    assert rates(write(f"defaults: [short, _self_]\n{long}", "long.yaml")) == [0.5]
+    assert main(["recipes", "copy", "long.yaml", "copy.toml"]) == 0
+    assert rates("copy.toml") == [0.5]
+
+
+def test_job_with_two_optimizers_is_told_their_names():
+    with pytest.raises(ConfigError) as error:
+        load(write(BASE), TWO, "optimizer.lr=0.5")
+    assert (
+        str(error.value)
+        == f"command line: optimizer.lr needs a job with one optimizer, got 2; name each, as in {LONG}."
+    )
+
+
+def test_wrong_rate_is_named_as_the_user_has_named_it(capsys):
+    assert main(["validate", str(ROOT / "configs/local.toml"), "optimizer.lr=-1"]) == 2
+    assert "command line: optimizer.lr must be valid for AdamW" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("typo", ["optimizer.lrr", "optimizer.learning_rate", "optim.lr", "training.lr", "lr"])
+def test_other_habits_lead_to_the_name(typo):
+    with pytest.raises(ConfigError, match=r"did you mean optimizer\.lr\?"):
+        load(write(BASE), f"{typo}=0.5")

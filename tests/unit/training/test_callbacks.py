@@ -1,0 +1,141 @@
+"""The order of a callback's hooks, and what the run says about a callback's mistakes. Replicas are threads."""
+
+import pytest
+import torch
+
+from monarch_titan import Callback
+from monarch_titan.actors.rank_runner import cause_of
+from monarch_titan.config.loader import load
+from monarch_titan.config.notes import callback_notes
+from monarch_titan.control.events import CodeWarning, Metrics
+from monarch_titan.errors import CallbackFailed
+from monarch_titan.training.callbacks import call
+from tests.support.threads.actions import kill
+from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
+
+pytestmark = pytest.mark.slow
+
+
+def chosen(callback):
+    return f"monarch.callbacks=[{__name__}.{callback.__name__}]"
+
+
+class Counting(Callback):
+    """Counts the outer steps in a tensor, which a subclass creates."""
+
+    def create(self):
+        self.count = torch.zeros(1)
+
+    def on_outer_step(self, outer_step):
+        self.count += 1
+        self.log(count=self.count)
+
+    def state_dict(self):
+        return {"count": self.count}
+
+    def load_state_dict(self, state):
+        self.count = state["count"]
+
+
+class InSetup(Counting):
+    def on_setup(self):
+        assert self.trainer.step == 0 and self.trainer.model_parts
+        self.create()
+
+
+class InBegin(Counting):
+    def on_begin(self):
+        self.create()
+
+
+class InBoth(InSetup, InBegin):
+    pass
+
+
+class Copying(InSetup):
+    def on_begin(self):
+        self.began = self.trainer.step
+
+    def state_dict(self):
+        return {"count": self.count.clone()}
+
+
+class Registering(Callback):
+    def on_setup(self):
+        self.state = self.trainer.checkpointer.states["mine"] = {"count": torch.zeros(1)}
+
+    def on_outer_step(self, outer_step):
+        self.state["count"] += 1
+        self.log(count=self.state["count"])
+
+
+class RegisteringLate(Registering):
+    on_begin = Registering.on_setup
+
+    def on_setup(self):
+        pass
+
+
+def last_counts(run):
+    return {event.replica: event.values["count"] for event in run.events(Metrics)}
+
+
+@pytest.mark.parametrize("callback", [InSetup, Copying, Registering, RegisteringLate])
+def test_state_survives_a_kill_and_a_resume_without_a_warning(run, callback):
+    run.before(step=6, replica=1, do=kill)
+    run.train(CHECKPOINTS, chosen(callback))
+    assert not run.events(CodeWarning)
+    run.train(CHECKPOINTS, chosen(callback), "training.steps=12")
+    assert last_counts(run) == {0: 3, 1: 3}
+    assert not run.events(CodeWarning)
+
+
+def test_callback_that_registers_a_state_can_be_added_to_a_run(run):
+    run.train(CHECKPOINTS)
+    run.train(CHECKPOINTS, chosen(Registering), "training.steps=12")
+    assert last_counts(run) == {0: 1, 1: 1}
+
+
+@pytest.mark.parametrize("callback", [InBegin, InBoth])
+def test_first_start_warns_of_tensors_that_on_begin_would_erase(run, callback):
+    run.train(chosen(callback), "training.steps=1")
+    (reason,) = set(run.events(CodeWarning, "reason"))
+    assert f"{callback.__name__}.on_begin creates tensors" in reason and "on_setup" in reason
+
+
+class Texts(Callback):
+    def on_step(self):
+        self.log(sample="Once upon a time", score=0.5)
+
+
+def test_value_that_is_no_number_is_named_once(run):
+    run.train(*WITHOUT_PEERS, chosen(Texts))
+    (reason,) = run.events(CodeWarning, "reason")
+    assert '"sample" is a str' in reason
+    assert run.events(Metrics, "values") == 8 * [{"score": 0.5}]
+
+
+class Habit(Callback):
+    def on_step(self):
+        self.on_own_event()
+
+    def on_own_event(self):
+        torch.zeros(2).view(3)
+
+    def on_step_end(self):
+        pass
+
+
+def test_method_that_nobody_calls_is_named():
+    (note,) = callback_notes(load(CONFIG, chosen(Habit)))
+    assert note.startswith("Habit.on_step_end is never called") and "on_setup, on_begin, on_step," in note
+
+
+def test_error_names_the_users_line_and_the_log_ends_with_its_traceback(capsys):
+    place = f"(test_callbacks.py:{Habit.on_own_event.__code__.co_firstlineno + 1})"
+    with pytest.raises(CallbackFailed) as wrapped:
+        call({"mine.Habit": Habit()}, "on_step")
+    text = cause_of(wrapped.value).text
+    assert text.startswith("mine.Habit.on_step raised RuntimeError: shape") and text.endswith(place)
+    assert "view(3)" in "".join(capsys.readouterr().err.splitlines()[-4:])
+    assert cause_of(wrapped.value.__cause__).text.endswith(place), "as from a trainer or a loss"
