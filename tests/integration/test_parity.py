@@ -56,6 +56,11 @@ def values(notes, kind):
     return [value for each, value in notes if each == kind]
 
 
+def warnings_of(run):
+    """Return the warnings, except that of the text which ``own_metrics`` logs."""
+    return sorted(event.reason for event in run.events(CodeWarning) if '"sample" is a str' not in event.reason)
+
+
 def start(folder, patterns, *options):
     (file := folder / "job.toml").write_text(
         'torchtitan = { module = "tests.support.parity.projects", config = "project" }'
@@ -74,7 +79,7 @@ def test_one_replica_has_the_batches_losses_weights_and_calls_of_torchrun(under_
     with start(tmp_path, PROJECTS[name], "fault_tolerance.enable=false") as run:
         assert run.finish() == 0, run.terminal()
     assert notes_in(tmp_path) == [expected]
-    assert len(run.events(CodeWarning)) == (name == "warned")
+    assert len(warnings_of(run)) == (name == "warned")
 
 
 @pytest.mark.parametrize("name", PROJECTS)
@@ -88,7 +93,7 @@ def test_two_replicas_average_other_data_and_keep_the_users_state_through_a_kill
     assert {(event.step, event.participants) for event in commits} == {(4, 2), (8, 2), (12, 2)}
     assert [event.step for event in run.events(CheckpointSaved)].count(12) == 2
 
-    warnings = sorted(event.reason for event in run.events(CodeWarning))
+    warnings = warnings_of(run)
     if name == "warned":
         assert [line[: len(wanted)] for line, wanted in zip(warnings, WARNINGS, strict=True)] == WARNINGS
         assert all(each in " ".join(run.terminal().split()) for each in WARNINGS)
