@@ -9,4 +9,7 @@ training:
 activation_checkpoint:
   mode: none  # the activations fit, so nothing is computed twice
 optimizer:
-  lr: 1.1e-4  # half of TorchTitan's, as DiLoCo's scaling laws suggest for 4 replicas (arXiv 2503.09799)
+  param_groups:
+    "0":
+      optimizer_kwargs:
+        lr: 1.1e-4  # half of TorchTitan's, as DiLoCo's scaling laws suggest for 4 replicas (arXiv 2503.09799)

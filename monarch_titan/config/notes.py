@@ -90,7 +90,8 @@ def flash_attention_notes(config: MonarchTrainer.Config) -> list[str]:
     needed = " or ".join(f"FlashAttention {each}" for each in dict.fromkeys(FLASH_ATTENTION[name] for name in missing))
     return [
         f"on {', '.join(missing)}, this model's varlen attention needs {needed}, which is not installed here, so the "
-        'ranks would fail: install it on all hosts, or set torchtitan.attn_backend = "flex"'
+        "ranks would fail: install it on all hosts, "
+        'or set torchtitan.attn_backend = "flex" in a file or an argument'
     ]
 
 
@@ -112,7 +113,7 @@ def callback_notes(config: MonarchTrainer.Config) -> list[str]:
         with contextlib.suppress(Exception):  # the checks report a callback that cannot be imported
             callback = callbacks.load_callback(entry)
             lines += [
-                f"{callback.__name__}.{name} is never called, because the hooks are {', '.join(hooks)}"
+                f"{callback.__name__}.{name} is never called by the run, whose hooks are {', '.join(hooks)}"
                 for name in callbacks.unknown_hooks(callback)
             ]
     return lines

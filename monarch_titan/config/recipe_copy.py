@@ -11,11 +11,10 @@ from monarch_titan.config import recipes, references
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.config.toml_text import as_toml
-from monarch_titan.options.given import OptionStatus, leaves, lookup, merge, nested, with_source
+from monarch_titan.options.given import OptionStatus, leaves, lookup, merge, nested, with_source, without
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
 from monarch_titan.titan.configuration.names import RATE
-from monarch_titan.titan.configuration.one_optimizer import without_overridden
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 
 if TYPE_CHECKING:
@@ -41,14 +40,21 @@ def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     given = find(name, overrides)
     config = load_given(given).config
     choices, rest = recipes.split(overrides, name)
-    tree = without_overridden(references.with_arguments(recipes.read(name, choices), rest))
+    tree = references.with_arguments(recipes.read(name, choices), rest)
     changed = {path: item for path, item in leaves(tree) if COMMAND_LINE in item.sources()}
     for path, item in changed.items():
         if item.text is not None and item.text == lookup(config, path):  # such as a folder named 1.10
             tree = merge(tree, nested(path, with_source(item.text, COMMAND_LINE)))
     if "compile" not in given.value:  # the run in dump_folder began without it
         tree.value.pop("compile", None)
-    for path, value in _present_values(config):
+    origins = recipes.origins(name, choices)
+    present = dict(_present_values(config))
+    long = names.SHORT_NAMES[RATE]
+    if RATE in present and (rate := dict(leaves(tree)).get(long)) is not None:
+        tree = merge(without(tree, long), nested(RATE, rate))
+        if long in origins and long not in changed:
+            origins[RATE] = origins.pop(long)
+    for path, value in present.items():
         if not any(other.startswith((path, OTHER_NAMES.get(path, path))) for other, _ in leaves(tree)):
             tree = merge(tree, nested(path, with_source(value, "defaults")))
     rows = [
@@ -58,7 +64,7 @@ def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     ]
     heading = [f"A copy of the recipe {name}.", "", f"    monarch-titan train {shlex.quote(str(file))}"]
     text = as_toml(tree.plain(), heading, rows, first=("training", "optimizer", "dataloader"))
-    reasons = {path: origin for path, origin in recipes.origins(name, choices).items() if path not in changed}
+    reasons = {path: origin for path, origin in origins.items() if path not in changed}
     return recipes.with_reasons(text, reasons)
 
 

@@ -24,7 +24,6 @@ from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError, closest, message_of
 from monarch_titan.options.given import SourcedValue, with_source
 from monarch_titan.released import RENAMED
-from monarch_titan.titan.configuration.one_optimizer import without_overridden
 
 VARIABLE = "MONARCH_TITAN_RECIPES"
 """Environment variable with folders of a user's own recipes and groups."""
@@ -93,6 +92,8 @@ def _config_name(name: str) -> str:
         return name
     if name.endswith(".yml"):
         raise ConfigError.must("a recipe's file", "end in .yaml, as Hydra requires", json.dumps(name))
+    if name.endswith(".yaml") and name != Path(name).name:
+        raise ConfigError(f"{name}: there is no such file.")
     names = [recipe.name for recipe in available()]
     hint = _nearest(name.removesuffix(".yaml"), names, f"there are: {', '.join(names)}")
     raise ConfigError(f"there is no recipe {json.dumps(name, ensure_ascii=False)}; {hint}")
@@ -205,7 +206,7 @@ def _with_layers(merged: Any, files: list[Any], source: str) -> SourcedValue:
 
 def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any]:
     """Compose a recipe into a tree of dictionaries with string keys, lists, scalars and None. Raises like read()."""
-    return without_overridden(references.with_arguments(read(name, choices))).plain()
+    return references.with_arguments(read(name, choices)).plain()
 
 
 def origins(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Origin]:
@@ -269,6 +270,9 @@ def _composition(name: str) -> Generator[None]:
     try:
         with _hydra(search_path(name)):
             yield
+    except RecursionError:
+        rule = "a file includes itself, so give it another name than the recipe that it extends"
+        raise ConfigError(f"the recipe {name} cannot be composed: {rule}.") from None
     except (HydraException, OmegaConfBaseException, yaml.YAMLError, UnicodeDecodeError) as error:
         # Hydra hides an OmegaConf error behind one without a message.
         message = message_of(error if str(error) else error.__cause__ or error)

@@ -14,6 +14,7 @@ from monarch_titan.options.settings import with_value
 from monarch_titan.options.variables import OTHER_REFERENCE, REFERENCE, SHELL_OPTIONS, expand_variables
 from monarch_titan.released import RENAMED
 from monarch_titan.titan.configuration.names import SHORT_NAMES, name_in_0_4
+from monarch_titan.titan.configuration.one_optimizer import without_overridden
 
 MISSING = "???"
 """OmegaConf's mark for a value that an argument must give."""
@@ -30,6 +31,7 @@ def with_arguments(recipe: SourcedValue, overrides: Iterable[str] = ()) -> Sourc
         # With `a: ${b}`, the argument a.x=1 must not replace the whole table that `a` stands for.
         entered = [path for path in _referring(given) if _is_table(lookup(argument, path))]
         given = stack(_resolved(given, entered), argument)
+    given = without_overridden(given)
     return with_new_names(_resolved(given, _referring(given)))  # a reference may give an old value
 
 

@@ -18,7 +18,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union
 
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, closest, message_of
-from monarch_titan.options.given import SourcedValue, with_source
+from monarch_titan.options.given import EVERYDAY, SourcedValue, with_source
 
 T = TypeVar("T")
 
@@ -254,7 +254,9 @@ def _with_tuples(new: Any, old: Any) -> Any:
 
 def _type_error(given: SourcedValue, hint: Any, option: str) -> ConfigError:
     shown = textwrap.shorten(json.dumps(given.plain(), ensure_ascii=False, default=str), 80, placeholder=" ...")
-    name = f"{given.legacy_name} ({option} now)" if given.legacy_name else option
+    name = given.legacy_name or option
+    if name != option and name not in EVERYDAY:
+        name += f" ({option} now)"
     error = WrongKey.must(name, f"be {_rule(hint)}", shown, where=given.where)
     error.option = option
     return error

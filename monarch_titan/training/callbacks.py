@@ -171,7 +171,8 @@ def unknown_hooks(callback: type[Callback]) -> list[str]:
     """List the methods that are named like hooks, but that neither the run nor the class's own methods call."""
     members = [member for base in callback.__mro__ for member in vars(base).values()]
     functions = [inspect.unwrap(member) for member in members if inspect.isfunction(member)]
-    used = {name for function in functions if inspect.isfunction(function) for name in function.__code__.co_names}
+    codes = [function.__code__ for function in functions if inspect.isfunction(function)]
+    used = {name for code in codes for name in code.co_names if name != code.co_name}  # not super().on_train_end()
     named = [name for name in dir(callback) if name.startswith("on_") and callable(getattr(callback, name))]
     return [name for name in named if not hasattr(Callback, name) and name not in used]
 

@@ -87,7 +87,8 @@ class StepReporter:
             self._context.report(Validation(replica=self._context.replica, step=step, loss=loss, loss_tokens=tokens))
             return
         if "time_metrics/end_to_end(s)" not in metrics:
-            self._context.report(Metrics(replica=self._context.replica, step=step, values=self._numbers(metrics)))
+            if values := self._numbers(metrics):
+                self._context.report(Metrics(replica=self._context.replica, step=step, values=values))
             return
         self.has_logged = True
         tokens, seconds = self._window(metrics)

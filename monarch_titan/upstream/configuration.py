@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import json
 import logging
+import os
 from collections.abc import Callable, Generator
 from typing import Any
 
@@ -42,9 +44,10 @@ def content_of(config: Any) -> Any:
 
     try:
         config = config if OmegaConf.is_config(config) else OmegaConf.create(dict(config))
-        return OmegaConf.to_container(config, resolve=config._get_parent() is not None, enum_to_str=True)
+        tree = OmegaConf.to_container(config, resolve=config._get_parent() is not None, enum_to_str=True)
     except OmegaConfBaseException as error:
         raise ConfigError(f"DictConfig: {message_of(error).rstrip('.')}.") from error
+    return json.loads(json.dumps(tree, default=os.fsdecode))  # it may hold paths
 
 
 @contextlib.contextmanager

@@ -9,7 +9,10 @@ torchtitan:
   flavor: 405B
 hf_assets_path: ./assets/hf/Llama-3.1-405B
 optimizer:
-  lr: 8e-5
+  param_groups:
+    "0":
+      optimizer_kwargs:
+        lr: 8e-5
 lr_scheduler:
   warmup_steps: 600
 training:

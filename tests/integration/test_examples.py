@@ -26,7 +26,6 @@ OPTIONS = (
     "checkpoint.interval=2",
     "checkpoint.keep_latest_k=0",
     "lr_scheduler.total_steps=20",
-    "training.seq_len=128",
     "optimizer.lr=0.01",
 )
 

@@ -33,7 +33,7 @@ FAULTS = {
     "SIGKILL at batch 2": "killed by SIGKILL",  # before the first outer step
     "SIGKILL at allreduce 1": "killed by SIGKILL",  # while the others wait in it
     "hang at allreduce 1": r"it hung: no heartbeat for (\d+) s; it was in _fail \(faulty.py:\d+\)",
-    "raise at batch 7": "ValueError: this batch cannot be read",
+    "raise at batch 7": r"ValueError: this batch cannot be read \(faulty.py:\d+\)",
     "actor at batch 7": "its replica actor died: .+",
     "corrupt at batch 7": r"its state after outer step \d+ differs from that of replicas 0, 2",
 }

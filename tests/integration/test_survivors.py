@@ -62,7 +62,8 @@ def test_rank_lost_at_any_moment_costs_the_other_replica_nothing(tmp_path: Path)
         run.finish(30)
         assert run.left_over() == []
     failures = run.events(ReplicaFailed)
-    assert [(failed.replica, failed.cause) for failed in failures] == [(VICTIM, cause) for cause in LOST.values()]
+    causes = [(failed.replica, failed.cause.partition(" (faulty.py:")[0]) for failed in failures]
+    assert causes == [(VICTIM, cause) for cause in LOST.values()]
     times = [float((tmp_path / f"failed_{life}").read_text()) for life in range(len(LOST))]
     assert max(failed.time - time for failed, time in zip(failures, times, strict=True)) < 60, "half of TIMEOUT"
     steps = [event for event in run.events(OuterStep) if event.replica == 0]
@@ -117,6 +118,6 @@ def test_run_whose_replicas_all_fail_ends_at_once_with_the_cause(tmp_path: Path)
         assert run.finish() == 1
         last = run.terminal().strip().splitlines()[-1]
         assert last.startswith("monarch-titan: error: replica 0 rank 0 failed"), last
-        assert last.endswith("ValueError: this batch cannot be read")
+        assert "ValueError: this batch cannot be read (faulty.py:" in last
         assert run.events(RunFinished)[-1].status == "failed"
         assert run.left_over() == []

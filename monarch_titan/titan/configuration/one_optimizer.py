@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 from monarch_titan.errors import ConfigError, UnknownOption, closest
@@ -12,6 +13,8 @@ from monarch_titan.options.given import SourcedValue, is_within, leaves, lookup,
 from monarch_titan.titan.configuration.names import OPTIMIZERS, RATE, SHORT_NAMES, name_in_0_4
 
 LISTS = ("optimizer.param_groups", OPTIMIZERS)
+
+OUR_FILES = (Path(__file__).parents[2] / "configs").resolve()
 
 
 def without_overridden(given: SourcedValue) -> SourcedValue:
@@ -49,12 +52,10 @@ def with_long_names(given: SourcedValue, config: Any) -> SourcedValue:
 
 def require_one(given: SourcedValue, config: Any, optimizers: int) -> None:
     """Raise ConfigError if a short name is set for a job with several optimizers, of which it would change one."""
-    function = lookup(given, "torchtitan.config")
     for short in short_names_in(given, config):
         item = lookup(given, short)
-        # Files that extend configs/local.toml with another function have always got its rate for their first optimizer.
-        is_inherited = function is not None and function.layer > item.layer
-        if optimizers > 1 and not is_inherited:
+        # A file that extends ours and names another function has always got this rate for its first optimizer.
+        if optimizers > 1 and Path(item.source).resolve().parent != OUR_FILES:
             rule = f"needs a job with one optimizer, got {optimizers}"
             raise ConfigError(f"{short} {rule}; name each, as in {SHORT_NAMES[short]}.", where=item.where)
 

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+from pathlib import Path
 
 import hydra
 import pytest
@@ -89,6 +90,16 @@ def test_dict_config_is_resolved_after_the_arguments_and_stays_unchanged(folder)
     expected = find("conf/sweep.yaml", ["replicas=2x2", "optimizer.lr=0.5"]).plain()
     assert find(config, ["optimizer.lr=0.5"]).plain() == expected
     assert OmegaConf.to_yaml(config) == before
+
+
+def test_file_that_extends_the_recipe_of_its_own_name_is_one_line(folder):
+    Path("llama3_debug.yaml").write_text("defaults: [llama3_debug, _self_]\n", encoding="utf-8")
+    with pytest.raises(ConfigError, match="includes itself"):
+        find("llama3_debug.yaml")
+
+
+def test_dict_config_may_hold_a_path():
+    assert find(OmegaConf.create({"dump_folder": Path("a/b")})).plain() == {"dump_folder": "a/b"}
 
 
 def test_part_of_a_dict_config_may_refer_to_the_rest():

@@ -1,5 +1,7 @@
 """``optimizer.lr`` sets the rate of a job's only optimizer, on either version of TorchTitan and from any source."""
 
+import re
+
 import pytest
 
 from monarch_titan import titan
@@ -64,6 +66,22 @@ def test_job_with_two_optimizers_is_told_their_names():
         str(error.value)
         == f"command line: optimizer.lr needs a job with one optimizer, got 2; name each, as in {LONG}."
     )
+
+
+def test_order_of_the_sources_does_not_hide_the_second_optimizer():
+    with pytest.raises(ConfigError, match="needs a job with one optimizer"):
+        load(write(BASE), TWO, "optimizer.lr=0.5", "torchtitan.config=llama3_debugmodel")
+
+
+def test_copy_of_a_recipe_has_the_short_name_with_its_reason():
+    assert main(["recipes", "copy", "llama3_8b_mi325x", "copy.toml"]) == 0
+    with open("copy.toml", encoding="utf-8") as file:
+        assert re.search(r"^\[optimizer\]\n# half of TorchTitan's.*\nlr = 0.00015", file.read(), re.MULTILINE)
+
+
+def test_wrong_type_is_named_as_the_user_has_named_it(capsys):
+    assert main(["validate", str(ROOT / "configs/local.toml"), "optimizer.lr=abc"]) == 2
+    assert "command line: optimizer.lr must be" in capsys.readouterr().err
 
 
 def test_wrong_rate_is_named_as_the_user_has_named_it(capsys):

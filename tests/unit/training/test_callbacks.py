@@ -123,7 +123,7 @@ class Habit(Callback):
         torch.zeros(2).view(3)
 
     def on_step_end(self):
-        pass
+        super().on_step_end()
 
 
 def test_method_that_nobody_calls_is_named():
