@@ -69,7 +69,7 @@ def run(
 @contextlib.contextmanager
 def _event_log(plan: RunPlan, summary: Callable[[Event], None]) -> Generator[EventLog]:
     """Yield the run's log after its first events, and end it with RunFinished whatever the outcome."""
-    events = EventLog(plan.saved.folder.events)
+    events = EventLog(plan.saved.folder.events, installed.titan_options(plan.config).log_interval)
     events.react(summary)
     events.react(plan.saved.announced)
     for observer in plan.observers:

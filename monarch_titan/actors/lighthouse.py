@@ -47,8 +47,11 @@ class LighthouseProcess:
             start = functools.partial(self._actor.start.call_one, address, port, min_replicas, options)
             async with asyncio.timeout(IMPORT_SECONDS):
                 self.port = await self._exits.call(start, self._process, self._hosts)
-        except BaseException:
+        except BaseException as error:
+            reason = self._exits.obstacle() if isinstance(error, Exception) else ""
             await self.stop()
+            if reason:
+                raise RuntimeError(f"no process can start, because {reason}") from error
             raise
 
     async def _process(self) -> tuple[str, int]:

@@ -103,6 +103,10 @@ class ProcessExits:
             raise ActorDied(last_line if code is None else describe_exit(code)) from error
         raise ActorDied((await self.exit_of(DeadProcess(pid=pid), hosts)).cause)
 
+    def obstacle(self) -> str:
+        """Return the reason why a local run can start no process, if one can be seen."""
+        return "" if self._local is None else self._local.obstacle()
+
     async def _has_hung(self, pid: int, hosts: MeshAllocation | None) -> bool:
         """Return whether a watchdog has killed a process. Monarch may report the death before the agent does."""
         if self._local is not None:

@@ -239,7 +239,7 @@ class ReplicaActor(Actor):
         """Collect evidence, then kill the ranks on this host, because a frozen process ignores a request to stop."""
         stacks = await collect_stacks(self.pids, self.setup.probes)
         awake = [each for each, stack in stacks.items() if each != rank and stack != STOPPED]
-        folder = self.setup.folder(self.launch) / "flight_recorder" / time.strftime("%Y%m%d-%H%M%S")
+        folder = self.setup.folder(self.launch) / "flight_recorder" / time.strftime("%Y%m%d-%H%M%S", time.gmtime())
         await collect_flight_records(self.trainers, awake, folder)
         for pid in (self.pids[local] for local in self.local_ranks):
             with contextlib.suppress(ProcessLookupError):

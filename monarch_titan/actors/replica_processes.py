@@ -88,6 +88,10 @@ class ReplicaProcesses:
             await asyncio.wait_for(asyncio.gather(self._trainers.initialized, self._proc.initialized), START_SECONDS)
         except TimeoutError:
             raise TimeoutError(NOT_STARTED) from None
+        except Exception as error:
+            if reason := self._exits.obstacle():  # Monarch's message has only the exit code
+                raise RuntimeError(f"no process can start, because {reason}") from error
+            raise
 
     async def run(self) -> Failure | None:
         """Train. Return None once all ranks are released, or why the replica failed."""

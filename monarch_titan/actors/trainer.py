@@ -35,6 +35,7 @@ from monarch_titan.launch.contracts import ADDRESS
 from monarch_titan.launch.network.probe import Probe
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import lossy
+from monarch_titan.runtime.log_times import stamp_in_utc
 from monarch_titan.runtime.rotation import Log
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import RETRANSMIT_SECONDS
@@ -148,6 +149,7 @@ class TrainerActor(Actor):
         launch = self.runner.launch
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(0 if launch is None else launch.attempt)
         installed.compat().start_logging()
+        stamp_in_utc()
         limit_structured_log(self.setup.log_bytes)
         shared_files.refresh_from_root(RunFolder(self.setup.dump_folder).assets)
         try:
@@ -159,6 +161,7 @@ class TrainerActor(Actor):
             raise
         if os.environ["LOCAL_RANK"] == "0":
             self.files = FileScan(config.torchtitan.module)
+        stamp_in_utc()  # the user's module may have set up the log anew
         config.dump_folder = str(folder)
         compat.start_structured_log(config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)

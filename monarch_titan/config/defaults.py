@@ -10,6 +10,7 @@ from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.origins import (
     CALLBACKS,
     CHECKPOINTS,
+    EXCHANGE_TIMEOUT,
     FUNCTION,
     NESTEROV,
     RANKS,
@@ -44,6 +45,9 @@ def derive_defaults(config: MonarchTrainer.Config, sources: Mapping[str, str]) -
     ``sources`` maps each option that is set to its source, as ``options_set`` returns it.
     """
     _adjust_sections(config, sources)
+    is_default = EXCHANGE_TIMEOUT not in sources and lookup(config, EXCHANGE_TIMEOUT) == _default(EXCHANGE_TIMEOUT)
+    if is_default and installed.titan_options(config).may_use_gpus:
+        config.fault_tolerance.process_group_timeout_ms = 1000 * timeouts.LARGE_EXCHANGE_SECONDS
     extend_collective_timeouts(config, lambda option: option in sources)
     if sources.get(RANKS) in (None, REPEATED) and config.monarch.procs_per_host == 1:
         _derive_ranks(config, is_repeated=RANKS in sources)

@@ -11,7 +11,7 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan, upstream
+from monarch_titan import stock, titan, upstream
 from monarch_titan.config.paid_gpus import idle_gpu_notes
 from monarch_titan.config.timeouts import contradictions
 from monarch_titan.errors import ConfigError
@@ -57,6 +57,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *callback_notes(config),
         *titan.published_notes(config),
         *torchft_trainer.notes(),
+        *edited_trainer_notes(config),
         *download_notes(config),
         *dataset_notes(config),
         *validation_notes(config),
@@ -117,6 +118,23 @@ def callback_notes(config: MonarchTrainer.Config) -> list[str]:
                 for name in callbacks.unknown_hooks(callback)
             ]
     return lines
+
+
+def edited_trainer_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if a file of TorchTitan's trainer is not the tested one, which changes how replicas recover."""
+    from monarch_titan.titan.compat import owner
+
+    trainer = owner(type(config))
+    classes = (*trainer.__mro__, *getattr(trainer, "engine_cls", object).__mro__)
+    released = sorted({each.__module__ for each in classes if stock.has_released_name(each.__module__)})
+    edited = [stock.file_of(module) for module in released if not stock.is_as_released(module)]
+    if not (edited and config.fault_tolerance.enable):
+        return []
+    return [
+        f"{' and '.join(edited)} {'differ' if edited[1:] else 'differs'} from the tested TorchTitan, so the trainer "
+        "counts as your own code and skips no steps: peers wait for a slow replica and for the first step of a "
+        "returning one, which may lose its window"
+    ]
 
 
 def mount_notes(config: MonarchTrainer.Config) -> list[str]:

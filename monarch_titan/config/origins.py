@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 ASSETS = "hf_assets_path"
 CHECKPOINTS = "checkpoint.enable"
 ENABLE = "fault_tolerance.enable"
+EXCHANGE_TIMEOUT = "fault_tolerance.process_group_timeout_ms"
 NESTEROV = "fault_tolerance.outer_optimizer.nesterov"
 RANKS = "monarch.procs_per_host"
 SYNC_STEPS = "fault_tolerance.sync_steps"

@@ -18,6 +18,7 @@ from monarch_titan.config.origins import (
     CALLBACKS,
     CORRECTED,
     ENABLE,
+    EXCHANGE_TIMEOUT,
     PYTHON,
     RANKS,
     REPEATED,
@@ -31,6 +32,7 @@ from monarch_titan.config.published import outer_settings
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.config.writer import replaced_in
 from monarch_titan.options.given import lookup
+from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.runtime.import_path import imported
 from monarch_titan.titan import installed
 
@@ -62,6 +64,11 @@ def complete(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN) -> 
     # resumes, it keeps the byte tokenizer.
     leaves_bytes = bool(loaded) and not loaded[ASSETS] and "tokenizer" not in replaced_in(previous)
     installed.options().complete_components(config, tokenizer=leaves_bytes, replicas=gains_replicas)
+    timeout = lookup(stored, EXCHANGE_TIMEOUT)
+    is_default = lookup(config, EXCHANGE_TIMEOUT) == FaultTolerance().process_group_timeout_ms
+    if timeout is not None and is_default and EXCHANGE_TIMEOUT not in sources:  # before 0.6.0, GPUs had 30 s as well
+        set_value(config, EXCHANGE_TIMEOUT, timeout)
+        sources[EXCHANGE_TIMEOUT] = PYTHON
     derive_defaults(config, sources)
     for option in CORRECTED:
         if sources.get(option) == REPEATED and (value := lookup(config, option)) != loaded[option]:
@@ -76,7 +83,7 @@ def _discard_preview(config: MonarchTrainer.Config, by_program: set[str], stored
 
     A resumed run keeps a value of ``FOLLOWS`` if that value and the options it follows are the same as in ``stored``.
     """
-    options = list(COLLECTIVE_TIMEOUTS)
+    options = [*COLLECTIVE_TIMEOUTS, EXCHANGE_TIMEOUT]
     for option, followed in FOLLOWS.items():
         if any(lookup(stored, each) != lookup(config, each) for each in (option, *followed)):
             options.append(option)

@@ -30,7 +30,6 @@ from monarch_titan.options.given import (
 )
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base, Monarch
-from monarch_titan.runtime import timeouts
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
 from monarch_titan.titan.hf import hub
@@ -182,12 +181,6 @@ def _replicas(config: MonarchTrainer.Config, *, cpu: bool) -> Iterator[Setting]:
     if not config.fault_tolerance.enable:
         yield "fault_tolerance.enable", False, "a single replica; monarch.num_replicas adds more"
         return
-    if not cpu:
-        yield (
-            "fault_tolerance.process_group_timeout_ms",
-            1000 * timeouts.LARGE_EXCHANGE_SECONDS,
-            "replicas exchange gigabytes",
-        )
     yield from outer_settings(config)
 
 

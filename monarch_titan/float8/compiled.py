@@ -1,12 +1,11 @@
 """GPU code objects for the FP8 operations: shipped with the package, or compiled on first use.
 
 A wheel built by ``make wheel`` includes them. Other installations compile them in seconds and cache them in
-``MONARCH_TITAN_CACHE`` or ``~/.cache/monarch-titan``. Cluster hosts use the run's shared folder.
+``MONARCH_TITAN_CACHE`` or ``~/.cache/monarch-titan``. A cluster's host uses its own temporary folder.
 """
 
 from __future__ import annotations
 
-import fcntl
 import functools
 import hashlib
 import os
@@ -104,17 +103,18 @@ def _compile_target(architecture: str) -> str:
 
 
 def _compile(architecture: str) -> Path:
-    """Compile all operations into the cache and return its folder. Concurrent callers share one build."""
+    """Compile all operations into the cache and return its folder. Of concurrent builds, the first one stays."""
     target = _compile_target(architecture)
     folder = cache()
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with open(folder / f"{target}.lock", "w", encoding="utf-8") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            if target not in architectures(folder):
-                with tempfile.TemporaryDirectory(dir=folder, prefix=".") as scratch:
-                    build.build_gpu(target, Path(scratch))
-                    os.rename(Path(scratch) / target, folder / target)
+        with tempfile.TemporaryDirectory(dir=folder, prefix=".") as scratch:
+            build.build_gpu(target, Path(scratch))
+            try:
+                os.rename(Path(scratch) / target, folder / target)
+            except OSError:
+                if target not in architectures(folder):
+                    raise
     except OSError as error:
         raise NoCodeObjects(f"{CACHE} must be a folder for compiled FP8 operations, got {folder}: {error}.") from error
     except build.BuildError as error:

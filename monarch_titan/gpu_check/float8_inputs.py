@@ -47,6 +47,8 @@ class Case:
     """Bytes between the segments of a wire buffer; a multiple of 4."""
     columns: int = 3 * BLOCK
     """Width of the values as a matrix. With the default, the rows of codes and scales are only 4-byte aligned."""
+    is_special: bool = False
+    """Whether it has NaN, infinity or subnormals, in which real GPUs are most likely to differ from the reference."""
 
     def place(self, tensor: torch.Tensor, device: torch.device, *, is_wire: bool = False) -> torch.Tensor:
         """Return a copy of a vector or matrix on the device, with this case's shift and, for a wire, its gap."""
@@ -65,8 +67,8 @@ def hard_cases(format: Format) -> list[Case]:
         Case(name="empty segments", values=spread(1, seed=1), segments=3),
         Case(name="a partial block", values=spread(2 * BLOCK - 1, seed=2)),
         Case(name="partial segments", values=spread(1031, seed=3), segments=3, gap=16),
-        Case(name="special values", values=special),
-        Case(name="misaligned special values", values=special, segments=2, shift=1),
+        Case(name="special values", values=special, is_special=True),
+        Case(name="misaligned special values", values=special, segments=2, shift=1, is_special=True),
         Case(name="every code and tie", values=with_scale(codes_and_ties(format), format.max)),
         Case(name="several workgroups", values=spread(many, seed=4), segments=2),
         Case(name="misaligned segments with gaps", values=spread(many + 5, seed=5), segments=7, shift=3, gap=20),

@@ -20,6 +20,8 @@ COLUMNS = 4096
 RANKS = 4
 """Number of ranks in the reductions that are timed."""
 
+SPECIAL_DIFFER = "the FP8 kernels differ from the reference only for NaN, infinity or subnormals"
+
 TIMED = 2**28
 """Elements of a timed call. Their wire buffer alone exceeds the largest cache, the 256 MiB of an MI300X."""
 
@@ -101,11 +103,15 @@ def calls_of(case: Case, dtype: torch.dtype, format: Format, device: torch.devic
     yield call("dequantize_rows", case.place(rows, device), dtype, out=output(*matrix.shape, dtype=dtype))
 
 
-def hard_calls(device: torch.device) -> Iterator[tuple[str, Call]]:
-    """Yield a call of every kernel on every hard case, each with a label such as ``e4m3, empty segments``."""
+def hard_calls(device: torch.device, *, special: bool | None = None) -> Iterator[tuple[str, Call]]:
+    """Yield a call of every kernel on every hard case, each with a label such as ``e4m3, empty segments``.
+
+    Args:
+        special: only the cases with NaN, infinity and subnormals, or only the others.
+    """
     for element, dtype in itertools.product(ELEMENTS, DTYPES):
         format = Format(element=element)
-        for case in hard_cases(format):
+        for case in (each for each in hard_cases(format) if special in (None, each.is_special)):
             yield from ((f"{element}, {case.name}", call) for call in calls_of(case, dtype, format, device))
 
 
@@ -131,10 +137,13 @@ def sums(x: torch.Tensor, format: Format) -> Iterator[Call]:
     yield Call(operation="reduce_requant", arguments=(wires, format), out=torch.empty_like(wires[0]))
 
 
-def wrong(index: int | None) -> list[str]:
-    """List the operations that differ from the reference on this GPU or else the CPU, each with its first such case."""
+def wrong(index: int | None, special: bool | None = None) -> list[str]:
+    """List the operations that differ from the reference on this GPU or else the CPU, each with its first such case.
+
+    ``special`` is as for ``hard_calls``.
+    """
     mismatches: dict[str, str] = {}
-    for label, call in hard_calls(torch.device("cpu") if index is None else devices.select(index)):
+    for label, call in hard_calls(torch.device("cpu") if index is None else devices.select(index), special=special):
         if call.operation not in mismatches and not call.matches_reference():
             mismatches[call.operation] = f"{call.name} ({label})"
     return list(mismatches.values())

@@ -134,10 +134,12 @@ class HostCheck:
     def operations(self) -> Finding:
         prober = self._probers[self.healthy[0]]
         try:
-            if wrong := prober.call(PROBE_SECONDS, float8_kernels.wrong, 0):
+            if wrong := prober.call(PROBE_SECONDS, float8_kernels.wrong, 0, False):
                 return Finding(
                     subject="FP8", wrong=True, message=f"results differ from the reference: {'; '.join(wrong)}"
                 )
+            if wrong := prober.call(PROBE_SECONDS, float8_kernels.wrong, 0, True):
+                return Finding(subject="FP8", note=True, message=f"{float8_kernels.SPECIAL_DIFFER}: {'; '.join(wrong)}")
             rates = prober.call(PROBE_SECONDS, float8_kernels.rates, 0)
         except ProbeFailed as error:
             return Finding(subject="FP8", wrong=True, message=str(error))

@@ -22,6 +22,10 @@ class ProbeFailed(RuntimeError):
     """A probe raised an exception, crashed or timed out; the message says which."""
 
 
+class NotFinished(ProbeFailed):
+    """A training has reached its time limit. A healthy host may be that slow to compile."""
+
+
 class Prober:
     """Calls functions in a subprocess, which is restarted after a crash or timeout.
 

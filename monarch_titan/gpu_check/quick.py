@@ -14,7 +14,7 @@ from monarch_titan.host.host_check import FLOAT8_COMM, FLOAT8_EXPERTS, KERNELS
 
 
 def check_host() -> dict[str, Any]:
-    """Return the names of this host's GPUs and one message per fault. Takes a few seconds."""
+    """Return the names of this host's GPUs, one message per fault, and warnings by subject. Takes seconds."""
     names = gpu_names()
     measurements, errors = measure_all(len(names), measure, UNUSABLE)
     wrong = [f"GPU {index} cannot be used: {one_line(error)}" for index, error in errors.items()]
@@ -25,9 +25,13 @@ def check_host() -> dict[str, Any]:
     first = min(measurements, default=None)
     if FLOAT8_EXPERTS in kernels and first is not None and (fault := experts_fault(first)):
         wrong.append(f"its GPUs cannot compute FP8 experts: {fault}")
-    if FLOAT8_COMM in kernels and not wrong and (operations := float8_kernels.wrong(first)):
-        wrong.append(f"its FP8 kernels differ from the reference (see [float8_comm]): {'; '.join(operations)}")
-    return {"devices": names, "wrong": wrong}
+    warnings = {}
+    if FLOAT8_COMM in kernels and not wrong:
+        if operations := float8_kernels.wrong(first, special=False):
+            wrong.append(f"its FP8 kernels differ from the reference (see [float8_comm]): {'; '.join(operations)}")
+        elif operations := float8_kernels.wrong(first, special=True):
+            warnings["FP8 kernels"] = f"{float8_kernels.SPECIAL_DIFFER}: {'; '.join(operations)}"
+    return {"devices": names, "wrong": wrong, "warnings": warnings}
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
 from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.gpu_check.probe_process import ProbeFailed
+from monarch_titan.gpu_check.probe_process import NotFinished, ProbeFailed
 
 TABLE_HEAD = "| test | what | measured | `plan` |\n|---|---|---|---|"
 
@@ -39,6 +39,7 @@ class Finding:
     wrong: bool = False
     note: bool = False
     """Whether it names a fault that the package works around. The check still passes."""
+    finished: bool = True
     figures: dict[str, Any] = field(default_factory=dict)
     rows: list[Row] = field(default_factory=list)
     rates: dict[str, float] = field(default_factory=dict)
@@ -59,6 +60,8 @@ def guarded(subject: str, test: Callable[[], Finding]) -> Finding:
     """Return the finding of a test, or its error as one, so that the later tests still run."""
     try:
         return test()
+    except NotFinished as error:
+        return Finding(subject=subject, note=True, finished=False, message=str(error))
     except Exception as error:  # noqa: BLE001 (an untried GPU can surprise in any way)
         return Finding(
             subject=subject, wrong=True, message=str(error) if isinstance(error, ProbeFailed) else one_line(error)
@@ -90,7 +93,10 @@ def new_report(path: Path | None) -> TextIO:
 def verdict(findings: list[Finding]) -> str:
     """Summarize the findings."""
     wrong = sum(finding.wrong for finding in findings)
-    return f"{wrong} of {len(findings)} checks failed" if wrong else "all checks passed"
+    if wrong:
+        return f"{wrong} of {len(findings)} checks failed"
+    unfinished = sum(not finding.finished for finding in findings)
+    return f"no check failed, but {unfinished} of {len(findings)} did not finish" if unfinished else "all checks passed"
 
 
 def table_heading(host: Mapping[str, Any], date: str) -> str:

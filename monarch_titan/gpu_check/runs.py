@@ -20,7 +20,7 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, FallbackUsed, Step, from_json
 from monarch_titan.estimate.job import measure
-from monarch_titan.gpu_check.probe_process import ProbeFailed
+from monarch_titan.gpu_check.probe_process import NotFinished, ProbeFailed
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 E = TypeVar("E", bound=Event)
 
-RUN_SECONDS = 420.0
+RUN_SECONDS = 1800.0 + 420.0
+"""The recipes' limit for a first step, which compiles and tunes, and the time for the other steps."""
 STOP_SECONDS = 20.0
 """Time for a run to end its processes, once it has exceeded its limit."""
 
@@ -131,7 +132,7 @@ class Runner:
         try:
             while process.poll() is None:
                 if time.monotonic() > deadline:
-                    raise ProbeFailed(f"the run did not finish within {RUN_SECONDS:g} s")
+                    raise NotFinished(f"not finished within {RUN_SECONDS:,g} s, which shows no fault")
                 least = min(least, psutil.virtual_memory().available)
                 time.sleep(0.2)
         finally:

@@ -16,6 +16,9 @@ import time
 
 FORWARDED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
+FOLDER_VARIABLE = "MONARCH_TITAN_WORKING_FOLDER"
+"""Environment variable with the path of the folder in which the proc works."""
+
 NUMBER_BYTES = 4
 
 CLEANUP_SECONDS = 2.0
@@ -24,10 +27,12 @@ POLL_SECONDS = 0.02
 
 def run_proc(server: str) -> int:
     """Run a proc through the server at this socket; return its exit code, which is negative for a signal."""
+    # This process has inherited its folder, which a new clone may have replaced since.
+    folder = os.environb.pop(FOLDER_VARIABLE.encode(), b"") or os.getcwdb()
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.connect(server)
-        send_request(connection)
+        send_request(connection, folder)
     except OSError as error:
         sys.exit(f"no fork server at {server}: {error.strerror}")
     for number in FORWARDED:
@@ -117,13 +122,13 @@ def _status(pid: int) -> dict[str, str]:
         return dict(line.split(":", 1) for line in file)
 
 
-def send_request(connection: socket.socket) -> None:
+def send_request(connection: socket.socket, folder: bytes) -> None:
     """Send the length of the request with the standard streams, then the working directory and the environment.
 
     The fields are joined by zero bytes, which neither a path nor a variable can hold.
     """
     variables = (name + b"=" + value for name, value in os.environb.items())
-    request = b"\0".join([os.getcwdb(), *variables])
+    request = b"\0".join([folder, *variables])
     socket.send_fds(connection, [len(request).to_bytes(4, "big")], [0, 1, 2])
     connection.sendall(request)
 

@@ -18,6 +18,7 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Coroutine, Generator
 from enum import Enum, auto
@@ -144,6 +145,19 @@ async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] |
         return None
 
 
+def _own_cache() -> str:
+    """Return this host's folder for compiled code. Triton and Inductor take no locks, so hosts must not share one.
+
+    Its name has the host's, because a site's ``TMPDIR`` may be shared. It stays for the user's next job.
+    """
+    folder = Path(tempfile.gettempdir(), f"monarch-titan-cache-{os.getuid()}-{host_name()}")
+    with contextlib.suppress(OSError):
+        folder.mkdir(mode=0o700, exist_ok=True)
+        if folder.lstat().st_uid == os.getuid():  # ranks run the code in it
+            return str(folder)
+    return os.path.join(upstream.socket_folder(), "cache")
+
+
 @functools.cache
 def _print_once(line: str) -> None:
     print(time.strftime("%X"), line, flush=True)
@@ -164,7 +178,7 @@ class HostAgent:
         self._fork_server = ForkServer(PRELOADED, log)
         self._fallbacks: dict[str, str] = {}
         self._services = HostServices(self._fork_server, shared=False, warn=self._note_fallback)
-        self._gpus = GpuCheck()
+        self._gpus = GpuCheck(self._note_fallback)
         self.is_refused = False
         """Whether this host was added with ``monarch-titan join``, but has never met the run's requirements."""
         self._session = ""
@@ -241,6 +255,7 @@ class HostAgent:
         except OSError as error:
             os.chdir(self._job_directory if os.path.isdir(self._job_directory) else "/")
             _print_once(f"this host works in {os.getcwd()}, not in the controller's {directory}: {error.strerror}")
+        self._services.working_folder = os.getcwd()
         if os.getcwd() != self._job_directory:  # keep that directory's modules importable, such as an image's
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [self._job_directory, self._job_python_path]))
 
@@ -251,8 +266,9 @@ class HostAgent:
         set_gpu_environment()
         upstream.set_monarch_environment(forks=True)
         environment = {**os.environ, ADDRESS: address, KERNELS: " ".join(kernels), **tls}
-        environment.setdefault(compiled.CACHE, str(self._folder))
-        upstream.share_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
+        if compiled.CACHE not in environment:
+            environment[compiled.CACHE] = _own_cache()
+        upstream.place_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
         if not preload and self._fork_server.modules:
             self._fork_server.start_without_modules()
         if self._fork_server.pid is None:

@@ -8,6 +8,8 @@ import json
 import os
 import socket
 import subprocess
+import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -43,9 +45,14 @@ def identity(job: str | None) -> dict[str, Any]:
 
 
 class GpuCheck:
-    """Checks this host's GPUs. A host that has none and needs none is checked only once."""
+    """Checks this host's GPUs. A host that has none and needs none is checked only once.
 
-    def __init__(self) -> None:
+    Args:
+        warn: gets the subject and the text of a finding that does not keep the host from training.
+    """
+
+    def __init__(self, warn: Callable[[str, str], None]) -> None:
+        self._warn = warn
         self._trains_on_cpu = False
         self.has_seen_gpus = False
 
@@ -60,6 +67,8 @@ class GpuCheck:
         module = GPU_CHECK if needed else GPU_NAMES
         report = await _check_gpus(module, environment, start)
         devices = report["devices"]
+        for subject, text in report.get("warnings", {}).items():
+            self._warn(subject, text)
         self.has_seen_gpus |= bool(devices)
         self._trains_on_cpu = not (self.has_seen_gpus or report["wrong"])
         required = required or self.has_seen_gpus
@@ -85,14 +94,20 @@ async def sum_on_gpus(environment: dict[str, str], start: list[str], *, gpus: in
 async def _probe(module: str, environment: dict[str, str], start: list[str], seconds: float) -> dict[str, Any]:
     """Run a module that uses a GPU in a separate process. Return its last line as JSON, or an ``error``."""
     variables = {**environment, MODULE_VARIABLE: module}
-    process = await asyncio.create_subprocess_exec(*start, env=variables, stdout=subprocess.PIPE)
+    process = await asyncio.create_subprocess_exec(
+        *start, env=variables, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    )
     try:
-        output, _ = await asyncio.wait_for(process.communicate(), seconds)
+        output, errors = await asyncio.wait_for(process.communicate(), seconds)
     except TimeoutError:
         process.kill()
         return {"error": f"no answer within {seconds:g} s"}
+    said = errors.decode(errors="replace").strip()
+    if said:
+        print(said, file=sys.stderr, flush=True)
     if process.returncode:
-        return {"error": describe_exit(process.returncode)}
+        last_error = f": {said.splitlines()[-1].strip()}" if said else ""
+        return {"error": describe_exit(process.returncode) + last_error}
     return dict(json.loads(output.splitlines()[-1]))
 
 

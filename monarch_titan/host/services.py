@@ -10,10 +10,13 @@ from pathlib import Path
 
 from monarch_titan import upstream
 from monarch_titan.host.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
+from monarch_titan.host.forkserver_client import FOLDER_VARIABLE
 from monarch_titan.host.processes import HUNG
 from monarch_titan.host.watchdog import Watchdog
 from monarch_titan.snapshots.connection import Connection, Server, Verb, listening_socket, socket_path
 from monarch_titan.snapshots.store import Store
+
+THREADS_OF_A_RANK = 32
 
 
 class HostServices:
@@ -29,6 +32,8 @@ class HostServices:
     def __init__(self, fork_server: ForkServer, *, shared: bool, warn: Callable[[str, str], None]) -> None:
         self.fork_server = fork_server
         self._warn = warn
+        self.working_folder = os.getcwd()
+        """The path by which new processes enter their folder."""
         self.server = HostServer(upstream.socket_folder(), Store(shared=shared))
 
     async def start_command(self, *, single_rank: bool, fallback: bool) -> tuple[list[str], dict[str, str]]:
@@ -52,7 +57,18 @@ class HostServices:
         *command, path = self.fork_server.client_command
         # One thread per rank by default, as under torchrun, or the ranks would compete for the cores.
         threads = {} if single_rank or "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
-        return command, {SOCKET_VARIABLE: path, **threads}
+        return command, {SOCKET_VARIABLE: path, FOLDER_VARIABLE: self.working_folder, **threads}
+
+    def obstacle(self) -> str:
+        """Return the reason why no process can start on this host, if one can be seen."""
+        if not os.path.exists(self.server.path):
+            folder = os.path.dirname(upstream.socket_folder())
+            return f"the run's sockets in the temporary folder {folder} were deleted: set TMPDIR to one that stays"
+        if not os.path.isdir(self.working_folder):
+            return f"the folder in which the run was started is gone: {self.working_folder}"
+        if not _can_start_threads(THREADS_OF_A_RANK):
+            return "the limit of threads is reached: raise ulimit -u, or the container's limit of processes"
+        return ""
 
     async def exit_code(self, pid: int) -> int | None:
         """Return a dead process's exit code as in ``subprocess``, or HUNG; None if the fork server does not know it."""
@@ -109,3 +125,15 @@ class HostServer:
             server.close()
         self.store.close()
         Path(self.path).unlink(missing_ok=True)
+
+
+def _can_start_threads(count: int) -> bool:
+    done = threading.Event()
+    try:
+        for _ in range(count):
+            threading.Thread(target=done.wait, daemon=True).start()
+    except RuntimeError:
+        return False
+    finally:
+        done.set()
+    return True

@@ -178,7 +178,7 @@ def as_json(history: PageData, run_dir: Path, *, lives: bool = False, live: bool
         live: whether a server sends updates.
         read: share of the event file read so far.
     """
-    return json.dumps(history.page(run_dir, lives=lives) | {"live": live, "read": read}, ensure_ascii=False)
+    return json.dumps(history.page(run_dir, lives=lives) | {"live": live, "read": read})
 
 
 def static_page(run_dir: Path, *, lives: bool) -> str:

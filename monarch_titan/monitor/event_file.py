@@ -11,6 +11,7 @@ from typing import Any
 
 from monarch_titan.control import events
 from monarch_titan.control.folder.event_log import SeenBatches
+from monarch_titan.control.folder.healthy_steps import TOTALS
 from monarch_titan.runtime import shared_files
 
 BLOCK = 8 * 2**20
@@ -24,6 +25,8 @@ MAX_MERGED_STEPS = 64
 
 OPTIONAL = [each.name for each in dataclasses.fields(events.Step) if each.default is None]
 """The readings that a step may lack."""
+
+STEP_COLUMNS = ("replica", "step", "tokens", "time", "loss", "seconds", "memory", *OPTIONAL)
 
 
 class EventFile:
@@ -81,12 +84,36 @@ def _parse_merged(text: bytes) -> Iterator[events.Event]:
     if not columns or len(columns["time"]) != len(lines):
         yield from _parse(lines)
         return
-    steps = columns.pop("event")
-    others = [(row, event) for row in (~steps).nonzero()[0].tolist() for event in _parse([lines[row]])]
+    steps = columns["event"]
+    healthy = columns["merged"] > 0  # outer steps of a synchronous run, which would keep its steps from merging
+    others = [(row, event) for row in (~(steps | healthy)).nonzero()[0].tolist() for event in _parse([lines[row]])]
     by_row = [*others, *_merge_steps(steps.nonzero()[0], columns, others)]
+    by_row += _merge_outer_steps(healthy.nonzero()[0], columns, others, lines)
     by_row.sort(key=lambda pair: pair[0])
     for _, event in by_row:
         yield event
+
+
+def _groups(
+    chosen: Any, columns: dict[str, Any], others: list[tuple[int, events.Event]]
+) -> Iterator[tuple[Any, Any, Any]]:
+    """Yield for each replica its rows among the ``chosen``, and the first and the last index of each group in those."""
+    import numpy as np
+
+    replicas = columns["replica"][chosen]
+    for replica in np.unique(replicas).tolist():
+        cuts = [row for row, event in others if _ends_group(event, replica)]
+        rows = chosen[replicas == replica]
+        # A group ends at another event, where the loss turns finite or non-finite, and at its maximum length. The
+        # groups of all replicas end at the same steps, so that their losses can be averaged.
+        marks = (
+            np.searchsorted(cuts, rows),
+            np.isfinite(columns["loss"][rows]),
+            columns["step"][rows] // MAX_MERGED_STEPS,
+        )
+        changes = np.logical_or.reduce([mark[1:] != mark[:-1] for mark in marks])
+        first = np.concatenate([[0], np.flatnonzero(changes) + 1])
+        yield rows, first, np.append(first[1:], len(rows)) - 1
 
 
 def _merge_steps(
@@ -95,17 +122,8 @@ def _merge_steps(
     """Merge the rows listed in ``steps``. Yields each merged event with the row of its last step."""
     import numpy as np
 
-    replicas = columns["replica"][steps]
-    for replica in np.unique(replicas).tolist():
-        cuts = [row for row, event in others if _ends_group(event, replica)]
-        rows = steps[replicas == replica]
-        fields = {name: column[rows] for name, column in columns.items()}
-        # A group ends at another event, where the loss turns finite or non-finite, and at its maximum length. The
-        # groups of all replicas end at the same steps, so that their losses can be averaged.
-        marks = np.searchsorted(cuts, rows), np.isfinite(fields["loss"]), fields["step"] // MAX_MERGED_STEPS
-        changes = np.logical_or.reduce([mark[1:] != mark[:-1] for mark in marks])
-        first = np.concatenate([[0], np.flatnonzero(changes) + 1])
-        last = np.append(first[1:], len(rows)) - 1
+    for rows, first, last in _groups(steps, columns, others):
+        fields = {name: columns[name][rows] for name in STEP_COLUMNS}
         merged = {name: column[last] for name, column in fields.items()}
         merged |= {name: np.add.reduceat(fields[name], first) for name in ("tokens", "seconds")}
         merged["memory"] = np.maximum.reduceat(fields["memory"], first)
@@ -114,18 +132,33 @@ def _merge_steps(
             yield row, events.Step(**dict(zip(merged, values, strict=True)))
 
 
+def _merge_outer_steps(
+    healthy: Any, columns: dict[str, Any], others: list[tuple[int, events.Event]], lines: list[bytes]
+) -> Iterator[tuple[int, events.Event]]:
+    """Merge the rows listed in ``healthy`` further, as ``HealthySteps`` has begun to."""
+    import numpy as np
+
+    for rows, first, last in _groups(healthy, columns, others):
+        totals = {name: np.add.reduceat(columns[name][rows], first) for name in (*TOTALS, "merged")}
+        totals["merged"] += last - first
+        totals["first_batch"] = columns["first_batch"][rows[first]]
+        for row, *values in zip(rows[last].tolist(), *(column.tolist() for column in totals.values()), strict=True):
+            for event in _parse([lines[row]]):
+                yield row, dataclasses.replace(event, **dict(zip(totals, values, strict=True)))
+
+
 def _ends_group(event: events.Event, replica: int) -> bool:
     """Whether an event ends the current group of a replica's steps."""
     return not isinstance(event, events.Metrics) and getattr(event, "replica", None) in (None, replica)
 
 
 def _columns(text: bytes) -> dict[str, Any]:
-    """Parse step fields into columns, one row per line; ``event`` marks the steps. Raises ValueError on a bad line."""
+    """Parse fields into columns, one row per line; ``event`` marks the steps. Raises ValueError on a bad line."""
     import pyarrow as pa
     from pyarrow import compute, json
 
-    types = dict.fromkeys(("replica", "step", "tokens"), pa.int64())
-    types |= dict.fromkeys(("time", "loss", "seconds", "memory", *OPTIONAL), pa.float64())
+    types = dict.fromkeys((*STEP_COLUMNS, *TOTALS), pa.float64())
+    types |= dict.fromkeys(("replica", "step", "tokens", "bytes", "first_batch", "merged"), pa.int64())
     table = json.read_json(
         pa.BufferReader(text),
         parse_options=json.ParseOptions(

@@ -6,12 +6,10 @@ import bisect
 import contextlib
 import heapq
 import os
-import re
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import datetime
 from pathlib import Path
 
 from rich.console import Console
@@ -23,12 +21,10 @@ from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import COLOURS
+from monarch_titan.runtime.log_times import LogClock
 from monarch_titan.runtime.rotation import OLDER, rotated_path
 
 POLL_SECONDS = 0.25
-
-TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}")
-"""Timestamp in TorchTitan's log, in the time zone of its host."""
 
 
 def follow(run_dir: Path, console: Console, lives: Callable[[], bool]) -> None:
@@ -100,7 +96,7 @@ class _Log:
             path, lambda log: _rotated_files(log)[0].open(encoding="utf-8", errors="replace")
         )
         self._replica, self._rank = (int(name.rpartition("_")[2]) for name in (path.parent.name, path.stem))
-        self._time = 0.0
+        self._clock = LogClock()
         self._partial_line = ""
 
     def read(self) -> Iterator[LogLine]:
@@ -113,9 +109,7 @@ class _Log:
                 return
             line = COLOURS.sub("", self._partial_line).rstrip()
             self._partial_line = ""
-            if stamp := TIMESTAMP.search(line):
-                self._time = max(self._time, datetime.strptime(stamp[0], "%Y-%m-%d %H:%M:%S,%f").timestamp())
-            yield LogLine(self._time, self._replica, self._rank, line)
+            yield LogLine(self._clock.read(line), self._replica, self._rank, line)
 
     def _next_file(self) -> str:
         """Switch to the next newer file and return its first line; empty if there is none yet."""

@@ -507,7 +507,7 @@ class RunState:
         self._awaiting_peer_commit = [failure for failure in self._awaiting_peer_commit if failure.peers is None]
         if event.steps_cut:
             self._add_cut(event, replica)
-        replica.outer_steps = replica.outer_steps + 1
+        replica.outer_steps += 1 + event.merged
         replica.update_norm = event.update_norm
         replica.outer_step = event.outer_step
         replica.step = event.step

@@ -233,7 +233,8 @@ class FaultTolerance(Watched):
     region sums locally first, over gloo, which divides the traffic between regions by this number."""
 
     process_group_timeout_ms: int = 30_000
-    """Timeout of collectives and state transfers between replicas. A commit vote may take three times as long."""
+    """Timeout of collectives and state transfers between replicas. On GPUs, the default is 600,000. A commit vote may
+    take three times as long."""
 
     @property
     def applied_delay(self) -> int:

@@ -302,7 +302,7 @@ ALIGN_SECONDS = 600.0
 """Timeout for bringing all replicas to the same outer step at the end of a run, healing included."""
 
 LARGE_EXCHANGE_SECONDS = 600
-"""Default of ``fault_tolerance.process_group_timeout_ms`` for a published model on GPUs."""
+"""Default of ``fault_tolerance.process_group_timeout_ms`` on GPUs. It limits a whole sum of gigabytes."""
 
 COLLECTIVE_MARGIN_SECONDS = 60
 """Time by which TorchTitan's two ``comm`` timeouts exceed ``monarch.recovery.stall_timeout_seconds`` by default."""

@@ -6,7 +6,7 @@ imported only when a function needs it.
 Each entry gives its reason and the affected version. A test in ``tests/unit/upstream`` fails when it can go.
 """
 
-from monarch_titan.upstream.compiler import key_compile_caches_by, on_compilation, share_compile_caches
+from monarch_titan.upstream.compiler import key_compile_caches_by, on_compilation, place_compile_caches
 from monarch_titan.upstream.configuration import content_of, edit_hydra_files, quiet_libraries
 from monarch_titan.upstream.dataloading import (
     after_worker_signal_handlers,
@@ -144,6 +144,7 @@ __all__ = [
     "on_compilation",
     "pidfd_open",
     "pin_memory",
+    "place_compile_caches",
     "quiet_libraries",
     "reach_managers",
     "read_process_report",
@@ -154,7 +155,6 @@ __all__ = [
     "sampling_shard",
     "scaled_grouped_mm",
     "set_monarch_environment",
-    "share_compile_caches",
     "signal_handlers_skipped",
     "socket_folder",
     "stored_at",

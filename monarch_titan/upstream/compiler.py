@@ -12,7 +12,7 @@ from typing import Any
 _listeners: list[Callable[[], None]] = []
 
 
-def share_compile_caches(environment: dict[str, str], folder: str) -> None:
+def place_compile_caches(environment: dict[str, str], folder: str) -> None:
     """Put the caches of torch.compile and Triton into a folder, unless the user has chosen others.
 
     Torch writes its own default into the environment, from where a cluster's jobs inherit it.

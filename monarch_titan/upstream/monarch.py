@@ -82,6 +82,8 @@ def set_monarch_environment(*, forks: bool = False) -> None:
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     # TorchFT's servers exit if they cannot write a log line, as on a full disk, and then no quorum can form.
     os.environ.setdefault("RUST_LOG", "error")
+    # Monarch and TorchFT would start a thread per core in each process: 2,600 on a host with 256 cores and 8 ranks.
+    os.environ.setdefault("TOKIO_WORKER_THREADS", "4")
     # Monarch appends to one file in /tmp for all runs, and never rotates it. It has no level "off".
     os.environ.setdefault("MONARCH_FILE_LOG", "error")
     # Monarch creates its sockets here. Systemd removes the default folder at logout, after which no replica could

@@ -1,13 +1,11 @@
 # @package _global_
-# Checkpoints and longer timeouts for models with billions of parameters.
+# Checkpoints and a longer first step for models with billions of parameters.
 checkpoint:
   enable: true  # the same command resumes from the newest one
   interval: 500
   keep_latest_k: 2
 monarch:
   save_inner_optimizer: auto  # once for all replicas, so a checkpoint takes 16 bytes per parameter
-fault_tolerance:
-  process_group_timeout_ms: 600000  # a healing rank reads up to 20 bytes per parameter of its shard from a peer
 profiler:
   enable_profiling: false  # some of TorchTitan's functions trace every rank every 100 steps
 comm:

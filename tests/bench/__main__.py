@@ -22,6 +22,7 @@ BENCHES = [
     "state",
     "control_plane",
     "growth",
+    "events_of_a_month",
     "compare",
     "faults",
     "case_study",

@@ -5,8 +5,10 @@ from __future__ import annotations
 import itertools
 import re
 import signal
+import stat
 from pathlib import Path
 
+import psutil
 import pytest
 
 from monarch_titan.control.events import (
@@ -20,6 +22,8 @@ from monarch_titan.control.events import (
     ReplicasDiffer,
     ReplicaStarted,
 )
+from monarch_titan.monitor import logs
+from tests.support.runs import machine
 from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
@@ -74,6 +78,8 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Story:
         run.wait_for(
             OuterStep, lambda event: event.time > restarted.time and event.committed and event.participants == 3
         )
+        threads = [psutil.Process(pid).num_threads() for pid in run.processes()]
+        assert max(threads) < machine.CORES, "a process has a thread for each core"
         run.process.send_signal(signal.SIGTERM)
         assert run.finish(120) == 128 + signal.SIGTERM, run.terminal()
         assert run.left_over() == []
@@ -148,3 +154,13 @@ def test_no_batch_is_lost_or_read_twice(story: Story) -> None:
     verdict = story.run.verdict()
     assert (verdict.lost, verdict.repeated) == (0, 0)
     assert verdict.failures == len(FAULTS)
+
+
+def test_colleague_of_the_group_may_write_all_files(story: Story) -> None:
+    assert [path for path in story.run.folder.rglob("*") if not path.lstat().st_mode & stat.S_IWGRP] == []
+
+
+def test_logs_have_the_right_steps_in_another_time_zone(story: Story) -> None:
+    lines = logs.lines(story.run.folder, "replica_0/rank_0.log", lambda: False)
+    pairs = re.findall(r"^replica 0 rank 0 step (\d+): .*step: +(\d+) +loss", "\n".join(lines), re.MULTILINE)
+    assert len(pairs) > 20 and all(abs(int(label) - int(step)) <= 1 for label, step in pairs)

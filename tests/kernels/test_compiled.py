@@ -78,3 +78,13 @@ def test_a_cache_that_cannot_be_written_is_named(cache):
     cache.write_text("a file in its place")
     with pytest.raises(NoCodeObjects, match=rf"^MONARCH_TITAN_CACHE must be a folder .*, got {cache}"):
         compiled.code("gfx942")
+
+
+def test_build_that_another_host_has_finished_first_is_no_error(cache, monkeypatch):
+    def build_beside_another(target, scratch):
+        put(compiled.cache(), target)
+        put(scratch, target)
+
+    monkeypatch.setattr(compiled, "_compile_target", str)
+    monkeypatch.setattr(compiled.build, "build_gpu", build_beside_another)
+    assert set(compiled.code("gfx942")) == set(OPERATIONS)

@@ -11,6 +11,9 @@ import time
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+OPTIONAL = "optional"
+"""In the metadata of a field that a line has only if it is not 0."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Event:
@@ -34,10 +37,18 @@ def _fields(cls: type[Event]) -> dict[str, Any]:
     return {each.name: each.type for each in dataclasses.fields(cls)}
 
 
+@functools.cache
+def _optional(cls: type[Event]) -> list[str]:
+    return [each.name for each in dataclasses.fields(cls) if each.metadata.get(OPTIONAL)]
+
+
 def to_json(event: Event) -> str:
     """Return one line of ``events.jsonl``, without the newline."""
     name = next(name for name, cls in Event.kinds.items() if cls is type(event))
     body: dict[str, Any] = {key: getattr(event, key) for key in _fields(type(event))}
+    for key in _optional(type(event)):
+        if not body[key]:
+            del body[key]
     line = {"time": round(body.pop("time"), 3), "event": name, **body}
     try:
         return json.dumps(line, allow_nan=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from monarch_titan.control.events.base import Event, event_kind
+from monarch_titan.control.events.base import OPTIONAL, Event, event_kind
 
 WRONG_SUM = "the sum does not match what the members have sent"
 """The beginning of ``OuterStep.error`` if the check of the sum has failed."""
@@ -74,6 +74,10 @@ class OuterStep(Event):
     gradients."""
     skipped_batches: int = 0
     """Number of the batches in ``seen_batches``, over all shards, that were skipped instead of trained."""
+    merged: int = field(default=0, metadata={OPTIONAL: True})
+    """Only in the file of a synchronous run: the healthy outer steps before this one that have no line. Their
+    ``bytes`` and seconds are included here, and ``first_batch`` is that of the first. Their quorums have no lines
+    either. With ``metrics.log_freq = 1``, every event has a line."""
 
 
 @event_kind

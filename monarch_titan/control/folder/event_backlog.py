@@ -17,6 +17,9 @@ from monarch_titan.runtime import shared_files
 SEEN_BATCHES = re.compile(rb'"seen_batches": \[[^]]*]')
 """The field of a line that may differ between a rank's file and ``events.jsonl``."""
 
+SYNCHRONOUS = re.compile(rb'\{"time": (?P<time>[\d.]+), "event": "(quorum|outer_step)", "replica": (?P<replica>\d+)')
+"""The beginning of the lines that ``HealthySteps`` may have merged."""
+
 
 class EventBacklog:
     """A rank's events of the last ``seconds``. Monarch does not tell which of them were delivered. Thread-safe."""
@@ -56,10 +59,20 @@ def merge_backlogs(folder: Path) -> None:
                 times[line] = json.loads(line)["time"]
         missing = {SEEN_BATCHES.sub(b"", line): line for line in times}
         logged.seek(0)
+        merged_until: dict[bytes, float] = {}
         for line in logged:
             missing.pop(SEEN_BATCHES.sub(b"", line.rstrip()), None)
+            if b'"merged": ' in line and (found := SYNCHRONOUS.match(line)):
+                merged_until[found["replica"]] = float(found["time"])
+        missing = {key: line for key, line in missing.items() if not _is_merged(line, merged_until)}
         logged.write(b"\n" if ends_within_a_line(log) else b"")
         logged.writelines(line + b"\n" for line in sorted(missing.values(), key=times.__getitem__))
         logged.flush()
         for file in files:
             file.unlink()
+
+
+def _is_merged(line: bytes, merged_until: dict[bytes, float]) -> bool:
+    """Return whether a line's event is already counted in a merged one, given the time of each replica's last."""
+    found = SYNCHRONOUS.match(line)
+    return found is not None and float(found["time"]) <= merged_until.get(found["replica"], 0.0)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from monarch_titan.control.events import Event, ObserverFailed, OuterStep, Step, WriteFailed, to_json
+from monarch_titan.control.folder.healthy_steps import HealthySteps
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import shared_files
 
@@ -74,11 +75,15 @@ class EventLog:
 
     While the disk is full, events are buffered in memory, and each new event retries the write. Step events, which are
     the majority, are dropped once the buffer holds ``KEPT`` bytes.
+
+    Args:
+        log_interval: ``metrics.log_freq``, for ``HealthySteps``.
     """
 
     KEPT = 64 * 2**20
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, log_interval: int = 1) -> None:
+        self._healthy_steps = HealthySteps(log_interval)
         self._file = shared_files.require(path, lambda path: path.open("ab", buffering=0))
         self._reacting: list[Callable[[Event], None]] = []
         self._watching: list[_Watcher] = []
@@ -88,9 +93,7 @@ class EventLog:
         self._seen_batches = SeenBatches()
 
     def __call__(self, event: Event) -> None:
-        if len(self._unwritten) < self.KEPT or not isinstance(event, Step):
-            self._unwritten += (to_json(self._seen_batches.omit(event)) + "\n").encode()
-        write_error = self._write()
+        write_error = self._write(self._healthy_steps.lines_for(event))
         for watcher in list(self._watching):
             watcher.events.put(event)
             if watcher.error:
@@ -102,8 +105,11 @@ class EventLog:
             self(WriteFailed(replica=None, step=0, error=write_error))
         self._write_failed = write_error is not None
 
-    def _write(self) -> str | None:
-        """Write the buffered events. Returns the error text if that fails."""
+    def _write(self, lines: list[Event]) -> str | None:
+        """Write the buffered events and further ones. Returns the error text if that fails."""
+        for event in lines:
+            if len(self._unwritten) < self.KEPT or not isinstance(event, Step):
+                self._unwritten += (to_json(self._seen_batches.omit(event)) + "\n").encode()
         try:
             while self._unwritten:
                 del self._unwritten[: self._file.write(self._unwritten)]
@@ -135,6 +141,7 @@ class EventLog:
         for watcher in self._watching:
             watcher.wait()
             watcher.events.put(None)
+        self._write(self._healthy_steps.release())
         self._file.close()
 
 

@@ -70,7 +70,7 @@ def lock_folder(folder: Path, wait: float = 0) -> Generator[None]:
 
     Raises Unreadable if the folder does not let it find that out.
     """
-    file = shared_files.require(folder / LOCK, lambda path: os.open(path, os.O_RDWR | os.O_CREAT, 0o644))
+    file = shared_files.require(folder / LOCK, lambda path: os.open(path, os.O_RDWR | os.O_CREAT, 0o666))
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, file)  # releases the locks, as exiting would
         _wait_until_free(file, folder, wait)

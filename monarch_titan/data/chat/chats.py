@@ -195,7 +195,7 @@ class _Renderer:
     def __init__(self, tokenizer: ChatTokenizer, seq_len: int) -> None:
         self._tokenizer = tokenizer
         self._seq_len = seq_len
-        self._now = time.localtime()
+        self._now = time.gmtime()
         """Templates print the time, which must be the same in renderings that are compared."""
 
     def most_complete(self, chat: Chat) -> _Rendering:

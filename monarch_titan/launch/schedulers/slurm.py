@@ -112,7 +112,7 @@ class Slurm:
         gpus = self._gpus
         sbatch = self._sbatch(name, hosts, exclude)
         setup = expand_variables(self._options.setup, "monarch.slurm.setup")
-        if hosts > 1:
+        if self._has_step_per_node(hosts):
             write_epilog(self._folder)
         try:
             output = await run(*sbatch, text=self._script(hosts, command, setup), keep=USER_DEFAULTS)
@@ -168,10 +168,16 @@ class Slurm:
             *([f"--exclude={','.join([*own, *exclude])}"] if exclude else []),
         ]
 
+    def _has_step_per_node(self, hosts: int) -> bool:
+        """Only a job that outlives a node needs that. On HPE Slingshot, only the nodes of one step share a network."""
+        return hosts > 1 and bool(self._no_kill)
+
     def _script(self, hosts: int, command: Sequence[str], setup: str) -> str:
         agent = agent_command(self._options, command)
-        if hosts == 1:
-            agents = shlex.join(["exec", "srun", *step_flags(self._options), *agent])
+        if not self._has_step_per_node(hosts):
+            # An agent that exits must not end the others, which may be saving.
+            srun = ["srun", "--kill-on-bad-exit=0", "--wait=0", *step_flags(self._options)]
+            agents = shlex.join(["exec", *srun, *agent])
         else:
             variables = f"{HOST_INDEX}=${{#steps[@]}} {OWNS_JOB}=1"
             flags = one_node_flags(self._options, self._folder)

@@ -71,7 +71,7 @@ def step_flags(options: Options) -> list[str]:
 
 
 def one_node_flags(options: Options, folder: Path) -> list[str]:
-    """Return those flags for one agent of a job with several. They need ``write_epilog``.
+    """Return those flags for one agent of a job that outlives its nodes. They need ``write_epilog``.
 
     Agents do not share a step: srun kills the tasks of all nodes if one has rebooted, even with ``--no-kill``.
     The last value of a flag counts, so the user's numbers of nodes and tasks, which are those of the job, do no harm.
@@ -87,7 +87,7 @@ def agent_command(options: Options, command: Sequence[str]) -> list[str]:
 def write_epilog(folder: Path) -> None:
     """Write the script that follows an ``end_request``, unless it is there. Raises OSError."""
     if not (folder / EPILOG).exists():  # on NFS, a host cannot read on in a file that was replaced
-        write_atomically(folder / EPILOG, EPILOG_SCRIPT, mode=0o700)
+        write_atomically(folder / EPILOG, EPILOG_SCRIPT, mode=0o777)
 
 
 def end_request(folder: Path) -> Path:

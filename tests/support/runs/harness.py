@@ -27,6 +27,7 @@ from monarch_titan.control.events import (
     from_json,
 )
 from monarch_titan.monitor.chaos_verdict import Soak, Verdict
+from tests.support.runs import machine
 from tests.support.runs.warm import NAMESPACE, PATH, warmed
 
 SMALL = Path(__file__).with_name("small.toml" if versions.torchtitan() == 3 else "small_titan4.toml")
@@ -78,6 +79,7 @@ class TrainingRun:
         temporary.mkdir(exist_ok=True)
         environment = {
             **os.environ,
+            **machine.variables(),
             "PYTHONPATH": PATH,
             NAMESPACE: self.namespace,
             "http_proxy": "http://127.0.0.1:1",
@@ -89,7 +91,7 @@ class TrainingRun:
         with self.output.open("w") as output:
             self.process = subprocess.Popen(
                 self.command, env=environment, stdout=output, stderr=output, stdin=subprocess.DEVNULL,
-                cwd=self.output.parent, start_new_session=True,
+                cwd=self.output.parent, start_new_session=True, umask=machine.UMASK,
             )  # fmt: skip
         return self
 

@@ -19,6 +19,7 @@ import pytest
 from monarch_titan import upstream
 from monarch_titan.host.forkserver import ForkServer
 from tests.support import ROOT
+from tests.support.runs import machine
 
 PATH = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
 """Of all runs: this clone, then the packages that ``make test-newest`` tries."""
@@ -40,10 +41,12 @@ def start() -> None:
 def _started(environment: Mapping[str, str]) -> ForkServer:
     server, before = ForkServer(["tests.support.runs.warm_main"]), dict(os.environ)
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in {"PYTHONPATH": PATH, **environment}.items():
+        for name, value in {"PYTHONPATH": PATH, **machine.variables(), **environment}.items():
             patch.setenv(name, value)
         upstream.set_monarch_environment()  # which says how TorchFT logs, and is read at its import
+        umask = os.umask(machine.UMASK)
         server.start()
+        os.umask(umask)
     os.environ.clear()
     os.environ.update(before)  # a run sets its own
     asyncio.run(server.ready())

@@ -199,3 +199,28 @@ def test_train_takes_the_configuration_of_plain_torchtitan(monkeypatch):
     monkeypatch.setattr(api, "run", lambda config, *_: started.append(resolve(config).config))
     mt.train(installed.base_configs().base_config(Base(module="llama3", config="llama3_debugmodel")), quiet=True)
     assert [(type(each), each.fault_tolerance.enable) for each in started] == [(mt.MonarchTrainer.Config, False)]
+
+
+def test_sum_on_gpus_has_ten_minutes_unless_the_user_or_the_run_has_another_limit(tmp_path):
+    def limit(*options, previous=ResumePoint()):  # noqa: B008 (it is frozen)
+        return resolve(mt.load("llama3_debug", *options), previous).config.fault_tolerance.process_group_timeout_ms
+
+    assert limit() == limit("cluster=slurm", "monarch.require_gpus=false") == 30_000
+    assert limit("cluster=slurm") == 600_000
+    assert limit("cluster=slurm", "fault_tolerance.process_group_timeout_ms=30000") == 30_000
+    (stored := tmp_path / "config.toml").write_text("fault_tolerance.process_group_timeout_ms = 30000\n")
+    assert limit("cluster=slurm", previous=ResumePoint(step=5, config_file=stored)) == 30_000
+
+
+def test_start_names_a_file_of_the_trainer_that_is_not_the_tested_one(monkeypatch):
+    from monarch_titan import stock
+    from monarch_titan.config.notes import edited_trainer_notes
+
+    config = mt.load("llama3_debug")
+    assert edited_trainer_notes(config) == []
+    file_hash = stock.file_hash
+    monkeypatch.setattr(
+        stock, "file_hash", lambda file: "" if file.endswith("torchtitan/trainer.py") else file_hash(file)
+    )
+    (note,) = edited_trainer_notes(config)
+    assert "torchtitan/trainer.py differs from the tested TorchTitan" in note and "peers wait" in note

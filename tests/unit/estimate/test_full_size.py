@@ -138,9 +138,9 @@ def test_hosts_of_float8_experts_need_torchao_and_the_kernel(monkeypatch):
 @pytest.mark.parametrize(
     ("inherited", "used"), [(None, "/run/inductor"), ("/tmp/torchinductor_ann", "/run/inductor"), ("/nvme", "/nvme")]
 )
-def test_compile_caches_are_in_the_runs_folder_unless_the_user_has_chosen(inherited, used):
+def test_compile_caches_are_in_the_given_folder_unless_the_user_has_chosen(inherited, used):
     environment = {"TORCHINDUCTOR_CACHE_DIR": inherited} if inherited else {}
-    upstream.share_compile_caches(environment, "/run")
+    upstream.place_compile_caches(environment, "/run")
     assert (environment["TORCHINDUCTOR_CACHE_DIR"], environment["TRITON_CACHE_DIR"]) == (used, "/run/triton")
 
 

@@ -122,3 +122,14 @@ def test_the_timed_calls_are_valid():
 )
 def test_failed_training_is_reported_with_its_reason(output, reason):
     assert failure_reason(output, 9) == reason
+
+
+def test_training_at_its_time_limit_is_not_wrong(tmp_path, monkeypatch):
+    from monarch_titan.gpu_check import report, runs
+
+    monkeypatch.setattr(runs, "RUN_SECONDS", 0)
+    finding = report.guarded(
+        "training", lambda: runs.Runner(tmp_path, {})._execute(["/bin/sleep", "60"], tmp_path / "log")
+    )
+    assert finding.line().split()[:4] == ["training", "NOTE", "not", "finished"]
+    assert report.verdict([finding]) == "no check failed, but 1 of 1 did not finish"

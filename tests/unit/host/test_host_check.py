@@ -11,9 +11,9 @@ import torch
 
 import monarch_titan as mt
 from monarch_titan import prepare
-from monarch_titan.float8 import ops
+from monarch_titan.float8 import ops, reference
 from monarch_titan.gpu_check import quick
-from monarch_titan.host.host_check import KERNELS, GpuCheck, identity, unmet_requirement
+from monarch_titan.host.host_check import FLOAT8_COMM, KERNELS, GpuCheck, identity, unmet_requirement
 from monarch_titan.launch.contracts import HOST_NAME
 from tests.support import ROOT
 
@@ -47,8 +47,26 @@ def test_index_in_the_users_allocation_is_not_an_index_in_a_job(monkeypatch):
 )
 def test_host_without_gpus_is_refused_only_if_they_are_required(found, asked, fault):
     report = json.dumps({"devices": ["H100"] * found, "wrong": []})
-    _, reason = asyncio.run(GpuCheck().check(asked, {}, ["/bin/sh", "-c", 'echo "$0"', report]))
+    _, reason = asyncio.run(GpuCheck(print).check(asked, {}, ["/bin/sh", "-c", 'echo "$0"', report]))
     assert reason is None if fault is None else fault in reason
+
+
+def test_failed_check_gives_its_last_error():
+    probe = ["/bin/sh", "-c", "echo Traceback >&2; echo 'NoCodeObjects: there is no compiler' >&2; exit 1"]
+    _, reason = asyncio.run(GpuCheck(print).check({"accelerators": 2}, {}, probe))
+    assert reason == "its GPU check failed: its process exited with code 1: NoCodeObjects: there is no compiler"
+
+
+def test_kernels_that_differ_only_for_special_values_warn_and_keep_the_host(monkeypatch):
+    unpack = reference.unpack
+    monkeypatch.setattr(reference, "unpack", lambda *arguments: unpack(*arguments).nan_to_num())
+    monkeypatch.setenv(KERNELS, FLOAT8_COMM)
+    monkeypatch.setattr(quick, "gpu_names", list)
+    report = json.dumps(quick.check_host())
+    warned = {}
+    probe = ["/bin/sh", "-c", 'printf %s "$0"', report]
+    assert asyncio.run(GpuCheck(warned.__setitem__).check({"accelerators": 2}, {}, probe)) == ([], None)
+    assert warned["FP8 kernels"].endswith("NaN, infinity or subnormals: unpack, f32 (e4m3, special values)")
 
 
 def test_host_must_run_the_controllers_version_whatever_its_metadata_says(monkeypatch):

@@ -42,7 +42,16 @@ def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, 
     assert "SLURM_JOB_ID" not in asked and "SLURM_CONF=/etc/here" in asked
     assert "SBATCH_ACCOUNT=ours" in asked and "SBATCH_MEM_BIND" not in asked and "CUDA_VISIBLE" not in asked
     assert "#!/bin/bash\nmodule load rocm\n" in asked
-    assert " --cpu-bind=none --export=ALL " in asked and " python -m 'x y' &\n" in asked
+    assert asked.endswith("exec srun --kill-on-bad-exit=0 --wait=0 --cpu-bind=none --export=ALL python -m 'x y'\n")
+
+
+def test_job_that_outlives_its_nodes_has_a_step_for_each(commands, tmp_path):
+    (tmp_path / "hosts").mkdir()
+    commands("sbatch", f"cat > {tmp_path}/script; echo 42")
+    asyncio.run(Slurm(schedulers.Slurm(), tmp_path, outlives_nodes=True).submit("hosts", 2, ["python"]))
+    script = (tmp_path / "script").read_text()
+    assert "--nodes=1 --ntasks=1" in script and " python &\n" in script
+    assert (tmp_path / "hosts/end_job.sh").is_file()
 
 
 @pytest.mark.parametrize(

@@ -17,11 +17,11 @@ def test_torch_writes_its_default_cache_into_the_environment(environment, monkey
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     cache_dir()
     assert "TORCHINDUCTOR_CACHE_DIR" in environment, (
-        "Torch leaves the variable alone now: share_compile_caches() needs only setdefault."
+        "Torch leaves the variable alone now: place_compile_caches() needs only setdefault."
     )
-    upstream.share_compile_caches(environment, "/run")
+    upstream.place_compile_caches(environment, "/run")
     assert environment["TORCHINDUCTOR_CACHE_DIR"] == "/run/inductor"
-    upstream.share_compile_caches(chosen := {"TORCHINDUCTOR_CACHE_DIR": "/mine"}, "/run")
+    upstream.place_compile_caches(chosen := {"TORCHINDUCTOR_CACHE_DIR": "/mine"}, "/run")
     assert chosen["TORCHINDUCTOR_CACHE_DIR"] == "/mine"
 
 
