@@ -34,6 +34,7 @@ from monarch_titan.config.writer import replaced_in
 from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.runtime.import_path import imported
+from monarch_titan.runtime.timeouts import LARGE_EXCHANGE_SECONDS
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
@@ -64,10 +65,8 @@ def complete(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN) -> 
     # resumes, it keeps the byte tokenizer.
     leaves_bytes = bool(loaded) and not loaded[ASSETS] and "tokenizer" not in replaced_in(previous)
     installed.options().complete_components(config, tokenizer=leaves_bytes, replicas=gains_replicas)
-    timeout = lookup(stored, EXCHANGE_TIMEOUT)
-    is_default = lookup(config, EXCHANGE_TIMEOUT) == FaultTolerance().process_group_timeout_ms
-    if timeout is not None and is_default and EXCHANGE_TIMEOUT not in sources:  # before 0.6.0, GPUs had 30 s as well
-        set_value(config, EXCHANGE_TIMEOUT, timeout)
+    if _keeps_timeout(config, sources, stored):
+        set_value(config, EXCHANGE_TIMEOUT, lookup(stored, EXCHANGE_TIMEOUT))
         sources[EXCHANGE_TIMEOUT] = PYTHON
     derive_defaults(config, sources)
     for option in CORRECTED:
@@ -76,6 +75,13 @@ def complete(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN) -> 
     config.monarch.callbacks = [_by_value(each) for each in config.monarch.callbacks]
     record_all_set(config)
     return notes
+
+
+def _keeps_timeout(config: MonarchTrainer.Config, sources: Mapping[str, str], stored: Mapping[str, Any]) -> bool:
+    """Return whether a resumed run had a default limit for a sum. Before 0.6.0, only recipes had the longer one."""
+    short = FaultTolerance().process_group_timeout_ms
+    is_unset = EXCHANGE_TIMEOUT not in sources and lookup(config, EXCHANGE_TIMEOUT) == short
+    return is_unset and lookup(stored, EXCHANGE_TIMEOUT) in (short, 1000 * LARGE_EXCHANGE_SECONDS)
 
 
 def _discard_preview(config: MonarchTrainer.Config, by_program: set[str], stored: Mapping[str, Any]) -> None:

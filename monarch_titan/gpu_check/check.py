@@ -69,12 +69,13 @@ def check(expected: int | None, report: Path | None, *, table: bool = False) -> 
                 print(table_lines(finding) if table else finding.line(), flush=True)
         finally:  # an interrupted check keeps what it has measured
             wrong = any(finding.wrong for finding in findings)
+            needs_logs = wrong or not all(finding.finished for finding in findings)
             paths = sorted(Path(name).rglob("*.log"))
-            logs = {str(log.relative_to(name)): _tail(log) for log in paths} if wrong else {}
+            logs = {str(log.relative_to(name)): _tail(log) for log in paths} if needs_logs else {}
             json.dump({**_host_info(gpus), **report_of(findings), "logs": logs}, file, indent=1)
     if table:
         print(f"\n{TABLE_FOOT}", flush=True)
-    last = f"{verdict(findings)}; {file.name} has all figures{' and the last lines of the logs' if wrong else ''}"
+    last = f"{verdict(findings)}; {file.name} has all figures{' and the last lines of the logs' if needs_logs else ''}"
     print(f"\n{last}", file=sys.stderr if table else sys.stdout)
     return 1 if wrong else 0
 

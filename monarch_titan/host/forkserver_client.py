@@ -28,7 +28,9 @@ POLL_SECONDS = 0.02
 def run_proc(server: str) -> int:
     """Run a proc through the server at this socket; return its exit code, which is negative for a signal."""
     # This process has inherited its folder, which a new clone may have replaced since.
-    folder = os.environb.pop(FOLDER_VARIABLE.encode(), b"") or os.getcwdb()
+    folder = os.environb.pop(FOLDER_VARIABLE.encode(), b"")
+    if not os.path.isdir(folder):  # it was renamed
+        folder = os.getcwdb()
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.connect(server)

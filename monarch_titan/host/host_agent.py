@@ -145,17 +145,18 @@ async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] |
         return None
 
 
-def _own_cache() -> str:
-    """Return this host's folder for compiled code. Triton and Inductor take no locks, so hosts must not share one.
+def _temporary_cache() -> Path | None:
+    """Return this host's folder for compiled code, or None if its temporary folder cannot have one.
 
     Its name has the host's, because a site's ``TMPDIR`` may be shared. It stays for the user's next job.
     """
     folder = Path(tempfile.gettempdir(), f"monarch-titan-cache-{os.getuid()}-{host_name()}")
     with contextlib.suppress(OSError):
         folder.mkdir(mode=0o700, exist_ok=True)
-        if folder.lstat().st_uid == os.getuid():  # ranks run the code in it
-            return str(folder)
-    return os.path.join(upstream.socket_folder(), "cache")
+        # Ranks load libraries from it.
+        if folder.lstat().st_uid == os.getuid() and not os.statvfs(folder).f_flag & os.ST_NOEXEC:
+            return folder
+    return None
 
 
 @functools.cache
@@ -259,6 +260,14 @@ class HostAgent:
         if os.getcwd() != self._job_directory:  # keep that directory's modules importable, such as an image's
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [self._job_directory, self._job_python_path]))
 
+    def _own_cache(self) -> Path:
+        """Return a folder for compiled code that no other host uses, because Triton and Inductor take no locks."""
+        if (folder := _temporary_cache()) is None:
+            folder = self._folder / "hosts" / f"cache-{host_name()}"
+            reason = "compiled code is kept in the run's folder, because no code may run from the temporary folder"
+            self._note_fallback("compile cache", f"{reason}: set {compiled.CACHE} to a local disk")
+        return folder
+
     async def _prepare(
         self, address: str, *, preload: bool, single_rank: bool, tls: dict[str, str], kernels: list[str]
     ) -> tuple[dict[str, str], list[str]]:
@@ -267,7 +276,7 @@ class HostAgent:
         upstream.set_monarch_environment(forks=True)
         environment = {**os.environ, ADDRESS: address, KERNELS: " ".join(kernels), **tls}
         if compiled.CACHE not in environment:
-            environment[compiled.CACHE] = _own_cache()
+            environment[compiled.CACHE] = str(self._own_cache())
         upstream.place_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
         if not preload and self._fork_server.modules:
             self._fork_server.start_without_modules()

@@ -9,6 +9,7 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -94,20 +95,21 @@ async def sum_on_gpus(environment: dict[str, str], start: list[str], *, gpus: in
 async def _probe(module: str, environment: dict[str, str], start: list[str], seconds: float) -> dict[str, Any]:
     """Run a module that uses a GPU in a separate process. Return its last line as JSON, or an ``error``."""
     variables = {**environment, MODULE_VARIABLE: module}
-    process = await asyncio.create_subprocess_exec(
-        *start, env=variables, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    )
-    try:
-        output, errors = await asyncio.wait_for(process.communicate(), seconds)
-    except TimeoutError:
-        process.kill()
-        return {"error": f"no answer within {seconds:g} s"}
-    said = errors.decode(errors="replace").strip()
+    with tempfile.TemporaryFile() as errors:
+        process = await asyncio.create_subprocess_exec(*start, env=variables, stdout=subprocess.PIPE, stderr=errors)
+        output = b""
+        try:
+            output, _ = await asyncio.wait_for(process.communicate(), seconds)
+            failure = describe_exit(process.returncode) if process.returncode else ""
+        except TimeoutError:
+            process.kill()
+            failure = f"no answer within {seconds:g} s"
+        errors.seek(0)
+        said = errors.read().decode(errors="replace").strip()
     if said:
         print(said, file=sys.stderr, flush=True)
-    if process.returncode:
-        last_error = f": {said.splitlines()[-1].strip()}" if said else ""
-        return {"error": describe_exit(process.returncode) + last_error}
+    if failure:
+        return {"error": f"{failure}: {said.splitlines()[-1].strip()}" if said else failure}
     return dict(json.loads(output.splitlines()[-1]))
 
 

@@ -34,7 +34,8 @@ class EventFile:
 
     Args:
         merge_steps: in a long file, merge consecutive steps of a replica into one event. It has their total tokens and
-            seconds, their peak memory, and the last loss and other readings, but no FP8 counters.
+            seconds, their peak memory, and the last loss and other readings, but no FP8 counters. The healthy outer
+            steps of a synchronous run are merged too. With more than 32 replicas, those may lack ``seen_batches``.
     """
 
     def __init__(self, path: Path, *, merge_steps: bool = True) -> None:
@@ -141,7 +142,6 @@ def _merge_outer_steps(
     for rows, first, last in _groups(healthy, columns, others):
         totals = {name: np.add.reduceat(columns[name][rows], first) for name in (*TOTALS, "merged")}
         totals["merged"] += last - first
-        totals["first_batch"] = columns["first_batch"][rows[first]]
         for row, *values in zip(rows[last].tolist(), *(column.tolist() for column in totals.values()), strict=True):
             for event in _parse([lines[row]]):
                 yield row, dataclasses.replace(event, **dict(zip(totals, values, strict=True)))
@@ -158,7 +158,7 @@ def _columns(text: bytes) -> dict[str, Any]:
     from pyarrow import compute, json
 
     types = dict.fromkeys((*STEP_COLUMNS, *TOTALS), pa.float64())
-    types |= dict.fromkeys(("replica", "step", "tokens", "bytes", "first_batch", "merged"), pa.int64())
+    types |= dict.fromkeys(("replica", "step", "tokens", "bytes", "merged"), pa.int64())
     table = json.read_json(
         pa.BufferReader(text),
         parse_options=json.ParseOptions(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import defaultdict, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -403,6 +403,7 @@ class Timeline:
     def __call__(self, event: events.Event, summary: RunSummary) -> None:
         match event:
             case events.OuterStep():
+                event = _mean_of(event)
                 begin = event.time - event.seconds
                 changes = self.phases[f"replica {event.replica}"]
                 training = begin - changes[-1][0] if changes and changes[-1][1] == "training" else 0.0
@@ -432,6 +433,15 @@ class Timeline:
         changes.append((time, phase))
         if len(changes) > MAX_TIMELINE_ENTRIES:
             self.phases[name] = _coarser(changes)
+
+
+def _mean_of(step: events.OuterStep) -> events.OuterStep:
+    """Return an outer step with the mean times and bytes of all that its line stands for."""
+    if not step.merged:
+        return step
+    count = 1 + step.merged
+    seconds, waiting = round(step.seconds / count, 4), step.waiting_seconds / count
+    return replace(step, seconds=seconds, waiting_seconds=waiting, bytes=step.bytes // count, merged=0)
 
 
 def _coarser(changes: list[tuple[float, str]]) -> list[tuple[float, str]]:

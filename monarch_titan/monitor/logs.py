@@ -149,6 +149,10 @@ class _Steps:
                 self._first = event.step
             case events.ReplicaStarted():
                 self._ended[event.replica].append((event.time, self._first))
+            case events.OuterStep(committed=True) if event.merged and (ended := self._ended[event.replica]):
+                # The steps without a line have probably taken equal times.
+                seconds = max(0.0, event.time - ended[-1][0]) / (1 + event.merged)
+                ended += [(event.time - back * seconds, event.step - back) for back in range(event.merged, -1, -1)]
             case events.Step() | events.OuterStep(committed=True):
                 self._ended[event.replica].append((event.time, event.step))
 

@@ -55,7 +55,7 @@ class Slurm:
     ``${oc.env:NAME}`` is the controller's variable, whose value is sent to SLURM but not written to ``config.toml``."""
 
     srun_arguments: list[str] = field(default_factory=list)
-    """Extra arguments for the ``srun`` of each host, such as pyxis' ``["--container-image=ours.sqsh"]``."""
+    """Extra arguments for the ``srun`` that starts the hosts, such as pyxis' ``["--container-image=ours.sqsh"]``."""
 
     prefix: list[str] = field(default_factory=list)
     """Command that starts Python on each host, such as ``["apptainer", "exec", "--rocm", "ours.sif"]``."""

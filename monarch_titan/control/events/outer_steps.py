@@ -76,8 +76,8 @@ class OuterStep(Event):
     """Number of the batches in ``seen_batches``, over all shards, that were skipped instead of trained."""
     merged: int = field(default=0, metadata={OPTIONAL: True})
     """Only in the file of a synchronous run: the healthy outer steps before this one that have no line. Their
-    ``bytes`` and seconds are included here, and ``first_batch`` is that of the first. Their quorums have no lines
-    either. With ``metrics.log_freq = 1``, every event has a line."""
+    ``bytes`` and seconds are included here. Their quorums have no lines either. With ``metrics.log_freq = 1``,
+    every event has a line."""
 
 
 @event_kind

@@ -18,10 +18,12 @@ ROUTINE = (
     events.Metrics,
     events.Validation,
     events.ReplicaState,
-    events.CheckpointSaved,
     events.CheckpointUploaded,
 )
 """The other events of a healthy run. Any event besides these is written after all that have come before it."""
+
+HELD_SECONDS = 60.0
+"""The longest time between two lines of a replica, whatever ``metrics.log_freq`` is."""
 
 TOTALS = ("seconds", "bytes", "training_seconds", "waiting_seconds")
 
@@ -30,7 +32,7 @@ def merged(steps: Sequence[OuterStep]) -> OuterStep:
     """Return the last of a replica's consecutive outer steps, with the totals of all."""
     totals: dict[str, Any] = {name: round(sum(getattr(step, name) for step in steps), 4) for name in TOTALS}
     count = sum(1 + step.merged for step in steps)
-    return dataclasses.replace(steps[-1], first_batch=steps[0].first_batch, merged=count - 1, **totals)
+    return dataclasses.replace(steps[-1], merged=count - 1, **totals)
 
 
 class HealthySteps:
@@ -47,6 +49,9 @@ class HealthySteps:
         self._steps: dict[int, OuterStep] = {}
         """Replica -> its last outer step, if nothing has disturbed the run since."""
         self._held: dict[int, list[Quorum | OuterStep]] = {}
+        self._highest = 0
+        self._repeated = 0
+        """The last step that a restart of all replicas has undone. Readers must not merge it with later ones."""
 
     def lines_for(self, event: Event) -> list[Event]:
         """Return the events to write now."""
@@ -54,16 +59,29 @@ class HealthySteps:
             self._is_active = event.method == "none" and self._interval > 1
         if not self._is_active or isinstance(event, ROUTINE):
             return [event]
+        if isinstance(event, events.CheckpointSaved):  # a later start counts the hours up to that step
+            return [*self._merge(event.replica), event]
+        if isinstance(event, events.Restarted):
+            self._repeated = self._highest
         if isinstance(event, Quorum) and self._is_unchanged(event):
             self._held.setdefault(event.replica, []).append(event)
             return []
-        if isinstance(event, OuterStep) and self._is_next(event):
-            self._steps[event.replica] = event
-            self._held.setdefault(event.replica, []).append(event)
-            if event.step % self._interval:
-                return []
-            return [merged([each for each in self._held.pop(event.replica) if isinstance(each, OuterStep)])]
+        if isinstance(event, OuterStep):
+            self._highest = max(self._highest, event.step)
+            if self._is_next(event):
+                return self._hold(event)
         return self._after_change(event)
+
+    def _hold(self, step: OuterStep) -> list[Event]:
+        self._steps[step.replica] = step
+        held = self._held.setdefault(step.replica, [])
+        held.append(step)
+        is_due = step.step % self._interval == 0 or step.time > held[0].time + HELD_SECONDS
+        return self._merge(step.replica) if is_due else []
+
+    def _merge(self, replica: int) -> list[Event]:
+        steps = [each for each in self._held.pop(replica, ()) if isinstance(each, OuterStep)]
+        return [merged(steps)] if steps else []
 
     def _after_change(self, event: Event) -> list[Event]:
         lines = [*self.release(), event]
@@ -90,8 +108,12 @@ class HealthySteps:
 
     def _is_next(self, step: OuterStep) -> bool:
         last = self._steps.get(step.replica)
-        if last is None or not (step.committed and step.contributed and last.contributed):
+        if (
+            last is None
+            or step.step <= self._repeated
+            or not (step.committed and step.contributed and last.contributed)
+        ):
             return False
         follows = (step.step, step.outer_step) == (last.step + 1, last.outer_step + 1)
-        same = ("participants", "shard", "weight", "skipped_batches")
+        same = ("participants", "weight", "skipped_batches")  # the shard changes at each step while a peer is away
         return follows and all(getattr(step, name) == getattr(last, name) for name in same)

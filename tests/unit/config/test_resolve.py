@@ -210,6 +210,8 @@ def test_sum_on_gpus_has_ten_minutes_unless_the_user_or_the_run_has_another_limi
     assert limit("cluster=slurm", "fault_tolerance.process_group_timeout_ms=30000") == 30_000
     (stored := tmp_path / "config.toml").write_text("fault_tolerance.process_group_timeout_ms = 30000\n")
     assert limit("cluster=slurm", previous=ResumePoint(step=5, config_file=stored)) == 30_000
+    stored.write_text("fault_tolerance.process_group_timeout_ms = 1234\n")  # which the user has now removed
+    assert limit("cluster=slurm", previous=ResumePoint(step=5, config_file=stored)) == 600_000
 
 
 def test_start_names_a_file_of_the_trainer_that_is_not_the_tested_one(monkeypatch):

@@ -1,15 +1,17 @@
 """A synchronous run's file has few lines, and gives the views the totals that the observers have."""
 
+import itertools
 from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
-from monarch_titan.control.events import OuterStep, Quorum, RunStarted, to_json
+from monarch_titan.control.events import OuterStep, Quorum, Restarted, RunStarted, to_json
 from monarch_titan.control.folder.event_backlog import EventBacklog, merge_backlogs
 from monarch_titan.control.folder.event_log import EventLog
-from monarch_titan.monitor import event_file
-from tests.support.made_events import failed, fold
+from monarch_titan.monitor import event_file, logs
+from monarch_titan.monitor.history import Timeline
+from tests.support.made_events import START, failed, fold
 from tests.support.synchronous_events import LOG_FREQ, STEP_SECONDS, start, training
 
 HEALTHY = [*start(3, 1000), *training(3, range(1, 308))]
@@ -18,6 +20,13 @@ DISTURBED = [
     *training(3, range(1, 125)),
     failed(124.5 * STEP_SECONDS, replica=2),
     *training(2, range(125, 213), quorum_id=2),
+]
+RESTARTED = [
+    *start(3, 1000),
+    *training(3, range(1, 568)),
+    *(failed(567.5 * STEP_SECONDS, replica=each) for each in range(3)),
+    Restarted(time=START + 568 * STEP_SECONDS, source="checkpoint", step=500, outer_step=500, replicas=[0], stopped=[]),
+    *(replace(each, time=each.time + 100) for each in training(3, range(501, 700), quorum_id=2)),
 ]
 
 
@@ -57,6 +66,36 @@ def test_file_has_the_totals_of_all_events(path, events, is_long, monkeypatch):
     assert write(path, events) == events
     assert totals(read(path)) == pytest.approx(totals(events), abs=0.1, rel=1e-9)
     assert len(read(path)) < len(events) / (12 if is_long else 6)
+
+
+def test_long_file_does_not_count_repeated_steps_twice(path, monkeypatch):
+    monkeypatch.setattr(event_file, "MERGE_BYTES", 0)
+    write(path, RESTARTED)
+    assert fold(*read(path)).committed_tokens == fold(*RESTARTED).committed_tokens
+
+
+def test_replica_that_takes_turns_with_two_shards_is_healthy(path):
+    write(path, [replace(each, shard=each.step % 2) if isinstance(each, OuterStep) else each for each in HEALTHY])
+    assert len(read(path)) < len(HEALTHY) / 6
+
+
+def test_lines_come_at_a_checkpoint_and_each_minute_whatever_the_interval(path):
+    write(path, [*start(1, 1000), *training(1, range(1, 520))], log_freq=1000)
+    steps = [each.step for each in read(path) if isinstance(each, OuterStep) and each.merged]
+    assert steps[-1] == 500 and max(b - a for a, b in itertools.pairwise(steps)) * STEP_SECONDS < 65
+
+
+def test_logs_and_the_timeline_tell_the_merged_steps_apart(path):
+    write(path, HEALTHY)
+    steps, timeline = logs._Steps(), Timeline()
+    summary = fold()
+    for event in read(path):
+        steps(event)
+        summary(event)
+        timeline(event, summary)
+    labels = [steps.at(logs.LogLine(START + STEP_SECONDS * (step + 0.5), 0, 0, "")) for step in range(1, 300)]
+    assert labels == list(range(1, 300))
+    assert {event.seconds for *_, event in timeline.exchanges} == {0.1234}
 
 
 def test_healthy_step_takes_under_100_bytes(path):

@@ -5,12 +5,16 @@ import contextlib
 import os
 import shutil
 import subprocess
+import tempfile
 import threading
+from types import SimpleNamespace
 
 import pytest
 
 from monarch_titan.host.forkserver import MODULE_VARIABLE, ForkServer
+from monarch_titan.host.host_agent import HostAgent
 from monarch_titan.host.services import HostServices
+from monarch_titan.launch.contracts import HOST_NAME
 
 
 @pytest.fixture
@@ -60,3 +64,17 @@ def test_limit_of_threads_is_named(project):
             return services.obstacle()
 
     assert "ulimit -u" in with_services(scenario)
+
+
+@pytest.mark.parametrize("may_run", [True, False])
+def test_host_compiles_into_a_folder_of_its_own_from_which_code_may_run(tmp_path, monkeypatch, may_run):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_flag=0 if may_run else os.ST_NOEXEC))
+    agent = SimpleNamespace(_folder=tmp_path / "run", _note_fallback=lambda *said: notes.append(said))
+    notes, folders = [], []
+    for host in ("a", "b"):
+        monkeypatch.setenv(HOST_NAME, host)
+        folders.append(HostAgent._own_cache(agent))
+    assert folders[0] != folders[1]
+    assert {folder.parent for folder in folders} == {tmp_path if may_run else tmp_path / "run/hosts"}
+    assert bool(notes) != may_run
