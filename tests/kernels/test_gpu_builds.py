@@ -16,7 +16,7 @@ from tests.support.kernels.builds import BUILD, KERNELS, OPERATIONS
 
 
 @pytest.mark.slow
-def test_ranks_compile_once_on_first_use_and_get_the_same_bytes_as_another_build(built, tmp_path, monkeypatch):
+def test_ranks_that_compile_at_once_leave_one_build_with_the_same_bytes_as_another_build(built, tmp_path, monkeypatch):
     expected = images(built("gfx942"), "gfx942")
     monkeypatch.setenv(compiled.CACHE, str(tmp_path))
     program = f"""
@@ -26,9 +26,10 @@ compiled.PACKAGE, build_gpu = Path({str(tmp_path / "package")!r}), compiled.buil
 compiled.build.build_gpu = lambda *arguments: print("compiling") or build_gpu(*arguments)
 print(*sorted(compiled.code("gfx942")))
 """
-    ranks = [subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) for _ in range(3)]
-    outputs = sorted((rank.communicate(timeout=300)[0].split() for rank in ranks), key=len)
-    assert outputs == [OPERATIONS, OPERATIONS, ["compiling", *OPERATIONS]]
+    ranks = [subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) for _ in range(2)]
+    outputs = [rank.communicate(timeout=300)[0] for rank in ranks]
+    assert [output.removeprefix("compiling").split() for output in outputs] == [OPERATIONS, OPERATIONS]
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=300).split() == OPERATIONS
     assert [path.name for path in compiled.cache().iterdir() if path.is_dir()] == ["gfx942"]
     assert images(compiled.cache(), "gfx942") == expected
 

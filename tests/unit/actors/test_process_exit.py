@@ -62,7 +62,7 @@ def test_process_that_dies_is_not_told_of_memory_that_ran_out_long_ago(monkeypat
 
 def fork_server(code, *, pid=1):
     """Return the services of a local run."""
-    return SimpleNamespace(exit_code=AsyncMock(return_value=code), fork_server=SimpleNamespace(pid=pid))
+    return SimpleNamespace(obstacle=str, exit_code=AsyncMock(return_value=code), fork_server=SimpleNamespace(pid=pid))
 
 
 def agent(code):

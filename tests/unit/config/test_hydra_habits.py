@@ -64,7 +64,7 @@ ARGUMENTS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["sweep", "llama3_8b_mi325x", "qwen3_debug"])
+@pytest.mark.parametrize("name", ["sweep", "llama3_70b_diloco", "qwen3_debug"])
 def test_thirty_combinations_have_the_values_that_hydra_gives(folder, name):
     for groups, values in itertools.product(GROUPS, ARGUMENTS):
         arguments = f"{groups} {values}".split()

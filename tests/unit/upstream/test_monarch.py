@@ -75,6 +75,7 @@ def test_monarch_asks_seldom_where_a_fork_server_knows(monkeypatch):
     assert environment == upstream.MONARCH_ENVIRONMENT | {
         upstream.MONARCH_POLL: f"{upstream.RUN_POLL_SECONDS}s",
         "RUST_LOG": "error",
+        "TOKIO_WORKER_THREADS": "4",
         "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
         "MONARCH_FILE_LOG": "error",
         "XDG_RUNTIME_DIR": upstream.socket_folder(),
