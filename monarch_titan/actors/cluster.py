@@ -121,18 +121,23 @@ class MonarchCluster:
     async def forward_reports(self, receive: Callable[[Event | Report], None]) -> None:
         """Call ``receive`` with every message of the trainers; never returns."""
         while True:
-            match message := await self._reports.recv():
-                case Question(report, port):
-                    port.return_undeliverable = False  # the rank may have died meanwhile
-                    self._values.ask(report, port.send)
-                case LoadedFiles():
-                    if warning := self._files.take(message):
-                        receive(CodeWarning(reason=warning))
-                case Step():
-                    self._grace.note_step(message.step)
-                    receive(message)
-                case _:
-                    receive(message)
+            received = await self._reports.recv()
+            for message in received if isinstance(received, list) else [received]:
+                self._forward(message, receive)
+
+    def _forward(self, message: Any, receive: Callable[[Event | Report], None]) -> None:
+        match message:
+            case Question(report, port):
+                port.return_undeliverable = False  # the rank may have died meanwhile
+                self._values.ask(report, port.send)
+            case LoadedFiles():
+                if warning := self._files.take(message):
+                    receive(CodeWarning(reason=warning))
+            case Step():
+                self._grace.note_step(message.step)
+                receive(message)
+            case _:
+                receive(message)
 
     # Calls from the controller ---------------------------------------------------------------------------------------
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import logging
 import os
 import signal
 import sys
 import threading
+from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -93,6 +95,8 @@ class TrainerActor(Actor):
         self.setup = setup
         self.port = port
         self.port_lock = threading.Lock()  # a port raises "Already borrowed" while another thread sends through it
+        self.held: dict[int, list[object]] = {}
+        """Thread -> the messages that it has reported within ``_in_one_message``."""
         self.rank = current_rank().rank
         self.runner = RankRunner(self.rank, launch, self._report, self._become_replica)
         self.place: Any = None  # an Assignment, once the libraries are loaded
@@ -213,6 +217,7 @@ class TrainerActor(Actor):
             "hostname": os.environ[ADDRESS],
             "dump_folder": str(folder),
             "actor": self.actor_context,
+            "in_one_message": self._in_one_message,
         }
 
     def _redirect_output(self, folder: Path) -> None:
@@ -231,8 +236,21 @@ class TrainerActor(Actor):
             self.backlog.add(message)
 
     def _send(self, message: object) -> None:
+        if (held := self.held.get(threading.get_ident())) is not None:
+            held.append(message)
+            return
         with self.port_lock:
             self.port.send(message)
+
+    @contextlib.contextmanager
+    def _in_one_message(self) -> Generator[None]:
+        """Send this thread's reports when the block ends. Each message of Monarch costs the controller 0.6 ms."""
+        self.held[threading.get_ident()] = []
+        try:
+            yield
+        finally:
+            if messages := self.held.pop(threading.get_ident()):
+                self._send(messages)
 
     async def _report_files(self, files: FileScan, interval: float) -> None:
         """Report the user's files as they are imported. Reading them may block, so it is apart from the heartbeats."""

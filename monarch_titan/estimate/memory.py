@@ -26,6 +26,7 @@ from monarch_titan.control.copies import SLOTS
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.model_parts import local
 from monarch_titan.training.sync import buckets, sum_check
+from monarch_titan.training.sync.exchange import has_error_feedback
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -162,10 +163,8 @@ def bucket_sizes(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> 
 
 def _has_residual(config: MonarchTrainer.Config, numel: int) -> bool:
     section = config.fault_tolerance
-    float8 = config.float8_comm
     fragment = -(-numel // (section.num_fragments if section.semi_sync_method == "diloco" else 1))
-    quantized = section.enable and section.semi_sync_method != "none" and float8.between_replicas
-    return quantized and float8.error_feedback and fragment >= float8.min_numel
+    return section.enable and section.semi_sync_method != "none" and has_error_feedback(config.float8_comm, fragment)
 
 
 def _parameters(rank_model: titan.RankModel) -> Iterator[tuple[str, torch.Tensor]]:

@@ -174,6 +174,11 @@ class Memory:
         segment = self._segment(offset)
         return segment.mapping.pin(segment.start - segment.mapped_from, segment.size, device)
 
+    def pin_all(self, device: torch.device) -> None:
+        """Pin each segment for transfers from a device."""
+        for segment in self._segments:
+            self.pin(segment.start, device)
+
     @property
     def pin_error(self) -> str:
         """The reason why a segment could not be pinned, or ""."""

@@ -27,6 +27,9 @@ from monarch_titan.snapshots.transfer import Move, over_tcp
 
 logger = logging.getLogger(__name__)
 
+NO_SLOT = -1
+"""Emptying this slot leaves all snapshots as they are."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Place:
@@ -133,7 +136,7 @@ class RankSlots:
 
     def keep_only(self, ranks: Sequence[int]) -> None:
         """Free all snapshots on this host except those of our replica's ``ranks``."""
-        self._ask(self.store, "keep", replica=self.replica, ranks=ranks)
+        self._ask(self.store, "keep", replica=self.replica, ranks=list(ranks))
 
     def reserve(self, size: int, ranks: int = 1) -> None:
         """Raise Refused unless this host has room for ``size`` bytes for each of ``ranks`` ranks of this replica."""
@@ -196,6 +199,18 @@ class RankSlots:
                     _complete(connection, self._memory)
                 raise
 
+    def prepare(self, sizes: Sequence[int], device: torch.device) -> None:
+        """Grow the memory until it has blocks of these sizes, and pin all of it. Its snapshots stay."""
+        with self._emptied(NO_SLOT) as (connection, memory, _):
+            memory.allocate(sizes, taken=())
+            _complete(connection, memory)
+        memory.pin_all(device)
+        self._warn_if_unpinned(memory)
+
+    def _warn_if_unpinned(self, memory: Memory) -> None:
+        if error := memory.pin_error:
+            self._warn("pinned memory", f"snapshots take longer, because their memory cannot be pinned: {error}")
+
     def write(
         self,
         label: Label,
@@ -224,8 +239,8 @@ class RankSlots:
             allocated = memory.allocate([tensor.nbytes for tensor in new.values()], {*taken, *offsets.values()})
             offsets |= dict(zip(new, allocated, strict=True))
             pins = [memory.pin(offsets[index], tensor.device) for index, tensor in new.items()]
-            if any(pins) and (error := memory.pin_error):
-                self._warn("pinned memory", f"snapshots take longer, because their memory cannot be pinned: {error}")
+            if any(pins):
+                self._warn_if_unpinned(memory)
             pinned()
             for index, tensor in new.items():
                 memory.write(offsets[index], tensor)

@@ -200,6 +200,9 @@ class ModelSize(Protocol):
     def optimizer_bytes(self, config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> int:
         """Return the bytes of a rank's optimizer state."""
 
+    def optimizer_sizes(self, config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> list[int]:
+        """Return the bytes of each tensor of a rank's optimizer state."""
+
     def saving_bytes(self, rank_model: RankModel) -> int:
         """Return the bytes that a checkpoint gathers on each GPU for a moment."""
 

@@ -46,6 +46,8 @@ class ReplicaContext:
     dump_folder: str
     """The replica's output folder."""
     report: Callable[[Event | Report], None]
+    in_one_message: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+    """Encloses reports that follow each other at once, to send them together."""
     sources: Sources = field(default_factory=Sources)
     secret: str = field(default="", repr=False)
     """Signs the requests for states between the run's hosts."""

@@ -211,10 +211,11 @@ class Loop:
         else:
             self.clock.commit(result.agreed, result.steps_behind)
         self.sync.begin_window()
-        self.data.report_position(self.sync.outer_step, result.position)
-        if self.monarch.compare_replicas == "outer_step":
-            context.report(self._state())
-        self._report(result, first_batch)
+        with context.in_one_message():
+            self.data.report_position(self.sync.outer_step, result.position)
+            if self.monarch.compare_replicas == "outer_step":
+                context.report(self._state())
+            self._report(result, first_batch)
         self._trained = context.progress.trained
         self.pace.note_commit()
         self.recovery.begin_window()

@@ -48,8 +48,10 @@ from monarch_titan.training.outliers.meter import StepLoss
 from monarch_titan.training.progress import Phase, Progress
 from monarch_titan.training.state.healing import trainer_parts
 from monarch_titan.training.state.parts import Part, StateTable, Use
+from monarch_titan.training.state.pinning import pin_slots
 from monarch_titan.training.state.randomness import Randomness, random_state, set_random_state
 from monarch_titan.training.state.registered import Registered
+from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.step_vote import StepVote
 from monarch_titan.training.sync.base import NO_TOKENS, StepTokens
 from monarch_titan.training.sync.quorum import ReplicaManager, StateIsWrong
@@ -208,11 +210,22 @@ class Rank(titan.Adapter):
                     context,
                     at_end=lambda: clock.at_end,
                     offloaded=self.options.offloads,
+                    writer=self._open_writer(context),
                 )
                 context.on_failure.callback(self.manager.shutdown, wait=False)
             self.context = context
             self.checks = CodeChecks(context, self.methods)
         return self.context
+
+    def _open_writer(self, context: ReplicaContext) -> SnapshotWriter:
+        """Return the writer of this rank's snapshots. If the replica heals, its model is built by now."""
+        writer = SnapshotWriter(context, self.config.monarch)
+        if context.sources.heals and upstream.accelerator() is not None and not self.options.offloads:
+            with context.progress.waiting(Phase.PAUSE):
+                # A user's trainer may have another model and optimizer than its configuration says.
+                pin_slots(writer.slots, self.config, self.model_parts if self.is_stock else [], self.device)
+                on_all_ranks(True, self.device)  # rank 0 connects for all ranks
+        return writer
 
     def _open_data(self, build: BuildShard) -> Any:
         """Return the dataloader of the replica's shard. A spare waits here, with its model built."""

@@ -262,6 +262,11 @@ def test_no_snapshot_pins_memory_during_a_step(device: dict[str, str]) -> None:
     subprocess.run([sys.executable, "-c", PINNING], env={**os.environ, **device}, check=True, timeout=180)
 
 
+@pytest.mark.parametrize("method", ["diloco", "none"])
+def test_returning_rank_pins_before_it_connects(tmp_path: Path, device: dict[str, str], method: str) -> None:
+    as_on_gpus.returning_rank_pins_before_it_connects(tmp_path, device, method)
+
+
 def test_state_on_devices_is_restored_from_host_memory(tmp_path: Path, device: dict[str, str]) -> None:
     with TrainingRun(tmp_path, *REPLAYED, "monarch.procs_per_host=2", environment=device) as run:
         assert_replayed_bit_for_bit(run)

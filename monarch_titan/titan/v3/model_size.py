@@ -71,11 +71,16 @@ def logit_bytes(config: TrainerConfig, rank_model: RankModel) -> int:
 
 
 def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> int:
-    """Return the bytes of a rank's optimizer state. A parameter belongs to the first group whose pattern matches."""
+    """Return the total of ``optimizer_sizes``."""
+    return sum(optimizer_sizes(config, parameters))
+
+
+def optimizer_sizes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> list[int]:
+    """Return the bytes of each tensor of the optimizer state. The first matching group is used."""
     optimizer = config.optimizer
     bf16 = optimizer.implementation == "fused_opt_states_bf16"
     groups = [(re.compile(group.pattern), group) for group in optimizer.param_groups]
-    total = 0
+    sizes = []
     for name, parameter in parameters:
         group = next((group for pattern, group in groups if pattern.search(name)), None)
         if group is None or not parameter.requires_grad:
@@ -88,5 +93,5 @@ def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Ten
         states = OPTIMIZER_STATES.get(kind, 2)
         if adam and group.optimizer_kwargs.get("amsgrad"):
             states += 1
-        total += local(parameter).numel() * states * size
-    return total
+        sizes += [local(parameter).numel() * size] * states
+    return sizes

@@ -44,9 +44,14 @@ def _tokens(config: TrainerConfig) -> int:
 
 
 def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> int:
-    """Return the bytes of a rank's optimizer state and moving averages. The first matching optimizer is used."""
+    """Return the total of ``optimizer_sizes``."""
+    return sum(optimizer_sizes(config, parameters))
+
+
+def optimizer_sizes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> list[int]:
+    """Return the bytes of each tensor of the optimizer state and moving averages. The first match counts."""
     ema = config.optim.ema
-    total = 0
+    sizes = []
     averages = 0 if ema is None or ema.offload_to_cpu else len(ema.decays) + len(ema.half_life_fractions)
     for name, parameter in parameters:
         optimizer = next((each for each in config.optim.optimizer.optimizers if re.search(each.pattern, name)), None)
@@ -56,5 +61,5 @@ def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Ten
             if config.torchtitan.optimizer == "muon" and is_matrix(name, parameter):
                 states = OPTIMIZER_STATES["DistMuon"]
                 size = parameter.element_size()
-            total += local(parameter).numel() * (states * size + averages * parameter.element_size())
-    return total
+            sizes += [local(parameter).numel() * size] * states + [local(parameter).nbytes] * averages
+    return sizes

@@ -49,6 +49,11 @@ class PendingSum:
             self.total.read(values)
 
 
+def has_error_feedback(config: Float8Comm, numel: int) -> bool:
+    """Return whether a fragment of this size has a residual."""
+    return config.between_replicas and config.error_feedback and numel >= max(config.min_numel, 1)
+
+
 class Exchange:
     """Sums buffers over the quorum.
 
@@ -70,7 +75,7 @@ class Exchange:
 
     def new_residual(self, numel: int, device: torch.device) -> torch.Tensor | None:
         """Return float32 zeros for a fragment's quantization error, or None without error feedback."""
-        if self._config is None or not self._config.error_feedback or not self.quantizes(numel):
+        if self._config is None or not has_error_feedback(self._config, numel):
             return None
         return torch.zeros(numel, dtype=torch.float32, device=device)
 

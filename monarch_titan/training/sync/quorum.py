@@ -86,6 +86,7 @@ class ReplicaManager(torchft.Manager):
         *,
         at_end: Callable[[], bool] = lambda: False,
         offloaded: bool = False,
+        writer: SnapshotWriter | None = None,
     ) -> None:
         timeout = timedelta(milliseconds=fault_tolerance.process_group_timeout_ms)
         # In the vote, ranks whose exchange succeeded wait for ranks whose exchange has to time out.
@@ -93,7 +94,7 @@ class ReplicaManager(torchft.Manager):
         self._group = process_group(fault_tolerance, context.members, offloaded=offloaded)
         if isinstance(self._group, AbortableNCCL):
             self._group.on_wait = context.progress.note_sum_waits
-        self.server = StateServer(SnapshotWriter(context, monarch), context.hostname, timeout, at_end)
+        self.server = StateServer(writer or SnapshotWriter(context, monarch), context.hostname, timeout, at_end)
         super().__init__(
             pg=self._group,
             load_state_dict=None,
@@ -268,12 +269,11 @@ class ReplicaManager(torchft.Manager):
             raise TooFewReplicas
 
     def _quorum_once(self, allow_heal: bool, shrink_only: bool, timeout: timedelta | None, stand_ins: StandIns) -> None:
-        ids = self.context.ids()
         begin = time.monotonic()
         self.healed = False
         self.server.board.end_window()
         if not self.held:
-            self.context.report(QuorumRequested(**ids))
+            self.context.report(QuorumRequested(**self.context.ids()))
         # Each rank of a healing replica may have another peer as its source.
         self._saved_together = {part.name: part.save() for part in self._served if part.needs_all_ranks()}
         with self.server.quorum(stand_ins):
@@ -284,6 +284,11 @@ class ReplicaManager(torchft.Manager):
         rank = self.participating_rank()
         assert rank is not None, "a synchronous quorum has no members that only watch"
         self.rank_and_size = (rank, self.num_participants())
+        with self.context.in_one_message():
+            self._report_quorum(seconds=time.monotonic() - begin)
+
+    def _report_quorum(self, seconds: float) -> None:
+        ids = self.context.ids()
         if not self.held:
             is_behind = self.client.heal and not self.healed
             self.context.report(QuorumFormed(**ids, has_state=self.healed or not self.must_heal, is_behind=is_behind))
@@ -294,7 +299,7 @@ class ReplicaManager(torchft.Manager):
                     quorum_id=self.client.quorum_id,
                     participants=self.num_participants(),
                     healing=self.healed,
-                    seconds=round(time.monotonic() - begin, 4),
+                    seconds=round(seconds, 4),
                 )
             )
 

@@ -13,9 +13,10 @@ from unittest import mock
 
 import torch
 
-from monarch_titan import config_registry, titan
+from monarch_titan import config_registry, titan, upstream
 from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.training.sync.quorum import ReplicaManager
 
 _patches = contextlib.ExitStack()
 
@@ -97,3 +98,22 @@ def _crash_on_poison():
 def fragile_tokenizer():
     """Its process dies of a document with the word poison."""
     return _config(config_registry.llama3_debug_diloco(), "fragile_tokenizer", _crash_on_poison)
+
+
+def _note_pins_and_quorums():
+    def noting(call, name):
+        def noted(*arguments, **keywords):
+            with Path(f"calls_{os.getpid()}").open("a", encoding="utf-8") as file:
+                print(name, file=file)
+            return call(*arguments, **keywords)
+
+        return noted
+
+    upstream.pin_memory = noting(upstream.pin_memory, "pin")
+    ReplicaManager._quorum_once = noting(ReplicaManager._quorum_once, "quorum")
+    ReplicaManager.__init__ = noting(ReplicaManager.__init__, "connect")
+
+
+def noting_pins():
+    """Each process lists in ``calls_PID`` when it pins memory, connects to the lighthouse and joins a quorum."""
+    return _config(config_registry.llama3_debug_diloco(), "noting_pins", _note_pins_and_quorums, layers=1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
@@ -106,3 +107,24 @@ def pass_before_joining_leaves_no_trace(folder, device, *options):
     assert [event.spare for event in run.events(ReplicaStarted)] == [None, 0]
     assert any("has compiled the kernels" in log.read_text(encoding="utf-8") for log in run.folder.glob("*/rank_0.log"))
     assert results[0] == results[1]
+
+
+def returning_rank_pins_before_it_connects(folder, device, method):
+    """Killed before its first copy, it returns to no memory. Killed again, it finds that of the attempt before."""
+
+    def trains_on(attempt):
+        start = run.wait_for(ReplicaStarted, lambda each: (each.replica, each.attempt) == (1, attempt))
+        first = run.wait_for(OuterStep, lambda each: each.replica == 1 and each.time > start.time and each.contributed)
+        run.wait_for(OuterStep, lambda each: each.replica == 1 and each.step > first.step + 4)
+        return (folder / f"calls_{start.pids[0]}").read_text(encoding="utf-8").split()
+
+    options = "training.steps=100000", "monarch.procs_per_host=1", f"fault_tolerance.semi_sync_method={method}"
+    options += ("checkpoint.interval=4", "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 1']")
+    with TrainingRun(folder, *options, config=_job(folder, "noting_pins"), environment=device) as run:
+        calls = [trains_on(1)]
+        os.kill(run.started(1).pids[0], signal.SIGKILL)
+        calls.append(trains_on(2))
+        run.process.terminate()
+        run.finish(120)
+    for each in calls:
+        assert [name for name, _ in itertools.groupby(each)] == ["pin", "connect", "quorum"]
