@@ -49,7 +49,9 @@ def pin_slots(
 
 def _block_sizes(config: TrainerConfig, model_parts: Sequence[torch.nn.Module], snapshots: int) -> list[int]:
     """Return the bytes of each tensor in a number of snapshots."""
-    parameters = [each for model in model_parts for each in sharded(model).named_parameters()]
+    parameters: list[tuple[str, torch.Tensor]] = [
+        each for model in model_parts for each in sharded(model).named_parameters()
+    ]
     trained = [local(parameter).nbytes for _, parameter in parameters if parameter.requires_grad]
     frozen = [local(parameter).nbytes for _, parameter in parameters if not parameter.requires_grad]
     buffers = [local(buffer).nbytes for model in model_parts for buffer in model.buffers()]
