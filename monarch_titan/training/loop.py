@@ -211,9 +211,10 @@ class Loop:
         else:
             self.clock.commit(result.agreed, result.steps_behind)
         self.sync.begin_window()
-        with context.in_one_message():
+        compares = self.monarch.compare_replicas == "outer_step"  # the position must not wait for the hashes
+        with contextlib.nullcontext() if compares else context.in_one_message():
             self.data.report_position(self.sync.outer_step, result.position)
-            if self.monarch.compare_replicas == "outer_step":
+            if compares:
                 context.report(self._state())
             self._report(result, first_batch)
         self._trained = context.progress.trained

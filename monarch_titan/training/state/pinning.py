@@ -34,10 +34,12 @@ def pin_slots(
 ) -> None:
     """Pin the memory that an earlier attempt has left, and add any that the snapshots of ``model_parts`` will need."""
     monarch = config.monarch
-    if not (slots.keeps_copies or installed.titan_options(config).checkpoints):
+    options = installed.titan_options(config)
+    if not (slots.keeps_copies or (options.checkpoints and not options.load_only)):
         return
     sizes = _block_sizes(config, model_parts, SLOTS if slots.keeps_copies else 1) if model_parts else []
     try:
+        # The room check counts the snapshots of a replica that has left this host as free, so they go first.
         slots.keep_only(range(monarch.ranks_per_replica))
         slots.reserve(sum(sizes) * (1 + monarch.recovery.copies if slots.keeps_copies else 1), monarch.procs_per_host)
         slots.prepare(sizes, device)
