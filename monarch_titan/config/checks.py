@@ -368,6 +368,8 @@ def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
     positive(outer, f"{path}.outer_optimizer", "lr")
     if outer.optimizer:
         _check_outer_optimizer(section)
+        rule = f'be "auto" or "gpu" with {path}.outer_optimizer.optimizer, whose state stays on the GPU'
+        require(section.outer_state != "host" or method != "diloco", f"{path}.outer_state", rule, section.outer_state)
     require(0 <= outer.momentum < 1, f"{path}.outer_optimizer.momentum", "be at least 0 and below 1", outer.momentum)
     rule = f"be false with {path}.outer_optimizer.momentum 0"
     require(outer.momentum > 0 or not outer.nesterov, f"{path}.outer_optimizer.nesterov", rule, outer.nesterov)

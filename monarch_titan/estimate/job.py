@@ -85,7 +85,7 @@ class Estimate:
         """The host memory for the largest rank's copies or, without copies, for its snapshot."""
         if self.host_copies:
             return self.host_copies * max(group.memory.slots for group in self.groups)
-        return max(group.memory.snapshot for group in self.groups) if self.snapshots else 0
+        return max(group.memory.without_copies(snapshots=self.snapshots) for group in self.groups)
 
     @property
     def copies_line(self) -> str:
@@ -172,7 +172,7 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
         gpu=gpu,
         host_copies=0 if recovery.copy_interval == 0 else 1 + recovery.copies,
         snapshots=config.monarch.num_replicas > 1 or options.checkpoints,
-        notes=[*_idle_notes(config), *notes, *_attention_notes(model.whole)],
+        notes=[*_host_notes(config, groups), *_idle_notes(config), *notes, *_attention_notes(model.whole)],
         advice=_advice(config, active != parameters),
     )
 
@@ -235,6 +235,13 @@ def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel) -> RankGroup:
     )
 
 
+def _host_notes(config: MonarchTrainer.Config, groups: list[RankGroup]) -> list[str]:
+    """Return a note on the items that a full GPU keeps in host memory."""
+    items = sorted({item for group in groups for item in group.memory.streamed})
+    shared = "" if config.monarch.recovery.copy_interval == 0 else ", as a part of the copies"
+    return [f"Host memory keeps the {item}{shared}. monarch-titan plan shows the time for that." for item in items]
+
+
 def _idle_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if there are too few micro-batches to fill the pipeline."""
     options = installed.titan_options(config)
@@ -285,11 +292,13 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
     tokens = [f"smaller {options.batch_option}"] if options.local_batch > 1 else []
     tokens += ["more parallelism.context_parallel_degree", f"smaller {installed.option_name('training.seq_len')}"]
     fragments = [] if fault_tolerance.semi_sync_method != "diloco" else ["more fault_tolerance.num_fragments"]
+    on_host = ['fault_tolerance.outer_state = "auto"'] if fault_tolerance.outer_state == "gpu" else []
     return {
         "parameters": shards + offload,
         "gradients": shards + offload,
         "optimizer states": bf16 + shards + offload,
-        "outer state": shards + offload,
+        "outer state": on_host + shards + offload,
+        "pieces of the outer state": shards,
         "exchange between replicas": fragments + shards + offload,
         "gradients sent ahead": shards + offload,
         "gathered parameters": gathered,

@@ -4,17 +4,21 @@ Memory peaks at three moments, whose temporary buffers never coexist. The total 
 
     state      parameters, buffers, gradients, optimizer states, outer state      from the first step on
     training   + gathered parameters, unreduced gradients, float8, activations, logits, gradients sent ahead
-    exchange   + the flat buffer that replicas reduce, or all buckets of gradients
+    exchange   + the flat buffer that replicas reduce, less the gradients; or all buckets of gradients
     saving     + the weights that TorchTitan 0.3 gathers for a checkpoint
 
 Not all of training's items coexist either. The loss comes before the gradients, and the backward pass frees activations
 while it allocates gradients and their buckets. In a pipeline, buckets take the place of unreduced gradients.
+
+As a rank does (``training.sync.headroom``), the count gives up what does not fit into ``monarch.target_gpu``: the outer
+state goes to the host, and the synchronous sum follows the backward pass, or overwrites the gradients.
 
 The allocator's fragmentation, the communication libraries' own buffers (0.5 to 2 GB) and workspaces are not counted.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
@@ -23,15 +27,27 @@ import torch
 
 from monarch_titan import titan
 from monarch_titan.control.copies import SLOTS
+from monarch_titan.estimate.throughput import capacity
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.model_parts import local
 from monarch_titan.training.sync import buckets, sum_check
 from monarch_titan.training.sync.exchange import has_error_feedback
+from monarch_titan.training.sync.headroom import AMPLE_SHARE, USABLE_SHARE
+from monarch_titan.training.sync.outer_optimizer import is_custom
+from monarch_titan.training.tensors import PIECE
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 FP32 = 4
+
+OUTER_STATE = "outer state"
+EXCHANGE = "exchange between replicas"
+SENT_AHEAD = "gradients sent ahead"
+SAVED_GRADIENTS = "gradients for a second attempt"
+
+STAGED_TENSORS = 5
+"""Pieces of an outer state on the GPU at once: two of the global parameters, two of the momentum, and a difference."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -42,10 +58,14 @@ class Memory:
     training: dict[str, int]
     exchange: dict[str, int]
     host: dict[str, int] = field(default_factory=dict)
-    """The items that ``training.enable_cpu_offload`` moves to host memory."""
+    """The items in host memory: for lack of room, or with ``training.enable_cpu_offload``."""
     saving: dict[str, int] = field(default_factory=dict)
     apart: int = 0
     """The bytes of ``state`` and ``training`` that do not exist at the peak of a step."""
+    freed: int = 0
+    """The bytes of ``state`` that do not exist in an exchange."""
+    streamed: frozenset[str] = frozenset()
+    """The items of ``host`` that pass between the host and the GPU in each exchange."""
     derived: int = 0
     """The bytes of parameters that equal the global parameters after an outer step, so that a state can omit them."""
     residual: int = 0
@@ -68,27 +88,79 @@ class Memory:
     @property
     def copied(self) -> int:
         """Bytes of a copy in host memory."""
-        return self.changing + self.lasting("outer state")
+        return self.changing + self.lasting(OUTER_STATE)
 
     @property
     def snapshot(self) -> int:
         """Bytes of host memory that healing or a background checkpoint takes for a while, if there are no copies."""
         return self.copied - self.derived
 
+    def without_copies(self, *, snapshots: bool) -> int:
+        """Return the most host memory in a run without copies. A snapshot may last until the next exchange."""
+        return (self.snapshot if snapshots else 0) + sum(self.host[item] for item in self.streamed)
+
     @property
     def slots(self) -> int:
-        """Bytes of host memory for a rank's copies on one host."""
+        """Bytes of host memory for a rank's copies on one host. They include the items that are ``streamed``."""
         return SLOTS * self.snapshot + self.derived
 
     @property
     def total(self) -> int:
         """Peak bytes on the GPU."""
-        moments = sum(self.training.values()) - self.apart, sum(self.exchange.values()), sum(self.saving.values())
-        return sum(self.state.values()) + max(moments)
+        return max(
+            self.in_a_step,
+            sum(self.state.values()) + max(sum(self.exchange.values()) - self.freed, sum(self.saving.values())),
+        )
+
+    @property
+    def in_a_step(self) -> int:
+        """Peak bytes on the GPU in the passes."""
+        return sum(self.state.values()) + sum(self.training.values()) - self.apart
 
 
 def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> Memory:
     """Count the bytes of one rank."""
+    section = config.fault_tolerance
+    if not section.enable or installed.titan_options(config).offloads:
+        return _memory(config, rank_model, overlaps=False)
+    room = math.inf if (gpu := config.monarch.target_gpu) is None else capacity(gpu)
+    if section.semi_sync_method == "none":
+        return _synchronous(config, rank_model, USABLE_SHARE * room)
+    memory = _memory(config, rank_model, overlaps=False)
+    keeps_gradients = bool(config.monarch.callbacks)
+    on_gpu = replace(memory, freed=0 if keeps_gradients else memory.state["gradients"])
+    is_ample = memory.in_a_step + (sum(memory.exchange.values()) if keeps_gradients else 0) <= AMPLE_SHARE * room
+    if is_custom(section) or section.outer_state == "gpu" or (section.outer_state == "auto" and is_ample):
+        return on_gpu
+    shards = [local(parameter).numel() for _, parameter in _parameters(rank_model)]
+    piece = min(sum(shards), max([PIECE, *shards]))
+    return replace(
+        memory,
+        state={name: size for name, size in memory.state.items() if name != OUTER_STATE},
+        host={OUTER_STATE: memory.state[OUTER_STATE]},
+        exchange=memory.exchange | {"pieces of the outer state": STAGED_TENSORS * FP32 * piece},
+        freed=0 if keeps_gradients and section.applied_delay else memory.state["gradients"],
+        streamed=frozenset([OUTER_STATE]),
+    )
+
+
+def _synchronous(config: MonarchTrainer.Config, rank_model: titan.RankModel, usable: float) -> Memory:
+    memory = _memory(config, rank_model, overlaps=False)
+    sizes = bucket_sizes(config, rank_model)
+    all_buckets = FP32 * sum(sizes)
+    if memory.in_a_step + all_buckets <= usable:
+        return _memory(config, rank_model, overlaps=True)
+    is_float32 = memory.state["gradients"] == all_buckets
+    if sum(memory.state.values()) + all_buckets <= usable or not is_float32:
+        return memory
+    exchange = {EXCHANGE: memory.exchange[EXCHANGE] - all_buckets + FP32 * max(sizes)}
+    return replace(
+        memory, exchange=exchange, host={SAVED_GRADIENTS: all_buckets}, streamed=frozenset([SAVED_GRADIENTS])
+    )
+
+
+def _memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, *, overlaps: bool) -> Memory:
+    """Count the bytes of a rank that keeps its whole state on the GPU, unless it offloads."""
     parameters = list(_parameters(rank_model))
     buffers = [buffer for module in rank_model.modules for buffer in module.buffers()]
     lasting = state_memory(config, parameters)
@@ -111,14 +183,14 @@ def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> M
         )
         late = 0 if accumulates or options.cuda_graphs or options.offloads else sharded["gradients"]
         ahead = FP32 * sum(bucket_sizes(config, rank_model)[:-1])
-        if ahead and config.monarch.num_replicas > 1 and not options.offloads:
-            training["gradients sent ahead"] = ahead
+        if ahead and overlaps and config.monarch.num_replicas > 1:
+            training[SENT_AHEAD] = ahead
             late += ahead
         lasting = replace(lasting, apart=min(late + recomputed, training["logits"] + min(late, saved)))
     if options.offloads:
-        host = sharded | {"exchange between replicas": exchange}
+        host = sharded | {EXCHANGE: exchange}
         return replace(lasting, state=kept, training=training, host=host)
-    exchanged = {"exchange between replicas": exchange}
+    exchanged = {EXCHANGE: exchange}
     if config.fault_tolerance.applied_delay:  # the exchange overlaps with training
         return replace(lasting, state=sharded | kept, training=training | exchanged)
     return replace(lasting, state=sharded | kept, training=training, exchange=exchanged)
@@ -131,7 +203,7 @@ def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torc
         "parameters": sum(local(p).untyped_storage().nbytes() for _, p in parameters),
         "gradients": sum(_nbytes(p) for _, p in parameters if p.requires_grad),
         "optimizer states": installed.model_size().optimizer_bytes(config, parameters),
-        "outer state": _between_replicas(config, parameters)[0],
+        OUTER_STATE: _between_replicas(config, parameters)[0],
     }
     section = config.fault_tolerance
     diloco = section.enable and section.semi_sync_method == "diloco"

@@ -10,11 +10,11 @@ checks. FSDP's traffic through the same network card is not counted against it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from monarch_titan.control.copies import CopySchedule, automatic_interval
-from monarch_titan.estimate.memory import FP32
+from monarch_titan.estimate.memory import FP32, OUTER_STATE, SAVED_GRADIENTS, SENT_AHEAD
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY, NETWORK_EFFICIENCY, OVERLAP_SLOWDOWN, Gpu
 from monarch_titan.float8.collectives import layouts
@@ -24,7 +24,7 @@ from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.process_groups import backend_of
 
 if TYPE_CHECKING:
-    from monarch_titan.estimate.job import Estimate
+    from monarch_titan.estimate.job import Estimate, RankGroup
     from monarch_titan.training.trainer import MonarchTrainer
 
 OUTER_STEP_BYTES = 180
@@ -79,6 +79,16 @@ class Exchange:
     """Launches that follow a wait of the host, so that nothing hides them."""
     ahead: float = 0.0
     """The share of the values that can travel during the backward pass."""
+    streamed: float = 0.0
+    """Bytes of an outer state that pass between the host and the GPU."""
+    streamed_beside: float = 0.0
+    """Those of them that go out while others come in."""
+    saved: float = 0.0
+    """Bytes of gradients that go to the host while they are summed."""
+
+    def streaming_seconds(self, rates: Rates) -> float:
+        """Return the time for which training waits for an outer state in host memory, even with a delay."""
+        return (self.streamed - self.streamed_beside) / rates.pinned
 
     def transfer_seconds(self, rate: float, rates: Rates) -> float:
         """Return the time of the collectives, if the rank sends ``rate`` bytes per second."""
@@ -87,14 +97,14 @@ class Exchange:
 
     def seconds(self, gpu: Gpu, rate: float, rates: Rates, backward: float = 0.0) -> float:
         """Return the time of the kernels or their launches, and of the collectives that ``backward`` cannot hide."""
-        transfer = self.transfer_seconds(rate, rates)
+        transfer = max(self.transfer_seconds(rate, rates), self.saved / rates.pinned)
         hidden = (1 - OVERLAP_SLOWDOWN) * min(self.ahead * transfer, backward)
         work = max(self.traffic / (COPY_EFFICIENCY * gpu.bandwidth), self.kernels * KERNEL_SECONDS)
         return transfer - hidden + work
 
 
 def exchange(config: MonarchTrainer.Config, parameters: int, buckets: Sequence[int] = (), tensors: int = 0) -> Exchange:
-    """Count the exchanges of a job's rank with these figures of a ``RankGroup``."""
+    """Count the exchanges of a job's rank with these figures of a ``RankGroup``, if its GPU has room."""
     section = config.fault_tolerance
     return count_exchange(
         backend_of(section, on_gpus=not installed.titan_options(config).offloads),
@@ -105,6 +115,28 @@ def exchange(config: MonarchTrainer.Config, parameters: int, buckets: Sequence[i
         buckets=buckets,
         tensors=tensors,
     )
+
+
+def exchange_of(config: MonarchTrainer.Config, rank: RankGroup) -> Exchange:
+    """Count the exchanges of a rank, with what they move between its GPU and its host."""
+    section = config.fault_tolerance
+    memory = rank.memory
+    fragments = section.num_fragments
+    counted = exchange(config, rank.exchanged, rank.buckets, rank.tensors)
+    streamed = 0
+    beside = 0
+    if OUTER_STATE in memory.streamed:
+        # Each outer step reads all global parameters and residuals for its checks. Its own fragment's state goes in
+        # and out, and the sum reads that residual twice.
+        streamed = (
+            fragments * (FP32 * rank.exchanged + memory.residual) + 2 * memory.host[OUTER_STATE] + memory.residual
+        )
+        beside = memory.host[OUTER_STATE] - memory.residual
+        if config.monarch.callbacks and not section.applied_delay:  # the gradients make room, and come back
+            streamed += 2 * fragments * memory.state["gradients"]
+    ahead = counted.ahead if SENT_AHEAD in memory.training or installed.titan_options(config).pp > 1 else 0.0
+    saved = memory.host.get(SAVED_GRADIENTS, 0)
+    return replace(counted, ahead=0.0 if saved else ahead, streamed=streamed, streamed_beside=beside, saved=saved)
 
 
 def count_exchange(
@@ -171,10 +203,19 @@ def copies(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step
         return Pause()
     rank = estimate.worst
     seconds = rank.tensors * COPY_SECONDS + max(0.0, rank.memory.changing / rates.pinned - OVERLAP * step)
+    seconds += _checking_seconds(rank, rates, with_state=False)
     window = config.fault_tolerance.interval if config.fault_tolerance.enable else 0
     has_peers = config.monarch.data_shards > 1
     schedule = CopySchedule.of(interval, automatic_interval(seconds, step), window=window, has_peers=has_peers)
     return Pause(interval=schedule.mean_interval, seconds=seconds)
+
+
+def _checking_seconds(rank: RankGroup, rates: Rates, *, with_state: bool) -> float:
+    """Return the time for which the checks before a copy or a checkpoint read an outer state in host memory."""
+    if OUTER_STATE not in rank.memory.streamed:
+        return 0.0
+    comparisons = 2 * FP32 * rank.exchanged  # the weights' distance from the global ones, and whether they are equal
+    return (comparisons + (FP32 * rank.exchanged + rank.memory.host[OUTER_STATE] if with_state else 0)) / rates.pinned
 
 
 def checkpoint_bytes(config: MonarchTrainer.Config, estimate: Estimate) -> float:
@@ -217,6 +258,7 @@ def checkpoints(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates,
     interval = max(options.checkpoint_interval, config.fault_tolerance.interval if config.fault_tolerance.enable else 1)
     writing = estimate.procs_per_host * checkpoint_bytes(config, estimate) / rates.disk
     seconds = rank.tensors * CHECKPOINT_SECONDS + max(0.0, rank.memory.snapshot / rates.pinned - OVERLAP * step)
+    seconds += _checking_seconds(rank, rates, with_state=True)
     return Pause(interval=interval, seconds=seconds + max(0.0, writing - interval * step)), writing
 
 

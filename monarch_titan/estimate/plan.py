@@ -274,7 +274,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         replica_layout = layout(config, estimate)
     replicas = monarch.num_replicas
     sync_steps = 1 if section.semi_sync_method == "none" else section.sync_steps
-    exchange = overheads.exchange(config, estimate.worst.exchanged, estimate.worst.buckets, estimate.worst.tensors)
+    exchange = overheads.exchange_of(config, estimate.worst)
 
     def network(hardware: Gpu) -> float:
         return hardware.network if assumed.network is None else assumed.network * hardware.network / gpu.network
@@ -290,11 +290,12 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         overlap = 0.0 if installed.titan_options(config).offloads else overlap_share(step_times, replica_layout)
         if assumed.speed is not None:
             step_times = {"as measured": replica_layout.tokens / replica_layout.ranks / assumed.speed}
+        streaming = exchange.streaming_seconds(rates)
         if replicas == 1:
-            return step_times, 0.0
+            return step_times, streaming
         sending = rate(hardware, rates.gloo if exchange.backend == "gloo" else None)
         waiting = exchange.seconds(hardware, sending, rates, backward=overlap * sum(step_times.values()))
-        return step_times, _exposed_seconds(waiting, section, sum(step_times.values()))
+        return step_times, streaming + _exposed_seconds(waiting, section, sum(step_times.values()))
 
     def seconds(hardware: Gpu) -> float:
         step_times, waiting = times(hardware)

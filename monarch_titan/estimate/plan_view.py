@@ -117,6 +117,13 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
             f"- {replicas} replicas average their {averaged}, and wait {job.waiting:.2f} s for that ({sent}): "
             f"{shares['outer steps']:.2%} of the time"
         )
+    if streamed := job.exchange.streamed:
+        seconds = f"{job.exchange.streaming_seconds(job.assumed.rates):.2f} s" + (
+            " of that wait" if replicas > 1 else ""
+        )
+        yield f"- the outer state is in host memory: each GPU moves {_size(streamed)} per window, in {seconds}"
+    if job.exchange.saved:
+        yield f"- the GPUs are full, so {_size(job.exchange.saved)} of gradients go to the host during that sum"
     if interval := job.copies.interval:
         cost = "" if job.assumed.speed else f": {shares['copies']:.2%} of the time"
         steps = "step" if interval == 1 else f"{round(interval, 1):g} steps"

@@ -187,8 +187,8 @@ def all_reduce_with_feedback(values: torch.Tensor, residual: torch.Tensor, wire:
 
     Args:
         values: float32 (numel,), contiguous, of the same size on every rank. Overwritten with the next residual.
-        residual: the rounding error of earlier rounds, like ``values``; zeros at first. Not modified, so that a failed
-            round can be retried.
+        residual: the rounding error of earlier rounds, like ``values`` but on any device; zeros at first. Not
+            modified, so that a failed round can be retried.
     """
     round_ = _Round(values, wire, format, residual)
     sent = round_.run()
@@ -265,7 +265,8 @@ class _Round:
             ops.quantize_pack_out(values, sent, segments, element)
         else:
             # The kernel overwrites its second argument with the new residual, so the values go there.
-            ops.quantize_pack_ef_out(self._residual[chunk], values, sent, segments, element)
+            residual = self._residual[chunk].to(values.device, non_blocking=True)
+            ops.quantize_pack_ef_out(residual, values, sent, segments, element)
         self._scattered.append(self._wire.all_to_all(self._buffer(self._received, chunk), sent))
 
     def _sum(self, chunk: int) -> None:

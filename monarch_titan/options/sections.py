@@ -223,6 +223,10 @@ class FaultTolerance(Watched):
 
     outer_optimizer: OuterOptimizer = field(default_factory=OuterOptimizer)
 
+    outer_state: Literal["auto", "host", "gpu"] = "auto"
+    """Where the global parameters, the outer momentum and FP8's residual are between outer steps. The results are the
+    same. ``auto`` starts in host memory, and moves them to a GPU whose measured peak leaves ample room."""
+
     process_group: Literal["auto", "gloo", "nccl"] = "auto"
     """Backend between replicas. ``auto`` selects nccl (RCCL on AMD) on GPUs. It selects gloo without GPUs, with
     offloaded parameters, with ``replicas_per_region``, and with torch 2.15, where aborting NCCL may end the process. A

@@ -87,6 +87,15 @@ class _Segment(NamedTuple):
     """Offset of the mapping in the file."""
 
 
+class Loan(NamedTuple):
+    """Blocks that training uses as its own memory. A snapshot of their tensors refers to them and copies nothing."""
+
+    memory: Memory
+    offsets: list[int]
+    tensors: list[torch.Tensor]
+    """Each block as uint8."""
+
+
 class Memory:
     """The writer's view of its file. Takes over ``descriptor``.
 
@@ -102,6 +111,8 @@ class Memory:
         self.size = 0
         self.retired: set[int] = set()
         """Offsets of the blocks that are never used again."""
+        self.lent: dict[tuple[int, int], int] = {}
+        """The address and the size of each tensor of a loan -> its offset."""
         self._segments: list[_Segment] = []
         self._blocks: dict[int, list[int]] = {}
         """Size -> the offsets of the blocks of that size, in ascending order."""
@@ -109,10 +120,8 @@ class Memory:
 
     def allocate(self, sizes: Sequence[int], taken: Collection[int]) -> list[int]:
         """Return the offsets of blocks for tensors of these sizes, without those in ``taken``. The file may grow."""
-        unusable = {*taken, *self.retired}
         sizes = [round_up(size) for size in sizes]
-        free = {size: (each for each in self._blocks.get(size, ()) if each not in unusable) for size in set(sizes)}
-        found = [next(free[size], None) for size in sizes]
+        found = self.find_free(sizes, taken)
         segments = list[list[int]]()
         room = 0
         for size in (size for size, offset in zip(sizes, found, strict=True) if offset is None):
@@ -123,6 +132,28 @@ class Memory:
             room -= size
         added = iter(self._add_segments(segments))
         return [next(added) if offset is None else offset for offset in found]
+
+    def find_free(self, sizes: Sequence[int], taken: Collection[int]) -> list[int | None]:
+        """Return what ``allocate`` would, with None for each block that the file lacks."""
+        unusable = {*taken, *self.retired, *self.lent.values()}
+        sizes = [round_up(size) for size in sizes]
+        free = {size: (each for each in self._blocks.get(size, ()) if each not in unusable) for size in set(sizes)}
+        return [next(free[size], None) for size in sizes]
+
+    def lend(self, sizes: Sequence[int], taken: Collection[int]) -> Loan:
+        """Allocate blocks that no snapshot overwrites until ``take_back``."""
+        offsets = self.allocate(sizes, taken)
+        tensors = [self.tensor(block) for block in zip(offsets, sizes, strict=True)]
+        self.lent |= dict(zip(map(_extent, tensors), offsets, strict=True))
+        return Loan(self, offsets, tensors)
+
+    def take_back(self, loan: Loan) -> None:
+        for tensor in loan.tensors:
+            del self.lent[_extent(tensor)]
+
+    def lent_offset(self, tensor: torch.Tensor) -> int | None:
+        """Return the offset of a tensor that is a whole block of a loan, or None."""
+        return self.lent.get(_extent(tensor)) if tensor.is_cpu and tensor.is_contiguous() else None
 
     def _add_segments(self, layout: Sequence[list[int]]) -> list[int]:
         """Append segments to the file, and return the offsets of their blocks."""
@@ -188,3 +219,7 @@ class Memory:
         """Copy a tensor to a block. From a device, the transfer is only queued on the current stream."""
         self.pin(offset, tensor.device)
         self.tensor((offset, tensor.nbytes)).copy_(as_bytes(tensor), non_blocking=True)
+
+
+def _extent(tensor: torch.Tensor) -> tuple[int, int]:
+    return tensor.data_ptr(), tensor.nbytes

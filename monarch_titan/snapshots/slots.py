@@ -19,7 +19,7 @@ from monarch_titan.control.copies import SLOTS, StoreAddress
 from monarch_titan.control.data_interface import data_address
 from monarch_titan.runtime.timeouts import COPY_SILENCE_SECONDS, PEER_STATUS_SECONDS
 from monarch_titan.snapshots.connection import Connection, connect
-from monarch_titan.snapshots.memory import Mapping, Memory
+from monarch_titan.snapshots.memory import Loan, Mapping, Memory
 from monarch_titan.snapshots.rdma import Rdma
 from monarch_titan.snapshots.snapshot import Parts, PickledPart, Snapshot, load_parts
 from monarch_titan.snapshots.store import Label, Range, send_ranges
@@ -170,7 +170,7 @@ class RankSlots:
         if self.keeps_copies or self.keeps_memory:
             return
         with self._lock:
-            if not self._held:
+            if not self._held and not (self._memory is not None and self._memory.lent):
                 self._memory = None
                 self._last = None
                 self._unchanged = {}
@@ -207,6 +207,47 @@ class RankSlots:
         memory.pin_all(device)
         self._warn_if_unpinned(memory)
 
+    def lend(self, sizes: Sequence[int], device: torch.device, earlier: Loan | None = None) -> Loan:
+        """Return pinned blocks that are in no snapshot. Before the memory grows, the older snapshot is given up.
+
+        Args:
+            earlier: a loan of these sizes. It is returned again if no snapshot has it.
+        """
+        loan = self._lend(NO_SLOT, sizes, earlier, may_grow=False)
+        loan = loan or self._lend(self._dispensable_slot(), sizes, earlier, may_grow=True)
+        assert loan is not None
+        pins = [loan.memory.pin(offset, device) for offset in loan.offsets]
+        if any(pins):
+            self._warn_if_unpinned(loan.memory)
+        return loan
+
+    def _lend(self, slot: int, sizes: Sequence[int], earlier: Loan | None, *, may_grow: bool) -> Loan | None:
+        with self._emptied(slot) as (connection, memory, taken):
+            reused = {*taken, *self._unchanged.values()}  # the next snapshot refers to these, even from an emptied slot
+            loan = None
+            if earlier is not None and earlier.memory is memory and taken.isdisjoint(earlier.offsets):
+                loan = earlier
+            elif may_grow or None not in memory.find_free(sizes, reused):
+                loan = memory.lend(sizes, reused)
+            _complete(connection, memory)
+        return loan
+
+    def _dispensable_slot(self) -> int:
+        """Return the slot that the next snapshot would overwrite, or ``NO_SLOT`` if its snapshot is needed."""
+        older = (self.kept + 1) % SLOTS
+        if older in self.in_use():  # a healing peer may not have opened its snapshot yet
+            return NO_SLOT
+        labels = itertools.starmap(Label, self._ask(self.store, "labels", **self._owner)["labels"])
+        # The newest copy may have failed, or made room for a peer's snapshot, which has the step 0.
+        has_newest_copy = any(label.slot == self.kept and label.step for label in labels)
+        return older if has_newest_copy or not self.keeps_copies else NO_SLOT
+
+    def take_back(self, loan: Loan) -> None:
+        """End a loan. The snapshots that have its blocks keep them."""
+        with self._lock:
+            loan.memory.take_back(loan)
+        self.release()
+
     def _warn_if_unpinned(self, memory: Memory) -> None:
         if error := memory.pin_error:
             self._warn("pinned memory", f"snapshots take longer, because their memory cannot be pinned: {error}")
@@ -235,7 +276,11 @@ class RankSlots:
             self._unchanged = {}
             self._last = None
             offsets = {index: unchanged[key] for index, key in snapshot.versions.items() if key in unchanged}
-            new = {index: tensor for index, tensor in enumerate(snapshot.tensors) if index not in offsets}
+            changed = {index: tensor for index, tensor in enumerate(snapshot.tensors) if index not in offsets}
+            offsets |= {
+                index: at for index, tensor in changed.items() if (at := memory.lent_offset(tensor)) is not None
+            }
+            new = {index: tensor for index, tensor in changed.items() if index not in offsets}
             allocated = memory.allocate([tensor.nbytes for tensor in new.values()], {*taken, *offsets.values()})
             offsets |= dict(zip(new, allocated, strict=True))
             pins = [memory.pin(offsets[index], tensor.device) for index, tensor in new.items()]
@@ -251,7 +296,7 @@ class RankSlots:
             self._last = label
             if hold:
                 self._held[label] = blocks
-        fresh = [blocks[index] for index in new]
+        fresh = [blocks[index] for index in changed]
         grew = memory.size > size or any(pins)
         return Written(label=label, blocks=blocks, new=fresh, after=after, memory=memory, grew=grew)
 

@@ -162,6 +162,7 @@ def _peer_sync(
             frozen,
             has_user_code=has_user_code,
             seed=installed.titan_options(config).seed or 0,
+            writer=manager.server.writer,
         )
     return OuterSync(
         manager,
@@ -175,6 +176,7 @@ def _peer_sync(
         has_user_code=has_user_code,
         saves_residuals=config.monarch.save_inner_optimizer != "once",
         guard=guard,
+        writer=manager.server.writer,
     )
 
 

@@ -177,10 +177,11 @@ class Loop:
     def _outer_steps(self) -> None:
         """Take the outer steps that are due, and retry those that lose a member."""
         sync = self.sync
-        # On a CPU, the exchange and a snapshot need the memory of the gradients. A user's code may still read them.
-        if sync.window and sync.window_is_over and upstream.accelerator() is None and not self.has_user_code:
+        # The exchange takes the memory of the gradients. A user's code may still read them.
+        if sync.window and sync.window_is_over and not self.has_user_code:
             self.optimizers.zero_grad(set_to_none=True)
-            return_free_memory()
+            if upstream.accelerator() is None:
+                return_free_memory()
         for result in sync.outer_steps(self._request):
             self._apply(result)
 

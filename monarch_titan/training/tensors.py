@@ -7,7 +7,7 @@ import functools
 import hashlib
 import itertools
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -23,6 +23,9 @@ T = TypeVar("T")
 
 CHUNK = 2**24
 """Elements per pass of ``checksums``, which needs 32 bytes of temporary memory for each."""
+
+PIECE = 2**26
+"""Elements of a state in host memory that are on the device together, unless one tensor has more."""
 
 INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Bytes per element -> the integer type that views its bits."""
@@ -57,9 +60,13 @@ def shard_like(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
     """
     if not isinstance(tensor, DTensor):
         return shard
-    mesh = tensor.device_mesh
-    placements = tensor.placements
-    return DTensor.from_local(shard, mesh, placements, run_check=False, shape=tensor.shape, stride=tensor.stride())
+    return upstream.as_dtensor(shard, tensor)
+
+
+def local_gradient(parameter: torch.Tensor) -> torch.Tensor:
+    """Return this rank's shard of a gradient that exists."""
+    assert parameter.grad is not None
+    return local(parameter.grad)
 
 
 def ranks_per_shard(tensor: torch.Tensor) -> int:
@@ -81,6 +88,16 @@ def host_copies(state: Any) -> Any:
 def host_copy(tensor: torch.Tensor) -> torch.Tensor:
     """Copy this rank's shard to CPU memory, even if it is already there."""
     return local(tensor).to("cpu", copy=True)
+
+
+def on_device(tensors: Iterable[torch.Tensor], device: torch.device) -> Iterator[torch.Tensor]:
+    """Yield tensors for reading on a device, one at a time and without a wait. Those that are there are not copied."""
+    return (tensor.to(device, non_blocking=True) for tensor in tensors)
+
+
+def pieces_on_device(flat: torch.Tensor, device: torch.device) -> Iterator[torch.Tensor]:
+    """Yield a flat tensor for reading on a device: whole if it is there, and otherwise in pieces."""
+    return on_device([flat] if flat.device.type == device.type else flat.split(PIECE), device)
 
 
 def fetch(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
@@ -154,6 +171,9 @@ def queue_on_side_stream(call: Callable[[], T]) -> Callable[[], T]:
 
     Returns a function that makes the current stream wait for that work, and returns the call's result.
     """
+    if upstream.accelerator() is None:
+        done = call()
+        return lambda: done
     stream = _side_stream(torch.accelerator.current_device_index(), SUMS)
     stream.wait_stream(torch.accelerator.current_stream())
     with stream:
@@ -182,32 +202,49 @@ def digest(tensors: Iterable[torch.Tensor]) -> str:
 
 def quick_checksum(tensors: Iterable[torch.Tensor]) -> int:
     """Return a hash of the ``signature`` of the local shards, which must be on one device."""
-    return quick_checksums(tensors)[0]
+    return quick_checksums(Signature(tensors))[0]
 
 
-def quick_checksums(*groups: Iterable[torch.Tensor]) -> list[int]:
-    """Return the ``quick_checksum`` of each group, with one wait for their device."""
-    signatures = [signature(group) for group in groups]
-    filled = [each for each in signatures if len(each)]
+def quick_checksums(*signatures: Signature) -> list[int]:
+    """Return a hash of each signature, with one wait for their device."""
+    tensors = [each.tensor() for each in signatures]
+    filled = [each for each in tensors if len(each)]
     numbers = iter(torch.cat(filled).tolist() if filled else [])
-    lists = [list(itertools.islice(numbers, len(each))) for each in signatures]
+    lists = [list(itertools.islice(numbers, len(each))) for each in tensors]
     return [xxhash.xxh3_64_intdigest(repr(each).encode()) if each else 0 for each in lists]
 
 
 def signature(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    """Return the wrapping sum of each local shard's bits, and its extremes, as integers. No shard is copied.
+    """Return the ``Signature`` of some tensors."""
+    return Signature(tensors).tensor()
+
+
+class Signature:
+    """The wrapping sum of each local shard's bits, and its extremes. No shard is copied or kept.
 
     Any change of one element changes the sum. Flips of high bits can cancel in it, but not in the extremes. Unlike
     ``digest``, it misses elements that swap places within a tensor.
     """
-    shards = [local(tensor) for tensor in tensors if not tensor.is_meta]
-    if not shards:
-        return torch.zeros(0, dtype=torch.int32)
-    sums = torch.stack([bit_sum(shard) for shard in shards])
-    if not (extremes := _extremes(shards)):
-        return sums
-    without_negative_zero = torch.stack(extremes).float() + 0.0
-    return torch.cat([sums, without_negative_zero.view(torch.int32)])
+
+    def __init__(self, tensors: Iterable[torch.Tensor] = ()) -> None:
+        self._sums: list[torch.Tensor] = []
+        self._extremes: list[torch.Tensor] = []
+        self.add(tensors)
+
+    def add(self, tensors: Iterable[torch.Tensor]) -> None:
+        for shard in (local(tensor) for tensor in tensors if not tensor.is_meta):
+            self._sums.append(bit_sum(shard))
+            self._extremes += _extremes([shard])
+
+    def tensor(self) -> torch.Tensor:
+        """Return the figures as integers."""
+        if not self._sums:
+            return torch.zeros(0, dtype=torch.int32)
+        sums = torch.stack(self._sums)
+        if not self._extremes:
+            return sums
+        without_negative_zero = torch.stack(self._extremes).float() + 0.0
+        return torch.cat([sums, without_negative_zero.view(torch.int32)])
 
 
 def bit_sum(shard: torch.Tensor) -> torch.Tensor:
@@ -260,16 +297,24 @@ def largest_magnitude(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
 
 def largest_distance(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> torch.Tensor:
     """Return the largest difference between two elements of a pair of tensors, or 0."""
-    extremes = _extremes(local(one - other) for one, other in pairs)  # one difference exists at a time
+    return largest_element(local(one - other) for one, other in pairs)
+
+
+def largest_element(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Return the largest absolute value in some plain tensors, or 0. Only one of them has to exist at a time."""
+    extremes = _extremes(tensors)
     return torch.stack(extremes).abs().max() if extremes else torch.zeros(())
 
 
 def all_equal(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> bool:
-    """Return whether each pair of tensors has the same bits. The host waits for a GPU once, not for each pair."""
+    """Return whether each pair of tensors has the same bits. The host waits for a GPU once, not for each pair.
+
+    The second tensor of a pair may be in host memory.
+    """
     bits = [(a.view(kind := INTEGERS[a.element_size()]), b.view(kind)) for a, b in pairs]
     if all(a.is_cpu for a, _ in bits):
         return all(itertools.starmap(torch.equal, bits))
-    return not torch.stack([(a != b).any() for a, b in bits]).any()
+    return not torch.stack([(a != b.to(a.device, non_blocking=True)).any() for a, b in bits]).any()
 
 
 def rank_count() -> int:

@@ -146,6 +146,15 @@ def changes_of(tensor: torch.Tensor) -> int:
     return tensor._version
 
 
+def as_dtensor(shard: torch.Tensor, like: Any) -> torch.Tensor:
+    """Wrap a local shard in the layout of a DTensor. ``from_local`` alone would move it to the device of the mesh."""
+    from torch.distributed.tensor import DTensor
+
+    layout = {"run_check": False, "shape": like.shape, "stride": like.stride()}
+    hollow = DTensor.from_local(shard.to("meta"), like.device_mesh, like.placements, **layout)
+    return DTensor(shard, hollow._spec, requires_grad=False)
+
+
 def in_backward() -> bool:
     """Return whether autograd is computing gradients. Torch's public API offers this only in module hooks."""
     import torch

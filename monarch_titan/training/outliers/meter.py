@@ -10,7 +10,7 @@ import functools
 import math
 import statistics
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -19,7 +19,6 @@ import torch.distributed as dist
 from monarch_titan.snapshots.snapshot import is_plain
 from monarch_titan.training.outliers.rule import WindowStats
 from monarch_titan.training.tensors import (
-    largest_distance,
     largest_magnitude,
     local,
     rank_count,
@@ -50,8 +49,8 @@ class StepLoss(NamedTuple):
 class Drift(NamedTuple):
     """The weights of a replica that trains apart from its peers."""
 
-    pairs: list[tuple[torch.Tensor, torch.Tensor]]
-    """Each local shard, and its global value."""
+    distance: Callable[[], torch.Tensor]
+    """Returns the largest distance of a local weight from its global value."""
     steps: int
     """Trained steps that lie between them."""
     has_gaps: bool = False
@@ -93,7 +92,7 @@ class Meter:
     def stats(self, drift: Drift | None) -> WindowStats:
         """Return the statistics of the replica, which are the same on all its ranks."""
         state = [
-            largest_distance(drift.pairs) if drift else None,
+            drift.distance() if drift else None,
             None if drift else largest_magnitude(self._parameters()),
             torch.stack([*self._update_bounds, self._step_update_bound()]).max() * (drift.steps if drift else 1),
             total_norm(self._state(MOMENTA)),

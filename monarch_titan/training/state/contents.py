@@ -21,7 +21,7 @@ class Contents:
     def is_healthy(self) -> bool:
         """Return whether this rank's parameters are finite and the replica is no outlier. All ranks call this."""
         parameters = [local(each) for model in self._model_parts for each in sharded(model).parameters()]
-        return self._sync.is_healthy() and has_finite_norm(parameters)
+        return self._sync.is_healthy(for_copy=True) and has_finite_norm(parameters)
 
     def capture(self) -> Snapshot:
         """Return the state. It shares the tensors that stay unchanged until the next optimizer step."""

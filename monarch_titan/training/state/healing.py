@@ -142,12 +142,10 @@ def _save_optimizers(optimizers: Any) -> list[State]:
 
 def _load_optimizers(optimizers: Any, states: list[State]) -> None:
     for optimizer, state in zip(optimizers.optimizers, states, strict=True):
-        # Allocate fresh tensors to load into. init_optim_state does nothing if a gradient or any state exists. The
-        # gradients are put back afterwards, because CUDA graphs need them at the same addresses.
-        gradients = [parameter.grad for parameter in _parameters(optimizer)]
-        optimizer.zero_grad(set_to_none=True)
-        optimizer.state.clear()
-        titan.allocate_state(optimizer)
+        entries = zip(_parameters(optimizer), state["moments"], strict=True)
+        # A running replica has its tensors already. New ones would need a second set of gradients for a moment.
+        if any(saved and saved.keys() != optimizer.state.get(parameter, {}).keys() for parameter, saved in entries):
+            _allocate_state(optimizer)
         for group, saved in zip(optimizer.param_groups, state["groups"], strict=True):
             group.update(saved)
         for parameter, saved in zip(_parameters(optimizer), state["moments"], strict=True):
@@ -161,8 +159,16 @@ def _load_optimizers(optimizers: Any, states: list[State]) -> None:
                     local(entry[key]).copy_(value)
                 else:
                     entry[key] = value
-        for parameter, gradient in zip(_parameters(optimizer), gradients, strict=True):
-            parameter.grad = gradient
+
+
+def _allocate_state(optimizer: torch.optim.Optimizer) -> None:
+    """Give an optimizer fresh tensors to load into. init_optim_state does nothing if a gradient or any state exists."""
+    gradients = [parameter.grad for parameter in _parameters(optimizer)]
+    optimizer.zero_grad(set_to_none=True)
+    optimizer.state.clear()
+    titan.allocate_state(optimizer)
+    for parameter, gradient in zip(_parameters(optimizer), gradients, strict=True):
+        parameter.grad = gradient  # CUDA graphs need them at the same addresses
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

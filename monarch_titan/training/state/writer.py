@@ -66,6 +66,7 @@ class SnapshotWriter:
     def __init__(self, context: ReplicaContext, monarch: Monarch) -> None:
         self.slots = open_slots(context, monarch)
         self._progress = context.progress
+        self._ranks_per_host = monarch.procs_per_host
         self._idle = threading.Event()
         """Set when the last snapshot has ended."""
         self._idle.set()
@@ -140,6 +141,15 @@ class SnapshotWriter:
                 stream.wait_event(event)
             ended_at.record(stream)
         self._waits.append((began_at, ended_at))
+
+    def has_room(self, size: int) -> bool:
+        """Return whether each rank of this host can have ``size`` bytes of its memory."""
+        try:
+            self.slots.reserve(size, self._ranks_per_host)
+        except OSError as error:
+            logger.info("no room in host memory: %s", error)
+            return False
+        return True
 
     def finish(self) -> None:
         """Wait until all snapshots are in the store."""

@@ -41,7 +41,6 @@ class SumAttempt:
 
     Args:
         position: the end of this rank's batches in the values.
-        drift: the weights with their global values, if these exist.
         same_step: whether a member that has ended its window earlier than another must train the steps between.
     """
 
@@ -53,8 +52,6 @@ class SumAttempt:
         *,
         position: Position,
         request: GlobalRequest,
-        state: SharedState,
-        drift: Drift | None,
         contributes: bool,
         same_step: bool = False,
     ) -> None:
@@ -73,8 +70,11 @@ class SumAttempt:
         sizes = {"counts": consumed.size, "fingerprints": self._comparison.size, "stats": guard.size}
         self._rows = {name: torch.zeros(size, dtype=torch.float32, device="cpu") for name, size in sizes.items()}
         consumed.write(self._rows["counts"], position.shard, position.drawn, position.ended, request)
+
+    def note_state(self, state: SharedState, drift: Drift | None = None) -> None:
+        """Complete the rows, before the sum. ``drift``: that of the weights, if they have global values."""
         self._comparison.write(self._rows["fingerprints"], state)
-        guard.write(self._rows["stats"], drift, position, contributes=contributes)
+        self._guard.write(self._rows["stats"], drift, self.position, contributes=self.contributes)
 
     def use(self, buffer: SumBuffer, numel: int, terms: Mapping[str, torch.Tensor], **rows: torch.Tensor) -> None:
         """Lay out the buffer for ``numel`` values and any further rows. The caller fills in the values, and sums it."""

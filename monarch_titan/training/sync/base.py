@@ -17,7 +17,7 @@ from monarch_titan.training.outliers.meter import Drift, StepLoss
 from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.state.server import MANAGER
 from monarch_titan.training.sync.attempt import Outcome, SumAttempt
-from monarch_titan.training.sync.comparison import SharedState, StateDamaged
+from monarch_titan.training.sync.comparison import StateDamaged
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.frozen import HAVE_CHANGED, Frozen
 from monarch_titan.training.sync.global_request import GlobalRequest
@@ -203,7 +203,7 @@ class Sync:
 
     # For copies, checkpoints and comparisons --------------------------------------------------------------------------
 
-    def is_healthy(self) -> bool:
+    def is_healthy(self, *, for_copy: bool = False) -> bool:
         """Return whether this rank's state may be saved: it is no outlier's, and no silent data corruption shows."""
         return True
 
@@ -320,10 +320,10 @@ class PeerSync(Sync):
         self._guard.note_step(loss)
 
     def _drift(self) -> Drift | None:
-        """Return the weights with their global values, if these exist."""
+        """Return the drift of the weights from their global values, if these exist."""
         return None
 
-    def _begin_attempt(self, request: GlobalRequest, state: SharedState, *, contributes: bool) -> SumAttempt:
+    def _begin_attempt(self, request: GlobalRequest, *, contributes: bool) -> SumAttempt:
         self._in_quorum = False
         return SumAttempt(
             self._manager,
@@ -331,8 +331,6 @@ class PeerSync(Sync):
             self._guard,
             position=self._batches.present.position(),
             request=request,
-            state=state,
-            drift=self._drift(),
             contributes=contributes,
             same_step=bool(self.window) and self._clock.passes_all_steps,
         )
@@ -369,15 +367,16 @@ class PeerSync(Sync):
             result = replace(result, position=self._batches.present.position())
         return replace(result, steps_behind=0, steps_to_repeat=window_steps) if repeats else result
 
-    def _memory_fault(self) -> str:
+    def _memory_fault(self, *, for_copy: bool = False) -> str:
         """Describe any silent data corruption in this rank's state, or return an empty string."""
         return "" if self._frozen.are_intact(user_may_change=True) else HAVE_CHANGED
 
-    def _fault(self) -> str:
-        return self._guard.objection(self._drift(), self._batches.present.shard) or self._memory_fault()
+    def _fault(self, *, for_copy: bool = False) -> str:
+        objection = self._guard.objection(self._drift(), self._batches.present.shard)
+        return objection or self._memory_fault(for_copy=for_copy)
 
-    def is_healthy(self) -> bool:
-        return not self._fault()
+    def is_healthy(self, *, for_copy: bool = False) -> bool:
+        return not self._fault(for_copy=for_copy)
 
     def before_last_save(self) -> None:
         if fault := self._fault():

@@ -13,6 +13,7 @@ import torch
 from torch.distributed.fsdp import FSDPModule
 
 from monarch_titan import upstream
+from monarch_titan.snapshots.snapshot import is_plain
 from monarch_titan.training.tensors import local
 
 MIN_NUMEL = 2**18
@@ -39,8 +40,24 @@ class GradientBucket:
             else:
                 torch.mul(gradient.float(), weight, out=view.view(gradient.shape))
 
-    def read(self, flat: torch.Tensor, weight: torch.Tensor) -> None:
-        """Set the gradients to ``flat`` divided by a weight."""
+    @property
+    def can_hold_sum(self) -> bool:
+        """Whether the gradients have a float32 number for each element."""
+        shards = (each.grad if each.grad is None else local(each.grad) for each in self.parameters)
+        return all(each is not None and is_plain(each) and each.dtype == torch.float32 for each in shards)
+
+    def hold(self, flat: torch.Tensor) -> None:
+        """Overwrite the gradients with ``flat``."""
+        for view, gradient in self._views(flat):
+            if gradient is not None:
+                gradient.copy_(view.view(gradient.shape))
+
+    def read(self, flat: torch.Tensor | None, weight: torch.Tensor) -> None:
+        """Set the gradients to ``flat`` divided by a weight. None stands for the values that they ``hold``."""
+        if flat is None:
+            for gradient in self.gradients():
+                gradient.div_(weight)
+            return
         for view, gradient in self._views(flat):
             if gradient is not None:
                 torch.div(view.view(gradient.shape), weight, out=gradient)

@@ -37,10 +37,13 @@ class SumBuffer:
         self._exchange = exchange
         self._device = device
         self._members = manager.num_participants()
-        self.buckets: list[torch.Tensor] = []
-        """The values that were sent ahead."""
+        self.buckets: list[torch.Tensor | None] = []
+        """The values that were sent ahead. None after ``take_bucket``."""
         self._bucket_sums: list[Callable[[], tuple[torch.Tensor, PendingSum]]] = []
-        """Each waits for the sum of a bucket, and returns it after the description of this member's values."""
+        """For each bucket that is not measured yet: waits for its sum, and returns it after our description."""
+        self._bucket_sizes: list[int] = []
+        self._bucket_descriptions: list[torch.Tensor] = []
+        self._measured_buckets: list[sum_check.Measured] = []
         self.bytes = 0
         """The total of ``PendingSum.bytes``."""
 
@@ -52,6 +55,7 @@ class SumBuffer:
             return description, self._exchange.sum(bucket, len(bucket))
 
         self.buckets.append(bucket)
+        self._bucket_sizes.append(len(bucket))
         if self._manager.queues_collectives:  # a thread would launch them in another order with FSDP's on each rank
             self._bucket_sums.append(queue_on_side_stream(sum_bucket))
             return
@@ -65,47 +69,67 @@ class SumBuffer:
 
         self._bucket_sums.append(tasks.start(in_turn, "bucket").result)
 
+    def take_bucket(self) -> torch.Tensor:
+        """Wait for the sum of the last bucket and hand it over, so that its memory can be free before the next."""
+        self._measure_buckets()
+        total = self.buckets[-1]
+        assert total is not None
+        self.buckets[-1] = None
+        return total
+
+    def _measure_buckets(self) -> None:
+        for wait in self._bucket_sums:
+            description, summed = wait()
+            self._bucket_descriptions.append(description)
+            self.bytes += summed.bytes
+            is_float8 = self._exchange.quantizes(len(summed.buffer))
+            measured = sum_check.measure([summed.buffer], quantized=is_float8, with_largest=is_float8)
+            self._measured_buckets.append(measured)
+        self._bucket_sums = []
+
     def lay_out(self, numel: int, terms: Mapping[str, torch.Tensor], rows: Mapping[str, torch.Tensor]) -> None:
         """Allocate the buffer, with these flat terms and rows. The caller then fills ``values``.
 
         Args:
-            rows: on the CPU.
+            rows: on the CPU. They may be filled until ``sum``.
         """
         rows = {**rows, MEMBERS: torch.ones(1, dtype=torch.float32, device="cpu")}
         term_sizes = [len(term) for term in terms.values()]
         row_sizes = [len(row) for row in rows.values()]
-        described = [sum_check.size(each) for each in (numel, *term_sizes, *map(len, self.buckets))]
+        described = [sum_check.size(each) for each in (numel, *term_sizes, *self._bucket_sizes)]
         sizes = [numel, sum(term_sizes), 2 * sum(row_sizes), sum(described)]
         self._flat = torch.empty(sum(sizes), dtype=torch.float32, device=self._device)
         self.values, all_terms, rows_twice, self._all_descriptions = self._flat.split(sizes)
         self._terms = dict(zip(terms, all_terms.split(term_sizes), strict=True))
         for name, term in terms.items():
             self._terms[name].copy_(term)
-        rows_twice.copy_(torch.cat([*rows.values(), *rows.values()]), non_blocking=True)
+        self._own_rows = list(rows.values())
         self._rows_twice = rows_twice.view(2, -1)
         self._row_sizes = dict(zip(rows, row_sizes, strict=True))
         self._descriptions = self._all_descriptions.split(described)
 
-    def sum(self, residual: torch.Tensor | None = None, limit: float = math.inf) -> None:
+    def sum(
+        self,
+        residual: torch.Tensor | None = None,
+        limit: float = math.inf,
+        store_residual: Callable[[torch.Tensor], None] | None = None,
+    ) -> None:
         """Sum the buffer, and agree with the members on whether each has the right sum.
 
         Args:
             residual: FP8's error feedback. Only ``commit`` changes it.
             limit: the largest magnitude of our values, if that is known from a separate measurement.
+            store_residual: takes the next residual, instead of that change.
         """
+        self._store_residual = store_residual
+        self._rows_twice.view(-1).copy_(torch.cat(self._own_rows * 2), non_blocking=True)
         quantized = self._exchange.quantizes(len(self.values))
         own = [
             sum_check.describe(self.values, self._members, quantized=quantized, residual=residual, limit=limit),
             *(sum_check.describe(term, self._members) for term in self._terms.values()),
         ]
-        self._measured_buckets = []
-        for bucket, wait in zip(self.buckets, self._bucket_sums, strict=True):
-            description, summed = wait()
-            own.append(description)
-            self.bytes += summed.bytes
-            is_float8 = self._exchange.quantizes(len(bucket))
-            self._measured_buckets.append(sum_check.measure([bucket], quantized=is_float8, with_largest=is_float8))
-        torch.cat(own, out=self._all_descriptions)
+        self._measure_buckets()
+        torch.cat([*own, *self._bucket_descriptions], out=self._all_descriptions)
         self._pending = self._exchange.sum(self._flat, len(self.values), residual)
         self.bytes += self._pending.bytes
         self._rows_on_host = fetch(self._rows_twice[0])
@@ -138,9 +162,10 @@ class SumBuffer:
 
     def commit(self) -> None:
         """Make sure that ``values`` is the sum, and store the quantization error in the residual."""
-        self._pending.commit()
+        self._pending.commit(self._store_residual)
 
     def free(self) -> None:
         """Free the memory of a sum that has succeeded. A finished collective refers to it until the next one."""
         for tensor in (self._flat, *self.buckets):
-            tensor.untyped_storage().resize_(0)
+            if tensor is not None:
+                tensor.untyped_storage().resize_(0)

@@ -13,9 +13,9 @@ starts from p_i = g, with the steps so far skipped. Frozen parameters take no pa
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
-buffer, the global parameters and the momentum are float32 on the parameters' device: 12 bytes per local parameter
-during an outer step, 8 in between. FP8 error feedback adds 4 bytes for ``Fragment.residual``, the replica's last
-quantization error, which is added to its next pseudo-gradient.
+global parameters and the momentum are float32: 8 bytes per local parameter, on the GPU or in host memory
+(``training.sync.placement``). FP8 error feedback adds 4 bytes for ``Fragment.residual``, the replica's last
+quantization error, which is added to its next pseudo-gradient. The buffer takes the 4 bytes of the gradients.
 
 With a delay, the buffer is sent that many inner steps before the outer step while training continues. The updates of
 these steps are only in p_i, so they have weight alpha, and the committed data position is the one at sending time.
@@ -36,6 +36,7 @@ them loses a window.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
@@ -45,6 +46,7 @@ from typing import Any
 import torch
 from torch.distributed import ReduceOp
 
+from monarch_titan.control.copies import MEMORY_SHARE
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
 from monarch_titan.runtime import tasks
@@ -55,17 +57,21 @@ from monarch_titan.training.clock import Clock
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import Drift
 from monarch_titan.training.state.parts import Part, Use
+from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.attempt import Outcome, SumAttempt
 from monarch_titan.training.sync.base import PeerSync, Request, StepTokens, SyncResult
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.comparison import HAS_CHANGED, SharedState, StateDamaged
-from monarch_titan.training.sync.fragments import RESIDUAL, FloatBuffers, Fragment, split
+from monarch_titan.training.sync.exchange import has_error_feedback
+from monarch_titan.training.sync.float_buffers import FloatBuffers
+from monarch_titan.training.sync.fragments import RESIDUAL, Fragment, Survey, split
 from monarch_titan.training.sync.frozen import HAVE_CHANGED, Frozen
 from monarch_titan.training.sync.global_request import MAX_STEPS_CUT, GlobalRequest
 from monarch_titan.training.sync.outer_check import OuterStepCheck
 from monarch_titan.training.sync.outer_optimizer import is_custom, outer_optimizer, ramped_momentum
+from monarch_titan.training.sync.placement import Placement
 from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.tensors import digest, from_all_ranks, on_side_stream, quick_checksum
+from monarch_titan.training.tensors import digest, from_all_ranks, local, on_device, on_side_stream, quick_checksum
 
 SYNC = "sync"
 """Name of the part with the outer state in a checkpoint."""
@@ -94,6 +100,7 @@ class OuterSync(PeerSync):
         model_parts: the modules whose parameters are synchronised. Tied parameters count once.
         frozen: the frozen parameters. They are not synchronised, unless ``sync_frozen_parameters`` is set.
         saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
+        writer: provides the host memory for the outer state.
     """
 
     def __init__(
@@ -110,6 +117,7 @@ class OuterSync(PeerSync):
         has_user_code: bool = False,
         saves_residuals: bool = True,
         guard: Guard | None = None,
+        writer: SnapshotWriter | None = None,
     ) -> None:
         frozen = () if config.sync_frozen_parameters else frozen
         super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
@@ -127,12 +135,18 @@ class OuterSync(PeerSync):
         self._device = parameters[0][1].device
         outer = outer_optimizer(config)
         left_out = set(map(id, frozen))
-        self.fragments = [
-            Fragment([each for each in group if id(each[1]) not in left_out], outer, self._device)
-            for group in split(parameters, config.num_fragments)
+        groups = [
+            [each for each in group if id(each[1]) not in left_out] for group in split(parameters, config.num_fragments)
         ]
-        for fragment in self.fragments:
-            fragment.residual = self._exchange.new_residual(fragment.numel, self._device)
+        self._parameters = [parameter for group in groups for _, parameter in group]
+        sizes = [sum(local(parameter).numel() for _, parameter in group) for group in groups]
+        residuals = [float8 is not None and has_error_feedback(float8, size) for size in sizes]
+        elements = sum(size * (1 + config.uses_momentum + has) for size, has in zip(sizes, residuals, strict=True))
+        self._placement = Placement(config, writer, self._device, torch.float32.itemsize * elements)
+        self.fragments = [
+            Fragment(group, outer, self._device, has_residual=has_residual, host=self._placement.host_memory())
+            for group, has_residual in zip(groups, residuals, strict=True)
+        ]
         self._buffers = FloatBuffers(model_parts)
         self._steps = 0
         """Position in the window."""
@@ -150,6 +164,7 @@ class OuterSync(PeerSync):
 
     def after_backward(self, tokens: StepTokens, request: Request) -> Iterator[SyncResult]:
         self._frozen.note_step()
+        self._placement.note_passes()
         if self._config.weigh_by_tokens is not False:
             for fragment in self.fragments:
                 fragment.count_tokens(*tokens)
@@ -246,14 +261,17 @@ class OuterSync(PeerSync):
         Raises FloatingPointError if our parameters are not finite. The manager may raise TooManyFailedCommits,
         PeersFinished and TooFewReplicas.
         """
-        while self.window_is_over or (self._pending is not None and self._must_commit):
-            with self._manager.waiting():
-                if self._pending is None:
-                    self._check_parameters()
-                    self.join_quorum()
-                    self._pending = self._send(request())
-                if self._must_commit:  # otherwise training continues during the exchange
-                    yield self._commit(self._pending)
+        with contextlib.ExitStack() as until_the_end:  # between two attempts, the failed one's buffer may still exist
+            while self.window_is_over or (self._pending is not None and self._must_commit):
+                with self._manager.waiting():
+                    if self._pending is None:
+                        self._check_parameters()
+                        self.join_quorum()
+                        self._placement.reconsider(self.fragments, self._parameters)
+                        until_the_end.enter_context(self._placement.room_for_exchange(self._parameters))
+                        self._pending = self._send(request())
+                    if self._must_commit:  # otherwise training continues during the exchange
+                        yield self._commit(self._pending)
 
     def _check_parameters(self) -> None:
         for fragment in self.fragments:
@@ -275,14 +293,17 @@ class OuterSync(PeerSync):
                 self.skip_to(min(self._planned_end()[0], self._clock.last_step))
         # Choose the fragment after the quorum, because healing changes the outer step.
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
-        attempt = self._begin_attempt(request, self._shared_state(fragment), contributes=fragment.share > 0)
+        attempt = self._begin_attempt(request, contributes=fragment.share > 0)
         buffer = SumBuffer(self._manager, self._exchange, self._device)
         attempt.use(buffer, fragment.numel, self._terms(fragment))
-        fragment.write_pseudo_gradient(buffer.values)
+        surveys = [
+            each.write_pseudo_gradient(buffer.values) if each is fragment else each.survey() for each in self.fragments
+        ]
+        attempt.note_state(self._shared_state(fragment, surveys), self._drift(surveys))
         # After the vote, this collective would hide a hung rank: its wait has no limit.
         norm = fragment.norm(buffer.values)
         limit = fragment.weight * self._guard.largest_update if fragment.weight else 0.0
-        exchange = functools.partial(buffer.sum, fragment.residual, limit)
+        exchange = functools.partial(buffer.sum, fragment.residual, limit, fragment.store_residual)
         return _Pending(
             fragment=fragment,
             attempt=attempt,
@@ -311,10 +332,13 @@ class OuterSync(PeerSync):
             terms["float buffers"] *= weight
         return terms
 
-    def _drift(self) -> Drift:
-        pairs = [pair for fragment in self.fragments for pair in fragment.pairs()]
+    def _drift(self, surveys: Sequence[Survey] = ()) -> Drift:
+        def distance() -> torch.Tensor:
+            distances = [each.distance for each in surveys] or [each.distance() for each in self.fragments]
+            return functools.reduce(torch.maximum, distances)
+
         steps = max(fragment.steps - fragment.skipped for fragment in self.fragments)
-        return Drift(pairs, steps, has_gaps=any(fragment.skipped for fragment in self.fragments))
+        return Drift(distance, steps, has_gaps=any(fragment.skipped for fragment in self.fragments))
 
     def _planned_end(self) -> tuple[int, float | None]:
         """Return the last step of this window and the momentum of its outer step, if that has a ramp.
@@ -324,17 +348,17 @@ class OuterSync(PeerSync):
         last = self._clock.step - self._steps + self.interval
         return last, ramped_momentum(self._config, last, self._clock.schedule_steps)
 
-    def _shared_state(self, fragment: Fragment) -> SharedState:
+    def _shared_state(self, fragment: Fragment, surveys: Sequence[Survey]) -> SharedState:
         """Return the state that the members compare in the outer step of ``fragment``.
 
         The checksum covers all fragments. Otherwise a corrupted fragment could reach a checkpoint or a healing peer
         before its own outer step.
         """
         step, momentum = self._planned_end()
-        checksums = [each.checksum() for each in self.fragments]
+        checksums = [each.checksums(survey) for each, survey in zip(self.fragments, surveys, strict=True)]
         settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
-        changed = checksums != [each.committed_checksum for each in self.fragments]
-        checksum = sum(checksums) + quick_checksum(self._frozen.parameters)
+        changed = checksums != [each.committed for each in self.fragments]
+        checksum = sum(map(sum, checksums)) + quick_checksum(self._frozen.parameters)
         return SharedState(step=step, settings=settings, checksum=checksum, changed=changed)
 
     def _commit(self, pending: _Pending) -> SyncResult:
@@ -366,15 +390,15 @@ class OuterSync(PeerSync):
         (weight,) = total["weight"]
         self._buffers.read(total["float buffers"], weight)
         may_lack_data = self._consumed.finite or agreed.ends
-        if not may_lack_data or weight > 0:  # momentum must not move the parameters without data
-            divisor = fragment.divisor(weight, None if self._config.weigh_by_tokens is False else total["share"][0])
-            check = OuterStepCheck(fragment, total.bound() / divisor, is_sgd=not is_custom(self._config))
-            _, momentum = self._planned_end()
-            fragment.step(total.values.div_(divisor), momentum)
-            check.verify()
-        fragment.note_checksums()
         is_last = agreed.ends or self._clock.at_end
-        fragment.restore(0.0 if is_last else self._alpha)
+        alpha = 0.0 if is_last else self._alpha
+        if not may_lack_data or weight > 0:
+            divisor = fragment.divisor(weight, None if self._config.weigh_by_tokens is False else total["share"][0])
+            check = OuterStepCheck(total.bound() / divisor, is_sgd=not is_custom(self._config))
+            _, momentum = self._planned_end()
+            fragment.step(total.values.div_(divisor), momentum, alpha, check)
+        else:  # momentum must not move the parameters without data
+            fragment.restore(alpha)
         if is_last and self._delay and len(self.fragments) == 1:
             self._batches.present.return_to(attempt.position)  # no weight has kept the batches of the delay
         self._synced_fragments += 1
@@ -420,9 +444,10 @@ class OuterSync(PeerSync):
         self._batches.rejoin()
         self._batches.begin_window()
 
-    def _memory_fault(self) -> str:
+    def _memory_fault(self, *, for_copy: bool = False) -> str:
         for fragment in self.fragments:
-            if not fragment.check_memory():
+            # Copies share a state in host memory, so refusing one would save nothing. It has the checksums with it.
+            if not (for_copy and fragment.is_on_host) and not fragment.check_memory():
                 return HAS_CHANGED
         # After the last outer step, a user's code may merge adapters into the frozen parameters.
         return "" if self._frozen.are_intact(user_may_change=self._clock.at_end) else FROZEN_CHANGED
@@ -505,16 +530,26 @@ class OuterSync(PeerSync):
         unallocated = sum(4 * moments * each.numel for each in self.fragments if not each.optimizer_tensors())
         only, *others = self.fragments
         plain = not (others or self._alpha) and len(only.float32_parameters()) == len(only.globals)
-        return 2 * unallocated - (4 * only.numel if plain and at_outer_steps else 0)
+        omitted = 4 * only.numel if plain and at_outer_steps else 0
+        # A state that starts in host memory lowers the free memory, but only until the first outer step.
+        on_host = sum(
+            4 * fragment.numel + sum(each.nbytes for each in fragment.moments())
+            for fragment in self.fragments
+            if fragment.is_on_host
+        )
+        return 2 * unallocated - omitted - int(MEMORY_SHARE * on_host)
 
     def digest(self) -> str:
         """Return a hash of the global parameters and the float buffers."""
-        parameters = digest(tensor for fragment in self.fragments for tensor in fragment.globals)
+        parameters = digest(
+            on_device((tensor for fragment in self.fragments for tensor in fragment.globals), self._device)
+        )
         return parameters + self._buffers.digest()
 
     def checksum(self) -> str:
         """Return the checksum that the last outer step has computed."""
-        return f"{sum(fragment.committed_checksum for fragment in self.fragments):x}{self._buffers.digest()}"
+        return f"{sum(sum(fragment.committed) for fragment in self.fragments):x}{self._buffers.digest()}"
 
     def optimizer_digest(self) -> str:
-        return digest(tensor for fragment in self.fragments for tensor in fragment.optimizer_tensors())
+        tensors = (tensor for fragment in self.fragments for tensor in fragment.optimizer_tensors())
+        return digest(on_device(tensors, self._device))

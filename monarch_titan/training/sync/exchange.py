@@ -5,7 +5,7 @@ The counts, weights and float buffers at its end are never quantized: they use a
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -41,11 +41,11 @@ class PendingSum:
         values = self.buffer[:numel]
         return [values] if self.total is None else self.total.pieces(values)
 
-    def commit(self) -> None:
-        """Store the sum in the buffer and the quantization error in the residual."""
+    def commit(self, store_residual: Callable[[torch.Tensor], object] | None = None) -> None:
+        """Store the sum in the buffer, and the quantization error in the residual or with ``store_residual``."""
         if self.total is not None and self.residual is not None:
             values = self.buffer[: self.residual.numel()]
-            self.residual.copy_(values)
+            (store_residual or self.residual.copy_)(values)
             self.total.read(values)
 
 
@@ -73,16 +73,11 @@ class Exchange:
         """Return whether a tensor of this size is sent with one byte per element."""
         return self._config is not None and numel >= max(self._config.min_numel, 1)
 
-    def new_residual(self, numel: int, device: torch.device) -> torch.Tensor | None:
-        """Return float32 zeros for a fragment's quantization error, or None without error feedback."""
-        if self._config is None or not has_error_feedback(self._config, numel):
-            return None
-        return torch.zeros(numel, dtype=torch.float32, device=device)
-
     def sum(self, buffer: torch.Tensor, numel: int, residual: torch.Tensor | None = None) -> PendingSum:
         """Sum a buffer over the quorum, quantizing its first ``numel`` elements if configured.
 
-        Errors go to the manager. The buffer is in use until ``commit``, and only ``commit`` changes the residual.
+        Errors go to the manager. The buffer is in use until ``commit``, and only ``commit`` changes the residual,
+        which may be in host memory.
         """
         if self._config is None or not self.quantizes(numel):
             self._manager.allreduce(buffer, reduce_op=ReduceOp.SUM).wait()

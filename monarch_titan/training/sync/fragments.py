@@ -1,23 +1,41 @@
-"""The state that outer steps synchronise: parameter fragments and float buffers. See ``training.sync.diloco``."""
+"""A fragment of the parameters with its outer state: global parameters, momentum and FP8's residual.
+
+That state is on the parameters' device or in host memory (``training.sync.placement``). All arithmetic runs on the
+device, so the place changes no bit. From host memory, an outer step passes over the state twice:
+
+    before the sum    global parameters in: their checksum, their distance, and the pseudo-gradient      4 bytes
+    after the vote    these and the momentum in, a piece at a time: its checksum, the step, its check,
+                      the new parameters and checksums, and both out again                              16 bytes
+
+So a momentum that has changed in host memory is found after the vote. The pseudo-gradient does not depend on it.
+"""
 
 from __future__ import annotations
 
 import copy
+import functools
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
 from monarch_titan.snapshots.snapshot import VERSION, is_plain
+from monarch_titan.training.state.host_tensors import HostTensors
+from monarch_titan.training.sync.comparison import HAS_CHANGED, StateDamaged
+from monarch_titan.training.sync.outer_check import OuterStepCheck
 from monarch_titan.training.tensors import (
+    PIECE,
+    Signature,
     all_equal,
-    digest,
     has_finite_norm,
-    host_copy,
+    largest_distance,
+    largest_element,
     local,
-    persistent_buffers,
+    on_device,
+    queue_on_side_stream,
     quick_checksum,
     quick_checksums,
     rank_count,
@@ -40,6 +58,29 @@ The residuals are not weighted, so a smaller divisor would amplify them.
 """
 
 
+class Checksums(NamedTuple):
+    """The quick checksums of the state that all replicas share."""
+
+    globals: int
+    moments: int
+
+
+class Survey(NamedTuple):
+    """The result of a pass over the global parameters, on the device."""
+
+    signature: Signature
+    distance: torch.Tensor
+    """The largest distance of a weight from its global value."""
+
+
+class OnHost(NamedTuple):
+    """The memory of an outer state on the host. Its two parts change at different moments."""
+
+    state: HostTensors
+    """The global parameters, then the momentum."""
+    residual: HostTensors
+
+
 class Fragment:
     """Parameters that are synchronised together, their global values and their outer optimizer.
 
@@ -47,6 +88,8 @@ class Fragment:
         parameters: (name, parameter) pairs, DTensor or not, any shape and float dtype; only local shards are used.
         outer: builds the optimizer for a list of tensors.
         device: the parameters' device, which an empty fragment also needs for the all-reduce.
+        has_residual: whether FP8 has error feedback.
+        host: keeps the state in host memory, which only SGD's can be. Until its first step, that is plain memory.
     """
 
     def __init__(
@@ -54,11 +97,16 @@ class Fragment:
         parameters: list[tuple[str, torch.Tensor]],
         outer: Callable[[list[torch.Tensor]], torch.optim.Optimizer],
         device: torch.device,
+        *,
+        has_residual: bool = False,
+        host: OnHost | None = None,
     ) -> None:
         self._names = [name for name, _ in parameters]
         self._parameters = [parameter for _, parameter in parameters]
         self._device = device
-        self.globals = [local(parameter).to(torch.float32, copy=True) for parameter in self._parameters]
+        self._host = host
+        place = "cpu" if host else device
+        self.globals = [local(parameter).to(place, torch.float32, copy=True) for parameter in self._parameters]
         self.optimizer = outer(self.globals) if self.globals else None
         self.numel = sum(shard.numel() for shard in self.globals)
         self.steps = 0
@@ -68,11 +116,11 @@ class Fragment:
         self._masked = 0.0
         self._tokens: list[tuple[torch.Tensor, int]] = []
         """Arguments of ``count_tokens`` that are not in ``_masked`` yet."""
-        self.residual: torch.Tensor | None = None
+        self.residual = self._new_residual() if has_residual else None
         """Accumulated quantization error of our pseudo-gradients, float32 (numel,). None without error feedback."""
         self._residual_checksum: int | None = None
-        self.committed_checksum = self.checksum()
-        """The result of ``checksum`` right after the last outer step, or at the start of this run."""
+        self.committed = Checksums(quick_checksum(local(each).float() for each in self._parameters), moments=0)
+        """The checksums right after the last outer step, or at the start of this run."""
         self.version = 0
         """Changes whenever the global parameters, the outer optimizer's state or the residual may have changed."""
 
@@ -103,15 +151,30 @@ class Fragment:
     def _share_without(self, steps: float) -> float:
         return max(0, self.steps - steps) / self.steps if steps else 1.0
 
-    def write_pseudo_gradient(self, values: torch.Tensor) -> None:
+    def survey(self, differences: torch.Tensor | None = None) -> Survey:
+        """Pass over the global parameters. ``differences``, float32 (numel,), gets them minus the parameters."""
+        signature = Signature()
+        views = [None] * len(self.globals) if differences is None else self._views(differences)
+
+        def subtract() -> Iterator[torch.Tensor]:
+            for (shard, value), view in zip(self._pairs_on_device(), views, strict=True):
+                signature.add([value])
+                yield torch.sub(value, shard, out=view)
+
+        return Survey(signature, largest_element(subtract()))
+
+    def distance(self) -> torch.Tensor:
+        """Return ``Survey.distance`` alone."""
+        return largest_distance(self._pairs_on_device())
+
+    def write_pseudo_gradient(self, values: torch.Tensor) -> Survey:
         """Fill float32 (numel,) with the pseudo-gradient times its weight."""
+        survey = self.survey(values)
         if not (weight := self.weight):
             values.zero_()
-            return
-        for view, globals_, parameter in zip(self._views(values), self.globals, self._parameters, strict=True):
-            torch.sub(globals_, local(parameter), out=view)
-        if weight != 1:
+        elif weight != 1:
             values *= weight
+        return survey
 
     def norm(self, buffer: torch.Tensor) -> torch.Tensor:
         """Return the norm of all ranks' pseudo-gradient, without its weight. They must call this together."""
@@ -136,46 +199,190 @@ class Fragment:
         whole_window = 1.0 if shares is None else weight / shares.where(shares > 0, 1.0)
         return weight.clamp(min=MIN_WEIGHT_WITH_FEEDBACK * whole_window)
 
-    def step(self, mean: torch.Tensor, momentum: float | None = None) -> None:
-        """Update the global parameters from the mean pseudo-gradient. ``momentum`` replaces SGD's."""
-        if (outer := self.optimizer) is None:
+    def step(
+        self,
+        mean: torch.Tensor,
+        momentum: float | None = None,
+        alpha: float = 0.0,
+        check: OuterStepCheck | None = None,
+    ) -> None:
+        """Update the global parameters from the mean pseudo-gradient, and ``restore``. Raises StateDamaged.
+
+        Args:
+            momentum: replaces SGD's.
+        """
+        if self.optimizer is None:
+            self._begin_window()
             return
         if momentum is not None:
-            outer.param_groups[0]["momentum"] = momentum
-        for view, globals_ in zip(self._views(mean), self.globals, strict=True):
-            globals_.grad = view
-        outer.step()
-        outer.zero_grad(set_to_none=True)
+            self.optimizer.param_groups[0]["momentum"] = momentum
+        shards = [local(parameter) for parameter in self._parameters]
+        means = self._views(mean)
+        old_moments = Signature()
+        new_globals = Signature()
+        new_moments = Signature()
+        for piece in self._pieces_to_change():
+            pairs = list(zip(shards[piece], self.globals, strict=True))
+            if self.is_on_host:
+                old_moments.add(self.moments())
+            if check is not None:
+                check.measure(pairs, self.moments())
+            self._update(means[piece])
+            if check is not None:
+                check.measure(pairs, self.moments())
+            new_globals.add(self.globals)
+            new_moments.add(self.moments())
+            _mix(pairs, alpha)
+        old, *new = quick_checksums(old_moments, new_globals, new_moments)  # this also waits for the host's bytes
+        if self.is_on_host and old != self.committed.moments:
+            raise StateDamaged(HAS_CHANGED)
+        if check is not None:
+            check.verify(dict(self.settings(without=())))
+        self.committed = Checksums(*new)
+        self._begin_window()
 
-    def checksum(self) -> int:
-        """Return a quick checksum of the global parameters and of ``moments``."""
-        return quick_checksum([*self.globals, *self.moments()])
+    def _update(self, gradients: Sequence[torch.Tensor]) -> None:
+        assert self.optimizer is not None
+        for gradient, globals_ in zip(gradients, self.globals, strict=True):
+            globals_.grad = gradient
+        self.optimizer.step()
+        self.optimizer.zero_grad(set_to_none=True)
+
+    # The place of the state ------------------------------------------------------------------------------------------
+
+    @property
+    def is_on_host(self) -> bool:
+        return self._host is not None
+
+    def _pieces_to_change(self) -> Iterator[slice]:
+        """Yield ranges of the parameters. Meanwhile, ``globals`` and the optimizer have only those, on the device."""
+        if self._host is None:
+            yield slice(None)
+            return
+        assert self.optimizer is not None
+        old_globals = self.globals
+        old_momentum = self.momentum()
+        count = len(old_globals)
+        with self._host.state.rewriting(old_globals * (2 if self.optimizer.defaults["momentum"] else 1)) as memory:
+            new_momentum: list[torch.Tensor | None] = [None] * count
+            going_out: Callable[[], object] = tuple
+            for piece in _pieces([each.numel() for each in old_globals]):
+                self._bind(old_globals[piece], old_momentum[piece], self._copy_on_device)
+                yield piece
+                moves = list(zip(memory[piece], self.globals, strict=True))
+                for index, moment in enumerate(self.momentum(), piece.start):
+                    if moment is not None:
+                        new_momentum[index] = memory[count + index]
+                        moves.append((memory[count + index], moment))
+                going_out()  # the piece before keeps its memory on the device until here
+                going_out = queue_on_side_stream(functools.partial(_copy_all, moves))  # while the next comes in
+            going_out()
+        self._bind(memory[:count], new_momentum)
+
+    def _bind(
+        self,
+        globals_: Sequence[torch.Tensor],
+        momentum: Sequence[torch.Tensor | None],
+        convert: Callable[[torch.Tensor], torch.Tensor] = lambda tensor: tensor,
+    ) -> None:
+        """Give SGD other tensors."""
+        self.globals = [convert(each) for each in globals_]
+        if self.optimizer is None:
+            return
+        self.optimizer.param_groups[0]["params"] = list(self.globals)
+        self.optimizer.state.clear()
+        for value, moment in zip(self.globals, momentum, strict=True):
+            if moment is not None:
+                self.optimizer.state[value] = {MOMENTUM: convert(moment)}
+
+    def _copy_on_device(self, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.to(self._device, non_blocking=True, copy=True)
+
+    def move_to_device(self) -> None:
+        """Keep the state on the device from now on."""
+        self._leave_snapshots(self._copy_on_device)
+        self._host = None
+
+    def _make_changeable(self, new: Callable[[torch.Tensor], torch.Tensor] = torch.clone) -> None:
+        """Prepare for a change of the state in place, which must not reach a snapshot that has the same memory."""
+        if self._host is not None and any(each.may_be_shared for each in self._host):
+            self._leave_snapshots(new)
+
+    def _leave_snapshots(self, convert: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        self._bind(self.globals, self.momentum(), convert)
+        self.residual = None if self.residual is None else convert(self.residual)
+        for memory in self._host or ():
+            if memory.may_be_shared and self._device.type != "cpu":
+                torch.accelerator.current_stream().synchronize()  # the device may still read that memory
+            memory.release()
+
+    def _pairs_on_device(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        return zip(map(local, self._parameters), on_device(self.globals, self._device), strict=True)
+
+    # Checksums -------------------------------------------------------------------------------------------------------
+
+    def checksums(self, survey: Survey) -> Checksums:
+        """Return the present checksums. That of a momentum in host memory is the committed one, until ``step``."""
+        moments = Signature(() if self.is_on_host else self.moments())
+        checksums = Checksums(*quick_checksums(survey.signature, moments))
+        return checksums._replace(moments=self.committed.moments) if self.is_on_host else checksums
 
     def note_checksums(self) -> None:
         """Record the state that must stay unchanged until the next outer step."""
-        self.committed_checksum, self._residual_checksum = self._checksums()
+        self.committed, self._residual_checksum = self._all_checksums()
 
     def check_memory(self) -> bool:
-        """Repair the residual, and return whether the global parameters and ``moments`` still match their checksum."""
-        checksum, residual_checksum = self._checksums()
+        """Repair the residual, and return whether the global parameters and ``moments`` still match their checksums."""
+        checksums, residual_checksum = self._all_checksums()
         if residual_checksum != self._residual_checksum:
             self.repair_residual()
-        return checksum == self.committed_checksum
+        return checksums == self.committed
 
-    def _checksums(self) -> tuple[int, int | None]:
-        """Return ``checksum`` and that of the residual, with one wait for the device."""
-        if self.residual is None:
-            return self.checksum(), None
-        checksum, residual_checksum = quick_checksums([*self.globals, *self.moments()], [self.residual])
-        return checksum, residual_checksum
+    def _all_checksums(self) -> tuple[Checksums, int | None]:
+        """Return the present checksums and that of the residual, with one wait for the device."""
+        shared = (Signature(on_device(each, self._device)) for each in (self.globals, self.moments()))
+        *checksums, residual_checksum = quick_checksums(*shared, self._residual_signature(self.residual))
+        return Checksums(*checksums), None if self.residual is None else residual_checksum
+
+    def _residual_signature(self, values: torch.Tensor | None) -> Signature:
+        return Signature(() if values is None else on_device(values.split(PIECE), self._device))
+
+    # FP8's residual --------------------------------------------------------------------------------------------------
+
+    def _new_residual(self) -> torch.Tensor:
+        if self.is_on_host:  # NumPy's zeros take no memory until they are written
+            return torch.from_numpy(np.zeros(self.numel, np.float32))
+        return torch.zeros(self.numel, dtype=torch.float32, device=self._device)
+
+    def store_residual(self, values: torch.Tensor) -> None:
+        """Take the quantization error of a sum that has committed, which is on the device."""
+        assert self.residual is not None
+        if self._host is not None:
+            with self._host.residual.rewriting([values]) as (memory,):
+                self.residual = memory
+        self.residual.copy_(values, non_blocking=True)
+        (self._residual_checksum,) = quick_checksums(self._residual_signature(values))
 
     def repair_residual(self) -> None:
         """Clear the residual after silent data corruption. That loses one rounding error, as healing does."""
-        if self.residual is not None and self._residual_checksum not in (None, quick_checksum([self.residual])):
+        if self.residual is None or self._residual_checksum is None:
+            return
+        if [self._residual_checksum] != quick_checksums(self._residual_signature(self.residual)):
             logger.warning("FP8's error feedback has changed in memory, and starts again at zero.")
-            self.residual.zero_()
-            self._residual_checksum = quick_checksum([self.residual])
+            self._clear_residual()
             self.version += 1
+
+    def _clear_residual(self) -> None:
+        if self.residual is None:
+            return
+        if self._host is None:
+            self.residual.zero_()
+        else:
+            self.residual = self._new_residual()
+            self._host.residual.release()
+        (self._residual_checksum,) = quick_checksums(self._residual_signature(self.residual))
+
+    # Windows, and saved states ---------------------------------------------------------------------------------------
 
     def settings(self, without: Collection[str]) -> list[tuple[str, float]]:
         """Return the numbers among the outer optimizer's options, such as its learning rate."""
@@ -186,14 +393,16 @@ class Fragment:
 
     def restore(self, alpha: float = 0.0) -> None:
         """Start a new window: set the parameters to ``(1 - alpha) * global + alpha * local``."""
-        for parameter, globals_ in zip(self._parameters, self.globals, strict=True):
-            shard = local(parameter)
-            shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
+        _mix(self._pairs_on_device(), alpha)
+        self._begin_window()
+
+    def _begin_window(self) -> None:
         self.load_own_state((0, 0, 0.0))
         self.version += 1
 
     def start_from_parameters(self) -> None:
         """Make the parameters the global ones."""
+        self._make_changeable()
         for parameter, globals_ in zip(self._parameters, self.globals, strict=True):
             globals_.copy_(local(parameter))
         self.note_checksums()
@@ -231,22 +440,21 @@ class Fragment:
     def state_dict(self) -> dict[str, Any]:
         """Return the global parameters and the outer optimizer's state, without copying them."""
         tensors = {"globals": list(self.globals), "known": self._optimizer_states()}
-        return tensors | {"steps": self.steps, "checksum": self.committed_checksum, VERSION: self.version}
+        return tensors | {"steps": self.steps, "checksums": self.committed, VERSION: self.version}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the global parameters and the outer optimizer's state. The parameters stay."""
+        self._make_changeable(torch.empty_like)
         for globals_, saved, moments in zip(self.globals, state["globals"], state["known"], strict=True):
             globals_.copy_(saved)
             if self.optimizer is not None:
-                # The state arrives on the CPU. Step counts stay there; per-element state moves to the device.
+                # The state arrives on the CPU. Step counts stay there; per-element state goes where the rest is.
                 self.optimizer.state[globals_] = {
                     name: torch.empty_like(globals_).copy_(value) if _is_like(value, globals_) else copy.deepcopy(value)
                     for name, value in moments.items()
                 }
-        if self.residual is not None:
-            self.residual.zero_()  # it belonged to the replaced state
-            self._residual_checksum = quick_checksum([self.residual])
-        self.committed_checksum = state["checksum"]
+        self._clear_residual()  # it belonged to the replaced state
+        self.committed = state["checksums"]
         self.steps = state["steps"]
         self.version += 1
 
@@ -268,6 +476,7 @@ class Fragment:
         return {"values": self.residual, "checksum": self._residual_checksum, VERSION: self.version}
 
     def load_residual(self, state: dict[str, Any]) -> None:
+        self._make_changeable()
         if self.residual is not None:
             self.residual.copy_(state["values"])
             self._residual_checksum = state["checksum"]
@@ -294,12 +503,13 @@ class Fragment:
 
         Missing state, for example after a change of the outer optimizer, starts from scratch.
         """
+        self._make_changeable()
         if isinstance(self.optimizer, torch.optim.SGD):
             for globals_ in self.globals if self.optimizer.defaults["momentum"] else ():
                 self.optimizer.state[globals_] = {MOMENTUM: torch.zeros_like(globals_)}
         elif self.optimizer is not None:
             before = [globals_.clone() for globals_ in self.globals]
-            self.step(torch.zeros(self.numel, device=self._device))
+            self._update([torch.zeros_like(globals_) for globals_ in self.globals])
             for globals_, value in zip(self.globals, before, strict=True):
                 globals_.copy_(value)
         for name, globals_, moments in zip(self._names, self.globals, self._optimizer_states(), strict=False):
@@ -331,6 +541,31 @@ class Fragment:
         return [chunk.view(tensor.shape) for chunk, tensor in zip(chunks, self.globals, strict=True)]
 
 
+def _mix(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]], alpha: float) -> None:
+    for shard, globals_ in pairs:
+        shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
+
+
+def _copy_all(moves: list[tuple[torch.Tensor, torch.Tensor]]) -> list[torch.Tensor]:
+    """Queue a copy to the first tensor of each pair. Returns the sources, which must live until the copies are done."""
+    for target, source in moves:
+        target.copy_(source, non_blocking=True)
+    return [source for _, source in moves]
+
+
+def _pieces(sizes: Sequence[int]) -> Iterator[slice]:
+    """Yield consecutive ranges of tensors with at most ``PIECE`` elements together, or else with one tensor."""
+    start = 0
+    total = 0
+    for index, size in enumerate(sizes):
+        if total and total + size > PIECE:
+            yield slice(start, index)
+            start = index
+            total = 0
+        total += size
+    yield slice(start, len(sizes))
+
+
 def _key_prefix(kind: str) -> str:
     """Return the checkpoint key prefix for one kind of optimizer state."""
     return "momentum" if kind == MOMENTUM else f"outer_{kind}"
@@ -355,70 +590,3 @@ def split(parameters: list[tuple[str, torch.Tensor]], num_fragments: int) -> lis
         fragments[min(num_fragments - 1, int(middle * num_fragments / total))].append((name, parameter))
         offset += parameter.numel()
     return fragments
-
-
-MEAN_ROUNDING = 1e-5
-"""A bound for the relative error of a weighted mean of equal values in float32."""
-
-
-class FloatBuffers:
-    """The persistent float buffers of a model, such as the router biases of a mixture of experts.
-
-    Each outer step averages them over the contributing replicas, so that they do not drift apart. Non-persistent
-    buffers are computed tables, which are already equal in all replicas. A frozen bias keeps its exact values, unless
-    the replicas have loaded different ones.
-    """
-
-    def __init__(self, model_parts: Iterable[torch.nn.Module]) -> None:
-        self._buffers: list[torch.Tensor] = []
-        self._is_frozen: list[bool] = []
-        for model in model_parts:
-            frozen_layers = [each for each in model.modules() if getattr(each, "freeze_expert_bias", False)]
-            frozen = {id(buffer) for layer in frozen_layers for buffer in layer.buffers(recurse=False)}
-            buffers = [buffer for buffer in persistent_buffers(model) if buffer.is_floating_point()]
-            self._buffers += map(local, buffers)
-            self._is_frozen += [id(buffer) in frozen for buffer in buffers]
-        self.size = sum(buffer.numel() for buffer in self._buffers)
-        """Number of float32 elements in the all-reduce buffer."""
-        self.start_from_buffers()
-
-    def start_from_buffers(self) -> None:
-        """Take the present values as those after the last outer step."""
-        self._synced = [host_copy(buffer) for buffer in self._buffers]
-
-    def write(self, section: torch.Tensor) -> None:
-        """Copy the buffers into ``section``, float32 (size,)."""
-        for view, buffer in self._views(section):
-            view.copy_(buffer)
-
-    def read(self, section: torch.Tensor, weight: torch.Tensor) -> None:
-        """Set the buffers to the mean, given the summed ``section``. Replicas that did not contribute added zeros."""
-        if not self._buffers or weight.item() == 0:
-            return
-        for (view, buffer), before, is_frozen in zip(self._views(section), self._synced, self._is_frozen, strict=True):
-            buffer.copy_(view / weight)
-            if is_frozen and torch.allclose(host_copy(buffer), before, rtol=MEAN_ROUNDING, atol=0):
-                buffer.copy_(before)
-        self.start_from_buffers()
-
-    def restore(self) -> None:
-        """Set the buffers to their values after the last outer step."""
-        for buffer, value in zip(self._buffers, self._synced, strict=True):
-            buffer.copy_(value)
-
-    def digest(self) -> str:
-        """Return a hash of the values after the last outer step, or "" if there are no buffers."""
-        return digest(self._synced) if self._synced else ""
-
-    def state_dict(self) -> list[torch.Tensor]:
-        """Return the values after the last outer step, on the CPU."""
-        return self._synced
-
-    def load_state_dict(self, synced: list[torch.Tensor]) -> None:
-        """Load a peer's values after the last outer step. The live buffers arrive with its model."""
-        self._synced = [tensor.clone() for tensor in synced]
-
-    def _views(self, section: torch.Tensor) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
-        chunks = section.split([buffer.numel() for buffer in self._buffers])
-        for view, buffer in zip(chunks, self._buffers, strict=True):
-            yield view.view(buffer.shape), buffer

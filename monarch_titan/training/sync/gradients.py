@@ -23,6 +23,7 @@ from monarch_titan.training.batches.data_position import CommittedBatches, Shard
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import StepLoss
+from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.attempt import Outcome, SumAttempt
 from monarch_titan.training.sync.base import NO_TOKENS, BufferDigests, PeerSync, Request, StepTokens, SyncResult
 from monarch_titan.training.sync.buffer import SumBuffer
@@ -30,6 +31,7 @@ from monarch_titan.training.sync.comparison import SharedState, StateDamaged
 from monarch_titan.training.sync.frozen import Frozen
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.headroom import Headroom
+from monarch_titan.training.sync.in_place import InPlaceSum
 from monarch_titan.training.sync.overlap import Overlap
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.sync.shared_update import SharedUpdate
@@ -74,6 +76,7 @@ class GradientSync(PeerSync):
         *,
         has_user_code: bool = False,
         seed: int = 0,
+        writer: SnapshotWriter | None = None,
     ) -> None:
         super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
         self._device = parameters_of(model_parts)[0].device
@@ -94,19 +97,42 @@ class GradientSync(PeerSync):
         self._loss: StepLoss | None = None
         """That of the step in progress, if it has data."""
         self._headroom = Headroom(self._device)
+        self._may_overlap = False
+        self._writer = writer
+        self._has_host_memory: bool | None = None
+        """Whether the gradients fit into host memory, once a run without copies has needed to know."""
+        self._in_place: InPlaceSum | None = None
+        """Set in a step whose buckets do not fit beside its gradients."""
         self._group: int | None = None
         self._last_group: int | None = None
         """The process group of the step before."""
         self._committed: SyncResult | None = None
 
     def begin_passes(self, tokens: Callable[[], StepTokens]) -> None:
-        has_room = self._headroom.allows(torch.float32.itemsize * sum(each.numel for each in self._overlap.buckets))
+        self._may_overlap = self._headroom.allows_overlap(self._bucket_bytes())
         # In the first step of a group, NCCL connects on this thread, and a new member may still be compiling.
         self._group = self._manager.client.group_id
-        overlaps = has_room and self._group == self._last_group and self._manager.num_participants() > 1
+        overlaps = self._may_overlap and self._group == self._last_group and self._manager.num_participants() > 1
         self._weight_sums.forget()
         self._update.begin_passes(healed=self._manager.healed)
         self._overlap.begin_passes(lambda: self._weight(tokens()), overlaps=overlaps)
+
+    def _bucket_bytes(self) -> int:
+        return torch.float32.itemsize * sum(each.numel for each in self._overlap.buckets)
+
+    def _choose_memory(self) -> None:
+        """After the passes, decide whether the sum has to overwrite the gradients."""
+        self._in_place = None
+        if self._may_overlap or self._writer is None or self._headroom.fits_now(self._bucket_bytes()):
+            return
+        slots = self._writer.slots
+        if not slots.keeps_copies and self._has_host_memory is None:
+            self._has_host_memory = self._writer.has_room(self._bucket_bytes())
+            slots.keeps_memory |= self._has_host_memory  # otherwise each step would pin it again
+        if slots.keeps_copies or self._has_host_memory:
+            # The older copy is about to go. Each rank completes the newer one before the ranks merge their requests.
+            self._writer.finish()
+            self._in_place = InPlaceSum(self._writer, self._device)
 
     def _weight(self, tokens: StepTokens) -> torch.Tensor:
         """Return a float32 number on the device, without a wait for the device."""
@@ -128,9 +154,11 @@ class GradientSync(PeerSync):
             StateDamaged: a frozen parameter has jumped.
             NoGradients: the data of all members has ended, or the step is dropped.
         """
-        self._headroom.note_passes()
+        if not self._may_overlap:
+            self._headroom.note_passes()
         self._last_group = self._group
         self._overlap.end_passes()
+        self._choose_memory()
         norm = total_norm(self._gradients())
         if self._loss is not None:
             self._guard.note_step(self._loss, norm)
@@ -168,18 +196,23 @@ class GradientSync(PeerSync):
     def _attempt(self, own: _Passes) -> SyncResult:
         begin = time.monotonic()
         weight = own.weight
-        buffer = self._overlap.send_rest(weight)
-        state = SharedState(step=self.outer_step, checksum=own.checksum)
-        attempt = self._begin_attempt(own.request, state, contributes=own.contributes)
+        in_place = self._in_place
+        buffer = self._overlap.send_rest(weight, in_place=in_place)
+        attempt = self._begin_attempt(own.request, contributes=own.contributes)
+        attempt.note_state(SharedState(step=self.outer_step, checksum=own.checksum))
         self._sum(attempt, buffer, weight, is_outdated=own.is_outdated)
         if self._manager.exchanged() and buffer["outdated"]:
             buffer.free()
             self._overlap.pause()
-            buffer = self._overlap.send_rest(weight, divides_again=True)
+            self._restore_gradients()
+            buffer = self._overlap.send_rest(weight, divides_again=True, in_place=in_place)
             self._sum(attempt, buffer, weight, is_outdated=False)
         result = self._decide(attempt, window_steps=1)
         if result.outcome is Outcome.RETRY:
+            self._restore_gradients()
             return replace(result, seconds=time.monotonic() - begin)
+        if in_place is not None:
+            in_place.forget()
         self._read_mean(buffer)
         lacks_data = self._consumed.finite and not buffer["contributors"]
         has_update = result.outcome is Outcome.COMMITTED and not lacks_data
@@ -190,6 +223,10 @@ class GradientSync(PeerSync):
         if not has_update:
             raise NoGradients
         return self._committed
+
+    def _restore_gradients(self) -> None:
+        if self._in_place is not None:
+            self._in_place.restore()
 
     def _sum(self, attempt: SumAttempt, buffer: SumBuffer, weight: torch.Tensor, *, is_outdated: bool) -> None:
         """Complete a sum with its last bucket."""

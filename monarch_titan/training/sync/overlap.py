@@ -6,7 +6,7 @@ the replica's weight changes afterwards, ``is_outdated`` finds that, and all mem
 changes of a tensor, except those through ``.data``. So with a user's code, the gradients also get checksums.
 
 A bucket duplicates its gradients, so they remain for another attempt. It is allocated when it is sent, by which time
-the activations of its layer are free.
+the activations of its layer are free. A GPU without room for that has ``training.sync.in_place``.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import torch
 from monarch_titan import upstream
 from monarch_titan.training.sync.buckets import GradientBucket, divide
 from monarch_titan.training.sync.buffer import SumBuffer
+from monarch_titan.training.sync.in_place import InPlaceSum
 from monarch_titan.training.tensors import parameters_of, signature
 
 logger = logging.getLogger(__name__)
@@ -169,13 +170,19 @@ class Overlap:
         if not self._is_divided:
             self._divide()
 
-    def send_rest(self, weight: torch.Tensor, *, divides_again: bool = False) -> SumBuffer:
+    def send_rest(
+        self, weight: torch.Tensor, *, divides_again: bool = False, in_place: InPlaceSum | None = None
+    ) -> SumBuffer:
         """Send the buckets before the last that are not under way, and return their sum. A further call begins anew."""
         if divides_again:
             self._divide()
         buffer = self._buffer = self._buffer or self._new_buffer()
-        for bucket in self.buckets[len(buffer.buckets) : -1]:
-            self._send(bucket, weight)
+        rest = self.buckets[len(buffer.buckets) : -1]
+        with in_place.sending(rest) if in_place else contextlib.nullcontext():
+            for bucket in rest:
+                self._send(bucket, weight)
+                if in_place:
+                    in_place.replace(bucket, buffer)
         self._buffer = None
         return buffer
 

@@ -19,6 +19,8 @@ from typing import NamedTuple
 import torch
 import torch.nn.functional as F
 
+from monarch_titan.training.tensors import pieces_on_device
+
 BLOCK = 4096
 """Elements that share three numbers, which add 0.07% to the bytes of float32 and 0.3% to those of FP8."""
 
@@ -59,7 +61,7 @@ def describe(
     """Return the bounds, the probes and the tolerances of one member's flat float32 values, as one flat tensor.
 
     Args:
-        residual: FP8's error feedback, which is sent with the values.
+        residual: FP8's error feedback, which is sent with the values. It may be in host memory.
         limit: the largest magnitude of the values by a separate measurement. A larger value makes the sum wrong.
     """
     largest = _largest(values)
@@ -67,8 +69,9 @@ def describe(
         largest = largest.where(largest < limit, limit)
     probes = _joined(_probes(values, quantized=quantized), values)
     if residual is not None:
-        largest = largest + _largest(residual)
-        probes = probes + _joined(_probes(residual, quantized=quantized), residual)
+        measured = measure(pieces_on_device(residual, values.device), quantized=quantized)
+        largest = largest + _joined(measured.largest, values)
+        probes = probes + _joined(measured.probes, values)
     if not quantized:
         error = (members + PROBE_ADDITIONS) * FLOAT32_ERROR * largest + FLUSHED
         return torch.cat([largest + error, probes, min(len(values), BLOCK) * error])

@@ -9,13 +9,14 @@ import sys
 
 import pytest
 import tomlkit
+import torch
 
 from monarch_titan.config.loader import find
-from monarch_titan.control.events import OuterStep, ReplicaFailed, RunStarted, Step
+from monarch_titan.control.events import OuterStep, ReplicaFailed, Resumed, RunStarted, Step
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
 from tests.support.in_trainers.damage import damage
-from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
+from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, load_checkpoint
 from tests.support.runs.outliers import assert_left_out
 
 pytestmark = pytest.mark.integration
@@ -91,6 +92,36 @@ def test_buckets_under_fsdp_survive_a_kill_within_the_backward_pass(tmp_path, gp
     commits = [event.committed for event in run.events(OuterStep) if event.replica == 0]
     assert commits == [True, False, True, True, True, True, True]
     assert "after their sum began" not in run.terminal()
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        ("float8_comm.between_replicas=true", "dataloader.faults=['SIGKILL at exchange 2']"),
+        ("fault_tolerance.semi_sync_method=none", "dataloader.faults=['SIGKILL at allreduce 14']"),
+    ],
+    ids=["outer state", "gradients"],
+)
+def test_full_replica_stays_equal_to_one_with_room_and_they_swap_on_a_resume(tmp_path, gpus, method):
+    """Replica 1 dies in a sum while replica 0 is full, and between steps when it is full itself."""
+    options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=2", PEER_WAITS, "checkpoint.enable=true")
+    options += ("torchtitan.config=one_replica_is_full", "checkpoint.last_save_model_only=false", method[0])
+    options += ("monarch.callbacks=['tests.support.in_trainers.gpu_models.ReadsGradients']", "dataloader.shard=1")
+    faults = method[1], "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 13']"
+    for full, fault in enumerate(faults):
+        (tmp_path / "full").write_text(str(full))
+        steps = f"training.steps={8 + 10 * full}"
+        with TrainingRun(tmp_path, *options, fault, steps, config=job(tmp_path), environment=gpus) as run:
+            assert run.finish() == 0, run.terminal()
+    assert [event.cause for event in run.events(ReplicaFailed)] == ["killed by SIGKILL"] * 2
+    assert [event.step for event in run.events(Resumed)] == [8] and run.verdict().healthy
+    assert not all(event.committed for event in run.events(OuterStep))
+    saved = [load_checkpoint(run.folder / f"replica_{each}" / "checkpoint" / "step-18") for each in range(2)]
+    assert torch.equal(*(each["tok_embeddings.weight"] for each in saved))
+    log = (run.folder / "replica_0" / "rank_0.log").read_text(encoding="utf-8")
+    assert (
+        "is nearly full" in log if "none" in method[0] else log.index("stays in host") < log.index("moves to the GPU")
+    )
 
 
 def test_outlier_is_left_out_of_a_sum_in_float8(tmp_path, gpus):

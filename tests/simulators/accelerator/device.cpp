@@ -81,9 +81,9 @@ bool is_hollow(const at::Tensor& tensor) {
     return tensor.numel() > (routes ? 1 << 22 : 1 << 16);
 }
 
-// The times that the host has waited for a default stream, and the bytes that were copied to the host. What an operator
-// does in order to compute on the CPU is not counted.
-std::atomic<int64_t> waits{0}, to_host{0};
+// The times that the host has waited for a default stream, and the bytes that were copied to and from the host. What an
+// operator does in order to compute on the CPU is not counted.
+std::atomic<int64_t> waits{0}, to_host{0}, from_host{0};
 thread_local int computing = 0;
 
 struct Computing {
@@ -425,6 +425,7 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
     touch();
     if (from.is_cpu() != to.is_cpu() && !non_blocking) count_wait(chosen[current]);
     if (to.is_cpu() && !computing) to_host += int64_t(to.nbytes());
+    if (from.is_cpu() && !computing) from_host += int64_t(from.nbytes());
     const Computing uncounted;
     const Guard guard;
     for (const at::Tensor& each : {from, to})
@@ -505,6 +506,8 @@ TORCH_LIBRARY(sim, m) {
         std::lock_guard<std::mutex> lock(drawing);
         seed = new_seed, drawn = new_drawn;
     });
+    m.def("used_memory() -> int", [] { return int64_t(used); });
+    m.def("bytes_from_host() -> int", [] { return int64_t(from_host); });
     m.def("most_memory() -> int", [] { return int64_t(most); });
     m.def("waits_and_bytes_to_host() -> int[]", [] { return std::vector<int64_t>{waits, to_host}; });
     m.def("forget_most_memory() -> ()", [] { most = int64_t(used); });

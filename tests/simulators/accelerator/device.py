@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
+import os
 import sys
 from collections.abc import Generator
 from importlib.abc import MetaPathFinder
@@ -14,7 +15,7 @@ import torch
 
 Stream, Event = torch.Stream, torch.Event
 
-MEMORY = 2**30
+MEMORY = int(os.environ.get("SIM_MEMORY") or 2**30)
 """Bytes that a device says it has."""
 
 
@@ -102,6 +103,14 @@ def memory_stats(device: Any = None) -> dict[str, int]:
     most = torch.ops.sim.most_memory()
     pools = {f"{kind}_bytes.all.peak": most for kind in ("active", "reserved", "allocated")}
     return {**pools, "num_alloc_retries": 0, "num_ooms": 0}
+
+
+def memory_allocated(device: Any = None) -> int:
+    return torch.ops.sim.used_memory()
+
+
+def max_memory_allocated(device: Any = None) -> int:
+    return torch.ops.sim.most_memory()
 
 
 def reset_peak_memory_stats(device: Any = None) -> None:

@@ -64,7 +64,9 @@ def draw(seed):
         options["training.steps"] *= 6  # the data ends the run
     if rng.random() < 0.2:
         options["torchtitan.config"] = "plain_job"
-    return FaultHistory(options=options, faults=faults, timing=timing, is_local=is_local, seed=seed)
+    return FaultHistory(
+        options=options, faults=faults, timing=timing, is_local=is_local, is_full=seed % 3 == 0, seed=seed
+    )
 
 
 def _is_synchronous(options):

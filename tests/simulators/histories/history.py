@@ -104,8 +104,14 @@ class FaultHistory(_Brief):
     """Seconds for which the run counts as having trained before its first step."""
     is_local: bool = False
     """Whether all replicas share the controller's host."""
+    is_full: bool = False
+    """Whether the replicas train as on GPUs without room for the outer state or for buckets."""
     seed: int = 0
     """Decides the order of threads, and small differences in the durations."""
 
+    @property
+    def all_options(self):
+        return OPTIONS | ({"fault_tolerance.outer_state": "host"} if self.is_full else {}) | self.options
+
     def option(self, name, default=None):
-        return (OPTIONS | self.options).get(name, default)
+        return self.all_options.get(name, default)

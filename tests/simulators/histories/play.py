@@ -36,7 +36,6 @@ from monarch_titan.training.sync.quorum import StateIsWrong
 from tests.simulators.histories import seams, tally
 from tests.simulators.histories.cluster import Cluster, Watcher
 from tests.simulators.histories.faults import Strikes, Triggers
-from tests.simulators.histories.history import OPTIONS
 from tests.simulators.histories.oracle import Oracle
 from tests.simulators.histories.planted import Planted
 from tests.simulators.histories.reading import WEIGHTS, read
@@ -92,6 +91,7 @@ def play(history):
         seams.quiet(),
         contextlib.redirect_stderr(io.StringIO()) as errors,
         seams.shared_process(),
+        seams.full_gpus() if history.is_full else contextlib.nullcontext(),
         Scheduler(history.seed).installed() as scheduler,
     ):
         return _Run(history, scheduler, Path(folder), errors).play()
@@ -110,7 +110,7 @@ class _Run(Watcher):
         self._folder = folder
         self._errors = errors
         self._result = Result()
-        self._options = OPTIONS | history.options
+        self._options = history.all_options
         self._oracle = Oracle(self._note_broken, saves=history.option("checkpoint.enable"))
         self._triggers = Triggers(history.faults)
         self._planted = history.plant and Planted(history, scheduler, self._note_broken)

@@ -62,6 +62,20 @@ def network_of(cluster):
     )
 
 
+def full_gpus():
+    """Sum gradients in place, and pass an outer state in host memory one tensor at a time. Each tensor is a bucket."""
+    sync = "monarch_titan.training.sync"
+    return _patched(
+        {
+            f"{sync}.headroom.Headroom.allows_overlap": lambda *_: False,
+            f"{sync}.headroom.Headroom.fits_now": lambda *_: False,
+            f"{sync}.buckets._layers": lambda _, parameters: [[index] for index in range(len(parameters))],
+            f"{sync}.buckets.MIN_NUMEL": 1,
+            f"{sync}.fragments.PIECE": 100,
+        }
+    )
+
+
 @contextlib.contextmanager
 def shared_process():
     """Let the trainers of many replicas live in this process. It must have a process group of one rank."""

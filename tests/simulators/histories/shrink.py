@@ -59,6 +59,7 @@ def _fewer_options(history):
 def _plainer(history):
     yield "timing", replace(history, timing=Timing())
     yield "seed", replace(history, seed=0)
+    yield "room", replace(history, is_full=False)
     yield "hosts", replace(history, is_local=FaultHistory().is_local)
     for each in dataclasses.fields(Timing):
         yield each.name, replace(history, timing=replace(history.timing, **{each.name: each.default}))

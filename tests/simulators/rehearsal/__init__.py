@@ -19,11 +19,14 @@ from pathlib import Path
 from tests.simulators.accelerator.__main__ import environment
 
 
-def rehearse(recipe, *options, plain=False, layers=0):
-    """Return the counts of ``tests.simulators.rehearsal.rank``. ``plain``: those of TorchTitan's trainer alone."""
+def rehearse(recipe, *options, plain=False, layers=0, steps=3):
+    """Return the counts of ``tests.simulators.rehearsal.rank``. ``plain``: those of TorchTitan's trainer alone.
+
+    With 5 ``steps``, the counts are those of the second outer step, which has a momentum.
+    """
     device = environment(1) | {"SIM_HOLLOW": "1", "OMP_NUM_THREADS": "1"}
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # socket paths must be short
-        job = json.dumps({"recipe": recipe, "options": options, "plain": plain, "layers": layers})
+        job = json.dumps({"recipe": recipe, "options": options, "plain": plain, "layers": layers, "steps": steps})
         command = [sys.executable, "-m", "tests.simulators.rehearsal.rank", job]
         done = subprocess.run(
             command, cwd=folder, env=os.environ | device, capture_output=True, text=True, timeout=900, check=False

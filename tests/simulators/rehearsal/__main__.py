@@ -9,10 +9,24 @@ from tests.simulators.rehearsal import rehearse
 
 
 def main(recipe, *options):
-    counts, tables = rehearse(recipe, *options), Tables(__spec__.name)
-    tables.begin(recipe, "collectives", "GB sent", "waits of the host", "GB to the host", "peak, GiB", "host's seconds")
+    counts, tables = rehearse(recipe, *options, steps=5), Tables(__spec__.name)
+    tables.begin(
+        recipe,
+        "collectives",
+        "GB sent",
+        "waits of the host",
+        "GB to the host",
+        "GB from it",
+        "peak, GiB",
+        "host's seconds",
+    )
     for name, part in counts["parts"].items():
-        sizes = round(part["sent"] / 1e9, 2), part["waits"], round(part["to_host"] / 1e9, 2)
+        sizes = (
+            round(part["sent"] / 1e9, 2),
+            part["waits"],
+            round(part["to_host"] / 1e9, 2),
+            round(part["from_host"] / 1e9, 2),
+        )
         tables.row(name, part["collectives"], *sizes, round(part["peak"] / 2**30, 1), round(part["seconds"], 2))
     exchange = counts["parts"]["outer step"]
     passes = (exchange["traffic"] + counts["parts"]["step"]["traffic"]) / (4 * counts["parameters"])

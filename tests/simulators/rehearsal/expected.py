@@ -64,6 +64,21 @@ def synchronous_llama_8b(*, float8=False):
     assert step["peak"] == pytest.approx(estimate["peak"], rel=0.05)
 
 
+def full_gpus(recipe, *options, layers=0):
+    """A job whose shards fill an H100 needs no more of it with replicas, and no more of the host."""
+    options += ("monarch.target_gpu=H100-80GB",)
+    counts = rehearse(recipe, *options, layers=layers, steps=5)
+    outer, parameters, estimate = counts["parts"]["outer step"], counts["parameters"], counts["estimate"]
+    assert counts["peak"] <= 1.01 * rehearse(recipe, *options, layers=layers, plain=True)["peak"]
+    assert counts["peak"] == pytest.approx(estimate["peak"], rel=0.05)
+    assert counts["slots"] <= 1.01 * estimate["slots"]
+    assert outer["waits"] <= 30
+    assert outer["to_host"] + outer["from_host"] <= 20.001 * parameters
+    assert not estimate["streamed"] or outer["to_host"] + outer["from_host"] == pytest.approx(
+        estimate["streamed"], rel=0.001
+    )
+
+
 def checkpoints_without_copies():
     """The memory of the snapshot stays pinned for the next checkpoint."""
     counts = rehearse("llama3_8b_diloco", "monarch.recovery.copy_interval=0", layers=2)

@@ -85,6 +85,22 @@ def disk(written):
     return [mock.patch.object(save, "write", write)]
 
 
+def host_memory():
+    """Large copies within host memory are left out, as those of the device are. They would touch gigabytes."""
+    copy, to = torch.Tensor.copy_, torch.Tensor.to
+
+    def is_large(tensor):
+        return type(tensor) is torch.Tensor and tensor.is_cpu and tensor.numel() > 2**20
+
+    def copy_unless_large(target, source, *more, **options):
+        return target if is_large(target) and is_large(source) else copy(target, source, *more, **options)
+
+    def to_unless_large(tensor, *where, **options):
+        return tensor if is_large(tensor) and where == ("cpu",) else to(tensor, *where, **options)
+
+    return [mock.patch.multiple(torch.Tensor, copy_=copy_unless_large, to=to_unless_large)]
+
+
 def _attention(q, k, v):
     """Has the memory of FlexAttention: the output and one float32 per query and head, but no scores."""
     return torch.ops.aten._scaled_dot_product_cudnn_attention(q, k, v, None, True)[:2]
@@ -153,6 +169,13 @@ def float8_kernels():
 @contextlib.contextmanager
 def all_of(replicas, ranks, written):
     with contextlib.ExitStack() as stack:
-        for patch in (*peers(replicas, ranks), *disk(written), *attention(), *stock_attention(), *float8_kernels()):
+        for patch in (
+            *peers(replicas, ranks),
+            *disk(written),
+            *host_memory(),
+            *attention(),
+            *stock_attention(),
+            *float8_kernels(),
+        ):
             stack.enter_context(patch)
         yield

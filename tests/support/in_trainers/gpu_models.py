@@ -12,10 +12,14 @@ from types import SimpleNamespace
 from unittest import mock
 
 import torch
+from setproctitle import getproctitle
 
 from monarch_titan import config_registry, titan, upstream
 from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.training.callbacks import Callback
+from monarch_titan.training.sync import fragments
+from monarch_titan.training.sync.headroom import Headroom
 from monarch_titan.training.sync.quorum import ReplicaManager
 
 _patches = contextlib.ExitStack()
@@ -117,3 +121,33 @@ def _note_pins_and_quorums():
 def noting_pins():
     """Each process lists in ``calls_PID`` when it pins memory, connects to the lighthouse and joins a quorum."""
     return _config(config_registry.llama3_debug_diloco(), "noting_pins", _note_pins_and_quorums, layers=1)
+
+
+def _fill_one_gpu():
+    def has_room(*_):
+        return f"replica {Path('full').read_text(encoding='utf-8')} " not in getproctitle()
+
+    Headroom.fits_now = Headroom.is_ample_for = has_room
+    fragments.PIECE = 2**18
+
+
+def one_replica_is_full():
+    """The file ``full`` has the number of the replica whose GPUs have no room."""
+    _fill_one_gpu()
+    return _without_triton(config_registry.llama3_debug_diloco(), "one_replica_is_full", layers=1)
+
+
+class ReadsGradients(Callback):
+    """Fails unless a step leaves the gradients that its optimizer has got."""
+
+    def on_begin(self):
+        self.trainer.optimizers.optimizers[0].register_step_post_hook(self._note)
+
+    def _gradients(self):
+        return [each.grad.to_local().cpu() for each in self.trainer.model_parts[0].parameters()]
+
+    def _note(self, *_):
+        self._before = self._gradients()
+
+    def on_step(self):
+        assert all(map(torch.equal, self._before, self._gradients()))

@@ -10,7 +10,7 @@ import torch
 from torch.distributed.fsdp import fully_shard
 
 from monarch_titan.training.sync.buffer import SumBuffer
-from monarch_titan.training.sync.exchange import Exchange
+from monarch_titan.training.sync.exchange import Exchange, has_error_feedback
 from monarch_titan.training.sync.overlap import Overlap
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import local
@@ -53,7 +53,7 @@ def outer_sum(manager: Manager, float8, values: torch.Tensor) -> torch.Tensor | 
     buffer = SumBuffer(manager, exchange, values.device)
     buffer.lay_out(len(values), {"exact": torch.arange(1001.0, 1017.0)}, {})
     buffer.values.copy_(values)
-    buffer.sum(exchange.new_residual(len(values), values.device))
+    buffer.sum(torch.zeros_like(values) if float8 and has_error_feedback(float8, len(values)) else None)
     if not manager.exchanged():
         return None
     buffer.commit()

@@ -20,6 +20,7 @@ from monarch_titan.training.outliers.rule import (
     judge,
 )
 from monarch_titan.training.outliers.suspects import Suspect, Suspects
+from monarch_titan.training.tensors import largest_distance
 
 USUAL = WindowStats(
     loss=2.0,
@@ -31,6 +32,10 @@ USUAL = WindowStats(
     whole_steps=20,
     update_bound=0.012,
 )
+
+
+def drift(pairs, steps, **more):
+    return Drift(lambda: largest_distance(pairs), steps, **more)
 
 
 def windows(*changes):
@@ -200,7 +205,7 @@ def test_reach_is_the_furthest_that_adam_moves_a_weight(betas):
     for step in range(-5000, 1):  # the worst case: gradients that grow by the ratio of the betas
         before, weight.grad = weight.detach().clone(), torch.full((4,), (betas[1] / betas[0]) ** max(step, -300))
         optimizer.step()
-    stats = meter.stats(Drift([(weight.detach(), before)], 1))
+    stats = meter.stats(drift([(weight.detach(), before)], 1))
     assert stats.largest_update == pytest.approx(stats.update_bound, rel=0.01)
 
 
@@ -212,15 +217,15 @@ def test_reach_has_the_highest_rate_of_the_last_sync_steps(later_steps, rate):
     optimizer.param_groups[0]["lr"] = 0.001
     for _ in range(later_steps):
         meter.note_step(StepLoss())
-    assert meter.stats(Drift([], 20)).update_bound == pytest.approx(20 * rate)
+    assert meter.stats(drift([], 20)).update_bound == pytest.approx(20 * rate)
 
 
 def test_update_counts_in_either_direction_and_a_window_with_gaps_is_not_whole():
     _, _, meter = adam()
     pairs = [(torch.tensor([-3.0, 1.0]), torch.zeros(2))]
-    assert meter.stats(Drift(pairs, 5)).largest_update == 3
-    assert meter.stats(Drift(pairs, 5)).whole_steps == 5
-    assert meter.stats(Drift(pairs, 5, has_gaps=True)).whole_steps == 0
+    assert meter.stats(drift(pairs, 5)).largest_update == 3
+    assert meter.stats(drift(pairs, 5)).whole_steps == 5
+    assert meter.stats(drift(pairs, 5, has_gaps=True)).whole_steps == 0
 
 
 def test_figures_of_a_window():

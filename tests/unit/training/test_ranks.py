@@ -119,8 +119,8 @@ def test_figures_and_the_norm_of_the_update_cover_all_shards(on_two_ranks):
         optimizer.step()
         assert fragment.norm(pseudo_gradient(fragment)) == 10
         assert meter.stats(None).largest_weight == 8
-        assert meter.stats(Drift(fragment.pairs(), 3, has_gaps=True)).whole_steps == 0
-        return meter.stats(Drift(fragment.pairs(), 3))
+        assert meter.stats(Drift(fragment.distance, 3, has_gaps=True)).whole_steps == 0
+        return meter.stats(Drift(fragment.distance, 3))
 
     expected = WindowStats(
         loss=3, gradient_norm=5, optimizer_norm=5, largest_update=8, tokens=100, whole_steps=3, update_bound=12

@@ -17,7 +17,8 @@ from monarch_titan.control.fingerprint import difference
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.training.sync import diloco
-from monarch_titan.training.sync.fragments import FloatBuffers, Fragment, split
+from monarch_titan.training.sync.float_buffers import FloatBuffers
+from monarch_titan.training.sync.fragments import Fragment, split
 from monarch_titan.training.sync.outer_optimizer import outer_optimizer, outer_sgd
 from monarch_titan.training.sync.quorum import ReplicaManager
 from tests.support.outer_steps import (

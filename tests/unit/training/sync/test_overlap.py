@@ -156,16 +156,16 @@ def test_layer_may_be_frozen_and_trained_again():
 
 @pytest.mark.parametrize(("bucket_bytes", "has_room"), [(10, True), (11, False)])
 def test_gpu_needs_room_for_the_buckets_beside_the_optimizer_and_the_passes(monkeypatch, bucket_bytes, has_room):
-    allocated = iter([20, 40])  # the first step has added the optimizer's state
+    allocated = iter([20, 40, 40])  # the first step has added the optimizer's state
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda: next(allocated))
     monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda: 60)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(total_memory=100))
     monkeypatch.setattr(headroom, "on_all_ranks", lambda holds, device: holds)
     room = headroom.Headroom(torch.device("cuda"))
-    assert not room.allows(0)
+    assert not room.allows_overlap(0)
     for _ in range(2):
         room.note_passes()
-        assert room.allows(bucket_bytes) == has_room
+        assert room.allows_overlap(bucket_bytes) == has_room
 
 
 def test_small_layers_share_a_bucket_and_the_last_layers_come_first(monkeypatch):

@@ -9,7 +9,7 @@ import torch
 from monarch_titan.options.sections import Float8Comm
 from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.buffer import SumBuffer
-from monarch_titan.training.sync.exchange import Exchange
+from monarch_titan.training.sync.exchange import Exchange, has_error_feedback
 from monarch_titan.training.sync.sum_check import BLOCK
 from tests.support.float8_exchange import Peers
 
@@ -37,7 +37,7 @@ def summed(float8, members, values=VALUES["normal"]):
 
     def member(manager):
         exchange = Exchange(manager, float8)
-        residual = exchange.new_residual(NUMEL, torch.device("cpu"))
+        residual = torch.zeros(NUMEL) if float8 and has_error_feedback(float8, NUMEL) else None
         noise = torch.randn(NUMEL, generator=torch.Generator().manual_seed(manager.rank))
         for scale in (1.0, 1e-4):  # the second sum is mostly the residual of the first
             buffer = SumBuffer(manager, exchange, torch.device("cpu"))

@@ -1,0 +1,61 @@
+"""Tensors that training keeps in host memory, in the blocks that its snapshots use too.
+
+A copy of such a tensor takes no time and no further memory. In return, a tensor that a snapshot has must not change:
+its next values go to other blocks, which the older copy gives up.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Generator, Sequence
+
+import torch
+
+from monarch_titan.snapshots.memory import Loan
+from monarch_titan.training.state.writer import SnapshotWriter
+
+logger = logging.getLogger(__name__)
+
+
+class HostTensors:
+    """The memory of one list of tensors, whose sizes stay the same. ``device`` reads and writes it directly."""
+
+    def __init__(self, writer: SnapshotWriter, device: torch.device) -> None:
+        self._writer = writer
+        self._device = device
+        self._loan: Loan | None = None
+
+    @property
+    def may_be_shared(self) -> bool:
+        """Whether a snapshot may have the present tensors."""
+        return self._loan is not None
+
+    @contextlib.contextmanager
+    def rewriting(self, like: Sequence[torch.Tensor]) -> Generator[list[torch.Tensor]]:
+        """Yield tensors to fill. They may be the present ones, which otherwise stay readable until the block ends."""
+        self._writer.finish()  # a snapshot that is being written is not in the store yet
+        loan = None
+        try:
+            loan = self._writer.slots.lend([each.nbytes for each in like if each.numel()], self._device, self._loan)
+        except OSError as error:
+            logger.warning("the host's store has no memory for the training, which now takes plain memory: %s", error)
+        blocks = iter(loan.tensors if loan else ())
+        try:
+            yield [
+                next(blocks).view(each.dtype).view(each.shape)
+                if loan and each.numel()
+                else torch.empty(each.shape, dtype=each.dtype, device="cpu")
+                for each in like
+            ]
+        finally:
+            if loan is not self._loan:
+                self.release()
+                self._loan = loan
+
+    def release(self) -> None:
+        """Give the memory back. The present tensors must not be used any more."""
+        if self._loan is not None:
+            self._writer.finish()
+            self._writer.slots.take_back(self._loan)
+            self._loan = None
