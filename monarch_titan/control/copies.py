@@ -26,7 +26,7 @@ class StateFault(Enum):
     DIVERGED = auto()
     """Its loss, gradients or parameters are not finite. An earlier copy can be finite and still lead there."""
     DIFFERS = auto()
-    """Its global state is not that of its peers, or it is an outlier."""
+    """Its global state is not that of its peers or of its checksums, or it is an outlier."""
     BAD_HOST = auto()
     """One of its hosts shows silent data corruption, so the replica needs other hosts."""
     COPY_LOST = auto()

@@ -10,7 +10,7 @@ bytes.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import psutil
@@ -125,11 +125,14 @@ class Estimate:
         group = self.worst
         if group.memory.total <= size:
             return None
-        item, largest = max(group.memory.items.items(), key=lambda pair: pair[1])
+        only_saving_fails = replace(group.memory, saving={}).total <= size
+        items = group.memory.saving if only_saving_fails else group.memory.items
+        item, largest = max(items.items(), key=lambda pair: pair[1])
+        beyond = " beyond a step's" if only_saving_fails else ""
         remedies = self.advice.get(item, [])
         return (
             f'monarch.target_gpu "{self.gpu}" has {_gib(size)}, and rank {group.rank} of each replica needs '
-            f"{_gib(group.memory.total)}. The largest item is {_gib(largest)} for its {item}."
+            f"{_gib(group.memory.total)}. The largest item{beyond} is {_gib(largest)} for its {item}."
             + (f" Smaller with: {'; '.join(remedies)}." if remedies else "")
         )
 
@@ -305,7 +308,7 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
         "unreduced gradients": gathered,
         "float8": gathered,
         "activations": ([] if full else ["full activation checkpointing"]) + tokens,
-        "gathered for a checkpoint": ["TorchTitan 0.4", "more parallelism.pipeline_parallel_degree"],
+        "weights gathered for a checkpoint": ["TorchTitan 0.4", "more parallelism.pipeline_parallel_degree"],
         "logits": ["more loss chunks", *tokens],
     }
 
@@ -318,6 +321,8 @@ def render(estimate: Estimate) -> RenderableType:
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
+
+    from monarch_titan.estimate.memory import EXCHANGE
 
     worst = estimate.worst
     lightest = estimate.lightest
@@ -332,7 +337,8 @@ def render(estimate: Estimate) -> RenderableType:
     groups = [worst] if lightest is worst else [worst, lightest]
     for item in worst.memory.items:
         if any(group.memory.items.get(item) for group in groups):
-            table.add_row(item, *(_gib(group.memory.items.get(item, 0)) for group in groups))
+            name = f"{item}, in place of the gradients" if item == EXCHANGE and worst.memory.freed else item
+            table.add_row(name, *(_gib(group.memory.items.get(item, 0)) for group in groups))
     table.add_row("peak", *(_gib(group.memory.total) for group in groups), style="bold")
     for item in worst.memory.host:
         table.add_row(f"{item} (host)", *(_gib(group.memory.host[item]) for group in groups))

@@ -68,6 +68,8 @@ class Memory:
     """The items of ``host`` that pass between the host and the GPU in each exchange."""
     derived: int = 0
     """The bytes of parameters that equal the global parameters after an outer step, so that a state can omit them."""
+    is_mirrored: bool = False
+    """Whether other hosts keep the copies too. The older one then never gives way to the ``streamed`` items."""
     residual: int = 0
     """The bytes of the outer state that are FP8's error feedback, which no other replica needs."""
 
@@ -102,7 +104,8 @@ class Memory:
     @property
     def slots(self) -> int:
         """Bytes of host memory for a rank's copies on one host. They include the items that are ``streamed``."""
-        return SLOTS * self.snapshot + self.derived
+        beside = sum(self.host[item] for item in self.streamed) if self.is_mirrored else 0
+        return SLOTS * self.snapshot + self.derived + beside
 
     @property
     def total(self) -> int:
@@ -128,8 +131,10 @@ def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> M
         return _synchronous(config, rank_model, USABLE_SHARE * room)
     memory = _memory(config, rank_model, overlaps=False)
     keeps_gradients = bool(config.monarch.callbacks)
-    on_gpu = replace(memory, freed=0 if keeps_gradients else memory.state["gradients"])
-    is_ample = memory.in_a_step + (sum(memory.exchange.values()) if keeps_gradients else 0) <= AMPLE_SHARE * room
+    on_gpu = replace(memory, freed=0 if keeps_gradients or section.applied_delay else memory.state["gradients"])
+    # A checkpoint follows an outer step, and finds the same memory free.
+    peak = max(memory.in_a_step, sum(memory.state.values()) + sum(memory.saving.values()) - on_gpu.freed)
+    is_ample = peak + (sum(memory.exchange.values()) if keeps_gradients else 0) <= AMPLE_SHARE * room
     if is_custom(section) or section.outer_state == "gpu" or (section.outer_state == "auto" and is_ample):
         return on_gpu
     shards = [local(parameter).numel() for _, parameter in _parameters(rank_model)]
@@ -139,7 +144,7 @@ def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> M
         state={name: size for name, size in memory.state.items() if name != OUTER_STATE},
         host={OUTER_STATE: memory.state[OUTER_STATE]},
         exchange=memory.exchange | {"pieces of the outer state": STAGED_TENSORS * FP32 * piece},
-        freed=0 if keeps_gradients and section.applied_delay else memory.state["gradients"],
+        freed=0 if section.applied_delay else memory.state["gradients"],
         streamed=frozenset([OUTER_STATE]),
     )
 
@@ -176,7 +181,7 @@ def _memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, *, overl
     }
     kept = {"buffers": sum(_nbytes(buffer) for buffer in buffers)}
     if options.checkpoints and config.monarch.ranks_per_replica > 1 and (gathered := sizes.saving_bytes(rank_model)):
-        lasting = replace(lasting, saving={"gathered for a checkpoint": gathered})
+        lasting = replace(lasting, saving={"weights gathered for a checkpoint": gathered})
     if options.pp == 1:
         accumulates = (
             options.step_batch > options.local_batch * options.dp_ranks or config.monarch.global_batch == "fixed"
@@ -212,7 +217,14 @@ def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torc
     derived = state["parameters"] - frozen if resets else 0
     numel = exchanged_numel(config, parameters)
     residual = FP32 * numel if _has_residual(config, numel) else 0
-    return Memory(state=state, training={}, exchange={}, derived=derived, residual=residual)
+    return Memory(
+        state=state,
+        training={},
+        exchange={},
+        derived=derived,
+        residual=residual,
+        is_mirrored=config.monarch.recovery.copies > 0,
+    )
 
 
 def _is_exchanged(config: MonarchTrainer.Config, parameter: torch.Tensor) -> bool:

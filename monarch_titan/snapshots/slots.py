@@ -72,6 +72,7 @@ class RankSlots:
         store: the Unix socket of this host's store.
         hostname: the name under which other hosts reach this one.
         transport: ``monarch.state_transport``.
+        is_mirrored: whether other hosts keep the copies too.
         warn: gets the subject and the reason whenever a snapshot takes a slower way.
     """
 
@@ -86,9 +87,11 @@ class RankSlots:
         transport: str = "auto",
         rdma: Rdma | None = None,
         keeps_copies: bool = False,
+        is_mirrored: bool = False,
         warn: Callable[[str, str], None] = lambda _, reason: logger.warning(reason),
     ) -> None:
         self._warn = warn
+        self._is_mirrored = is_mirrored
         self.store = store
         self.replica = replica
         self.rank = rank
@@ -234,6 +237,9 @@ class RankSlots:
 
     def _dispensable_slot(self) -> int:
         """Return the slot that the next snapshot would overwrite, or ``NO_SLOT`` if its snapshot is needed."""
+        if self.keeps_copies and self._is_mirrored:
+            # Another host's newest copy may still be on its way. If that host is lost, all ranks need the older one.
+            return NO_SLOT
         older = (self.kept + 1) % SLOTS
         if older in self.in_use():  # a healing peer may not have opened its snapshot yet
             return NO_SLOT

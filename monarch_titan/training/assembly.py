@@ -11,6 +11,7 @@ import torch
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Exporter, TrainerConfig
+from monarch_titan.titan.model.model_parts import RankModel
 from monarch_titan.titan.text.local_text import FINGERPRINTS
 from monarch_titan.training.batches.data_position import CommittedBatches, patience
 from monarch_titan.training.batches.data_shards import Loaders
@@ -177,6 +178,15 @@ def _peer_sync(
         saves_residuals=config.monarch.save_inner_optimizer != "once",
         guard=guard,
         writer=manager.server.writer,
+        saving_bytes=_saving_bytes(config, built),
+    )
+
+
+def _saving_bytes(config: TrainerConfig, built: Components) -> int:
+    if not installed.titan_options(config).checkpoints or config.monarch.ranks_per_replica == 1:
+        return 0
+    return installed.model_size().saving_bytes(
+        RankModel(rank=0, coordinates={}, modules=built.model_parts, schedule=None)
     )
 
 

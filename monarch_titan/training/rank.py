@@ -546,7 +546,7 @@ class Rank(titan.Adapter):
                 return StateFault.DIVERGED
             if self.is_replay_mismatch(cause):
                 return StateFault.BAD_HOST
-            if isinstance(cause, StateIsWrong):
+            if isinstance(cause, StateIsWrong) or (self.loop is not None and self.loop.sync.spoils_copies(cause)):
                 return StateFault.DIFFERS
             cause = cause.__cause__
         return StateFault.COPY_LOST if isinstance(error, CopyLost) else None

@@ -56,8 +56,8 @@ def open_slots(context: ReplicaContext, monarch: Monarch) -> RankSlots:
         rdma = Rdma(transport, context.actor, limited)
     store = socket_path(os.environ.get("XDG_RUNTIME_DIR", ""))
     access = {"hostname": context.hostname, "secret": context.secret, "transport": transport}
-    keeps_copies = monarch.recovery.copy_interval != 0
-    return RankSlots(store, context.replica, context.rank, **access, rdma=rdma, keeps_copies=keeps_copies, warn=warn)
+    copies = {"keeps_copies": monarch.recovery.copy_interval != 0, "is_mirrored": monarch.recovery.copies > 0}
+    return RankSlots(store, context.replica, context.rank, **access, **copies, rdma=rdma, warn=warn)
 
 
 class SnapshotWriter:

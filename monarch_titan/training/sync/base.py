@@ -210,6 +210,10 @@ class Sync:
     def before_last_save(self) -> None:
         """Repair a state that may not be saved. Raises StateDamaged if that takes a restart."""
 
+    def spoils_copies(self, error: BaseException) -> bool:
+        """Return whether an error of training reports damage to memory that this rank's copies share."""
+        return False
+
     def steps_before_spikes(self) -> list[int]:
         """Return the last healthy step before each spike whose loss has not returned. Any thread may ask."""
         return []

@@ -101,6 +101,7 @@ class OuterSync(PeerSync):
         frozen: the frozen parameters. They are not synchronised, unless ``sync_frozen_parameters`` is set.
         saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
         writer: provides the host memory for the outer state.
+        saving_bytes: see ``Placement``.
     """
 
     def __init__(
@@ -118,6 +119,7 @@ class OuterSync(PeerSync):
         saves_residuals: bool = True,
         guard: Guard | None = None,
         writer: SnapshotWriter | None = None,
+        saving_bytes: int = 0,
     ) -> None:
         frozen = () if config.sync_frozen_parameters else frozen
         super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
@@ -142,7 +144,7 @@ class OuterSync(PeerSync):
         sizes = [sum(local(parameter).numel() for _, parameter in group) for group in groups]
         residuals = [float8 is not None and has_error_feedback(float8, size) for size in sizes]
         elements = sum(size * (1 + config.uses_momentum + has) for size, has in zip(sizes, residuals, strict=True))
-        self._placement = Placement(config, writer, self._device, torch.float32.itemsize * elements)
+        self._placement = Placement(config, writer, self._device, torch.float32.itemsize * elements, saving_bytes)
         self.fragments = [
             Fragment(group, outer, self._device, has_residual=has_residual, host=self._placement.host_memory())
             for group, has_residual in zip(groups, residuals, strict=True)
@@ -516,6 +518,10 @@ class OuterSync(PeerSync):
     def _stand_ins(self) -> dict[Hashable, torch.Tensor]:
         pairs = (pair for fragment in self.fragments for pair in fragment.float32_parameters())
         return {identity(shard): globals_ for shard, globals_ in pairs}
+
+    def spoils_copies(self, error: BaseException) -> bool:
+        is_shared = any(fragment.is_on_host for fragment in self.fragments)
+        return is_shared and isinstance(error, StateDamaged) and str(error) == HAS_CHANGED
 
     def peers_have_same_model(self, *, last: bool) -> bool:
         return not self.has_local_steps and (last or not self._alpha)

@@ -10,6 +10,7 @@ Everything else that the update depends on is in ``training.sync.shared_update``
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -37,6 +38,8 @@ from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.sync.shared_update import SharedUpdate
 from monarch_titan.training.sync.weight_sums import WeightSums
 from monarch_titan.training.tensors import digest, fetch, local, parameters_of, quick_checksum, total_norm
+
+logger = logging.getLogger(__name__)
 
 
 class StepSuperseded(Exception):
@@ -122,6 +125,7 @@ class GradientSync(PeerSync):
 
     def _choose_memory(self) -> None:
         """After the passes, decide whether the sum has to overwrite the gradients."""
+        was_in_place = self._in_place is not None
         self._in_place = None
         if self._may_overlap or self._writer is None or self._headroom.fits_now(self._bucket_bytes()):
             return
@@ -133,6 +137,8 @@ class GradientSync(PeerSync):
             # The older copy is about to go. Each rank completes the newer one before the ranks merge their requests.
             self._writer.finish()
             self._in_place = InPlaceSum(self._writer, self._device)
+            if not was_in_place:
+                logger.info("The GPU is full, so the sum overwrites the gradients, and the host keeps them meanwhile.")
 
     def _weight(self, tokens: StepTokens) -> torch.Tensor:
         """Return a float32 number on the device, without a wait for the device."""

@@ -44,9 +44,15 @@ class Headroom:
     def knows_peak(self) -> bool:
         return self._steps >= MEASURED_STEPS
 
-    def is_ample_for(self, size: int) -> bool:
-        """Return whether ``size`` bytes leave ample room, even at the peak of the measured steps."""
-        return self._peak + size <= AMPLE_SHARE * self._total()
+    def is_ample_for(self, size: int, between_steps: int) -> bool:
+        """Between steps, return whether ``size`` bytes leave ample room, even at the peak of the measured steps.
+
+        Args:
+            between_steps: further bytes that will be needed at a moment like this one.
+        """
+        assert self._gpu is not None
+        peak = max(self._peak, self._gpu.memory_allocated() + between_steps)
+        return peak + size <= AMPLE_SHARE * self._total()
 
     def fits_now(self, size: int) -> bool:
         """Return whether ``size`` bytes fit beside the memory that is in use at this moment."""

@@ -30,17 +30,26 @@ class Placement:
     Args:
         writer: without one, the state is on the parameters' device.
         state_bytes: the size of the state, once the outer optimizer has its part.
+        saving_bytes: the memory that a checkpoint takes on the device, which the first steps have not shown.
     """
 
     def __init__(
-        self, config: FaultTolerance, writer: SnapshotWriter | None, device: torch.device, state_bytes: int
+        self,
+        config: FaultTolerance,
+        writer: SnapshotWriter | None,
+        device: torch.device,
+        state_bytes: int,
+        saving_bytes: int,
     ) -> None:
         self._device = device
         self._state_bytes = state_bytes
+        self._saving_bytes = saving_bytes
         self._has_delay = config.applied_delay > 0
         self._headroom = Headroom(device)
         has_choice = config.outer_state == "auto" and device.type != "cpu" and not is_custom(config)
         self._may_move = has_choice and writer is not None and writer.has_room(state_bytes)
+        if has_choice and writer is not None and not self._may_move:
+            logger.warning("The outer state stays on the GPU, because the host has too little memory for it.")
         self._writer = writer if self._may_move or config.outer_state == "host" else None
         """None while the state is on the device."""
 
@@ -63,7 +72,7 @@ class Placement:
         keeps_gradients = self._has_delay or any(each.grad is not None for each in parameters)
         exchange_bytes = torch.float32.itemsize * max(each.numel for each in fragments) if keeps_gradients else 0
         size = f"{self._state_bytes / 2**30:,.1f} GiB"
-        if not self._headroom.is_ample_for(self._state_bytes + exchange_bytes):
+        if not self._headroom.is_ample_for(self._state_bytes + exchange_bytes, self._saving_bytes):
             logger.info("The outer state (%s) stays in host memory, because the GPU is too full for it.", size)
             return
         logger.info("The outer state (%s) moves to the GPU, which has room for it.", size)

@@ -98,6 +98,30 @@ def test_state_that_changes_in_host_memory_reaches_no_model(run, part):
     assert len({each.trainer.membership.sync.optimizer_digest() for each in run.replicas.values()}) == 1
 
 
+def test_copies_that_share_a_damaged_state_are_not_restored(run):
+    run.before(step=11, replica=0, do=lambda replica: fragment_of(replica).globals[0].view(-1)[0].add_(1e-4))
+    run.train(
+        ALONE, HOST, WINDOWS, COPIES, CHECKPOINTS, "checkpoint.interval=8", "training.steps=16", survives=StateDamaged
+    )
+    assert len(run.events(ReplicaFailed)) == 1 and not run.events(CopyRestored)
+    run.assert_weights(Reference(1).windows(4, steps=4))
+
+
+def test_mirrored_copy_never_gives_way(run):
+    def mirror(replica):
+        replica.trainer.membership.writer.slots._is_mirrored = True
+
+    def count(replica):
+        slots = replica.trainer.membership.writer.slots
+        counts.append(len(slots._ask(slots.store, "labels", **slots._owner)["labels"]))
+
+    counts = []
+    run.after(step=8, replica=0, do=count)
+    run.before(step=1, replica=0, do=mirror)
+    run.train(ALONE, HOST, WINDOWS, COPIES, "training.steps=9")
+    assert counts == [2]
+
+
 def test_state_takes_plain_memory_if_the_store_has_none(run, monkeypatch):
     def refuse(*_):
         raise OSError("no store")
