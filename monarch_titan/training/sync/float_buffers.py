@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import torch
 
-from monarch_titan.training.tensors import digest, host_copy, local, persistent_buffers
+from monarch_titan.training.tensors import digest, fetch, host_copy, local, persistent_buffers
 
 MEAN_ROUNDING = 1e-5
 """A bound for the relative error of a weighted mean of equal values in float32."""
@@ -35,7 +35,9 @@ class FloatBuffers:
 
     def start_from_buffers(self) -> None:
         """Take the present values as those after the last outer step."""
-        self._synced = [host_copy(buffer) for buffer in self._buffers]
+        fetches = [fetch(buffer) for buffer in self._buffers]
+        # The last arrives last, so the host waits for the device once, and not for each router.
+        self._synced = [arrived().clone() for arrived in reversed(fetches)][::-1]
 
     def write(self, section: torch.Tensor) -> None:
         """Copy the buffers into ``section``, float32 (size,)."""

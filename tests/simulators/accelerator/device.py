@@ -109,11 +109,16 @@ def memory_allocated(device: Any = None) -> int:
     return torch.ops.sim.used_memory()
 
 
+earlier_peaks: list[int] = []
+"""The peaks that a rehearsal has taken for its own counts, and that the trainer must still see."""
+
+
 def max_memory_allocated(device: Any = None) -> int:
-    return torch.ops.sim.most_memory()
+    return max([torch.ops.sim.most_memory(), *earlier_peaks])
 
 
 def reset_peak_memory_stats(device: Any = None) -> None:
+    earlier_peaks.clear()
     torch.ops.sim.forget_most_memory()
 
 

@@ -89,6 +89,7 @@ class Parts:
         if self._open:
             self._open[-1]["peak"] = max(self._open[-1]["peak"], torch.ops.sim.most_memory())
         self.peak = max(self.peak, torch.ops.sim.most_memory())
+        device.earlier_peaks.append(torch.ops.sim.most_memory())
         torch.ops.sim.forget_most_memory()
 
     def _totals(self):
