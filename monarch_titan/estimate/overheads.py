@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from monarch_titan.estimate.job import Estimate, RankGroup
     from monarch_titan.training.trainer import MonarchTrainer
 
-OUTER_STEP_BYTES = 180
+OUTER_STEP_BYTES = 172
 """Bytes per parameter that an outer step and its checks read and write in the GPU's memory."""
 
 GRADIENT_BYTES = 48
@@ -36,7 +36,7 @@ GRADIENT_BYTES = 48
 FLOAT8_GRADIENT_BYTES = 15
 """Bytes that FP8 adds to that."""
 
-FLOAT8_BYTES = 60
+FLOAT8_BYTES = 54
 """Bytes that FP8 and its error feedback add to an outer step."""
 
 OUTER_STEP_KERNELS = 17

@@ -6,8 +6,8 @@ import pytest
 
 from tests.simulators.rehearsal import rehearse
 
-WAITS = {"outer step": 80, "copy": 7, "checkpoint": 120}
-"""The most times that the host may wait for the device. A router's bias or a split attention weight takes one."""
+WAITS = {"outer step": 30, "copy": 7, "checkpoint": 120}
+"""The most times that the host may wait for the device. A split attention weight takes one."""
 
 KERNELS = 22
 """The most launches of an outer step for each parameter tensor."""
