@@ -33,7 +33,10 @@ class HostTensors:
 
     @contextlib.contextmanager
     def rewriting(self, like: Sequence[torch.Tensor]) -> Generator[list[torch.Tensor]]:
-        """Yield tensors to fill. They may be the present ones, which otherwise stay readable until the block ends."""
+        """Yield tensors to fill. They may be the present ones, which otherwise stay readable until the block ends.
+
+        After the block, wait for the device before the next snapshot or call.
+        """
         self._writer.finish()  # a snapshot that is being written is not in the store yet
         loan = None
         try:
@@ -50,12 +53,18 @@ class HostTensors:
             ]
         finally:
             if loan is not self._loan:
-                self.release()
+                self.release(waits=False)
                 self._loan = loan
 
-    def release(self) -> None:
-        """Give the memory back. The present tensors must not be used any more."""
+    def release(self, *, waits: bool = True) -> None:
+        """Give the memory back. The present tensors must not be used any more.
+
+        Args:
+            waits: False if the host waits for the device's transfers anyway, before anything else gets the memory.
+        """
         if self._loan is not None:
+            if waits and self._device.type != "cpu":
+                torch.accelerator.current_stream().synchronize()
             self._writer.finish()
             self._writer.slots.take_back(self._loan)
             self._loan = None

@@ -305,7 +305,8 @@ class OuterSync(PeerSync):
         # After the vote, this collective would hide a hung rank: its wait has no limit.
         norm = fragment.norm(buffer.values)
         limit = fragment.weight * self._guard.largest_update if fragment.weight else 0.0
-        exchange = functools.partial(buffer.sum, fragment.residual, limit, fragment.store_residual)
+        store_residual = None if fragment.feedback is None else fragment.feedback.store
+        exchange = functools.partial(buffer.sum, fragment.residual, limit, store_residual)
         return _Pending(
             fragment=fragment,
             attempt=attempt,

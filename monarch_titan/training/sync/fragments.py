@@ -14,11 +14,9 @@ from __future__ import annotations
 
 import copy
 import functools
-import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -26,6 +24,7 @@ from monarch_titan.snapshots.snapshot import VERSION, is_plain
 from monarch_titan.training.state.host_tensors import HostTensors
 from monarch_titan.training.sync.comparison import HAS_CHANGED, StateDamaged
 from monarch_titan.training.sync.outer_check import OuterStepCheck
+from monarch_titan.training.sync.residual import Residual
 from monarch_titan.training.tensors import (
     PIECE,
     Signature,
@@ -42,8 +41,6 @@ from monarch_titan.training.tensors import (
     ranks_per_shard,
     shard_like,
 )
-
-logger = logging.getLogger(__name__)
 
 MOMENTUM = "momentum_buffer"
 """Key of the momentum in SGD's state."""
@@ -116,13 +113,16 @@ class Fragment:
         self._masked = 0.0
         self._tokens: list[tuple[torch.Tensor, int]] = []
         """Arguments of ``count_tokens`` that are not in ``_masked`` yet."""
-        self.residual = self._new_residual() if has_residual else None
-        """Accumulated quantization error of our pseudo-gradients, float32 (numel,). None without error feedback."""
-        self._residual_checksum: int | None = None
+        self.feedback = Residual(self.numel, device, host.residual if host else None) if has_residual else None
         self.committed = Checksums(quick_checksum(local(each).float() for each in self._parameters), moments=0)
         """The checksums right after the last outer step, or at the start of this run."""
         self.version = 0
         """Changes whenever the global parameters, the outer optimizer's state or the residual may have changed."""
+
+    @property
+    def residual(self) -> torch.Tensor | None:
+        """The quantization error of our pseudo-gradients, float32 (numel,). None without error feedback."""
+        return None if self.feedback is None else self.feedback.values
 
     def count_tokens(self, counted: torch.Tensor | int, full: int) -> None:
         """Note that a trained step had ``counted`` tokens in its loss, where a full step has ``full``."""
@@ -211,11 +211,11 @@ class Fragment:
         Args:
             momentum: replaces SGD's.
         """
-        if self.optimizer is None:
+        if (outer := self.optimizer) is None:
             self._begin_window()
             return
         if momentum is not None:
-            self.optimizer.param_groups[0]["momentum"] = momentum
+            outer.param_groups[0]["momentum"] = momentum
         shards = [local(parameter) for parameter in self._parameters]
         means = self._views(mean)
         old_moments = Signature()
@@ -287,34 +287,33 @@ class Fragment:
     ) -> None:
         """Give SGD other tensors."""
         self.globals = [convert(each) for each in globals_]
-        if self.optimizer is None:
+        if (outer := self.optimizer) is None:
             return
-        self.optimizer.param_groups[0]["params"] = list(self.globals)
-        self.optimizer.state.clear()
+        outer.param_groups[0]["params"] = list(self.globals)
+        outer.state.clear()
         for value, moment in zip(self.globals, momentum, strict=True):
             if moment is not None:
-                self.optimizer.state[value] = {MOMENTUM: convert(moment)}
+                outer.state[value] = {MOMENTUM: convert(moment)}
 
     def _copy_on_device(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.to(self._device, non_blocking=True, copy=True)
 
     def move_to_device(self) -> None:
         """Keep the state on the device from now on."""
-        self._leave_snapshots(self._copy_on_device)
+        self._leave_snapshots(self._copy_on_device, stays_on_host=False)
         self._host = None
 
     def _make_changeable(self, new: Callable[[torch.Tensor], torch.Tensor] = torch.clone) -> None:
         """Prepare for a change of the state in place, which must not reach a snapshot that has the same memory."""
         if self._host is not None and any(each.may_be_shared for each in self._host):
-            self._leave_snapshots(new)
+            self._leave_snapshots(new, stays_on_host=True)
 
-    def _leave_snapshots(self, convert: Callable[[torch.Tensor], torch.Tensor]) -> None:
+    def _leave_snapshots(self, convert: Callable[[torch.Tensor], torch.Tensor], *, stays_on_host: bool) -> None:
+        assert self._host is not None
         self._bind(self.globals, self.momentum(), convert)
-        self.residual = None if self.residual is None else convert(self.residual)
-        for memory in self._host or ():
-            if memory.may_be_shared and self._device.type != "cpu":
-                torch.accelerator.current_stream().synchronize()  # the device may still read that memory
-            memory.release()
+        self._host.state.release()
+        if self.feedback is not None:
+            self.feedback.leave_snapshots(convert, stays_on_host=stays_on_host)
 
     def _pairs_on_device(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         return zip(map(local, self._parameters), on_device(self.globals, self._device), strict=True)
@@ -324,63 +323,32 @@ class Fragment:
     def checksums(self, survey: Survey) -> Checksums:
         """Return the present checksums. That of a momentum in host memory is the committed one, until ``step``."""
         moments = Signature(() if self.is_on_host else self.moments())
-        checksums = Checksums(*quick_checksums(survey.signature, moments))
-        return checksums._replace(moments=self.committed.moments) if self.is_on_host else checksums
+        of_globals, of_moments = quick_checksums(survey.signature, moments)
+        return Checksums(of_globals, self.committed.moments if self.is_on_host else of_moments)
 
     def note_checksums(self) -> None:
         """Record the state that must stay unchanged until the next outer step."""
-        self.committed, self._residual_checksum = self._all_checksums()
+        self.committed, residual_checksum = self._all_checksums()
+        if self.feedback is not None:
+            self.feedback.checksum = residual_checksum
 
     def check_memory(self) -> bool:
         """Repair the residual, and return whether the global parameters and ``moments`` still match their checksums."""
         checksums, residual_checksum = self._all_checksums()
-        if residual_checksum != self._residual_checksum:
+        if self.feedback is not None and residual_checksum != self.feedback.checksum:
             self.repair_residual()
         return checksums == self.committed
 
-    def _all_checksums(self) -> tuple[Checksums, int | None]:
+    def _all_checksums(self) -> tuple[Checksums, int]:
         """Return the present checksums and that of the residual, with one wait for the device."""
         shared = (Signature(on_device(each, self._device)) for each in (self.globals, self.moments()))
-        *checksums, residual_checksum = quick_checksums(*shared, self._residual_signature(self.residual))
-        return Checksums(*checksums), None if self.residual is None else residual_checksum
-
-    def _residual_signature(self, values: torch.Tensor | None) -> Signature:
-        return Signature(() if values is None else on_device(values.split(PIECE), self._device))
-
-    # FP8's residual --------------------------------------------------------------------------------------------------
-
-    def _new_residual(self) -> torch.Tensor:
-        if self.is_on_host:  # NumPy's zeros take no memory until they are written
-            return torch.from_numpy(np.zeros(self.numel, np.float32))
-        return torch.zeros(self.numel, dtype=torch.float32, device=self._device)
-
-    def store_residual(self, values: torch.Tensor) -> None:
-        """Take the quantization error of a sum that has committed, which is on the device."""
-        assert self.residual is not None
-        if self._host is not None:
-            with self._host.residual.rewriting([values]) as (memory,):
-                self.residual = memory
-        self.residual.copy_(values, non_blocking=True)
-        (self._residual_checksum,) = quick_checksums(self._residual_signature(values))
+        residual = Signature() if self.feedback is None else self.feedback.signature()
+        *checksums, residual_checksum = quick_checksums(*shared, residual)
+        return Checksums(*checksums), residual_checksum
 
     def repair_residual(self) -> None:
-        """Clear the residual after silent data corruption. That loses one rounding error, as healing does."""
-        if self.residual is None or self._residual_checksum is None:
-            return
-        if [self._residual_checksum] != quick_checksums(self._residual_signature(self.residual)):
-            logger.warning("FP8's error feedback has changed in memory, and starts again at zero.")
-            self._clear_residual()
+        if self.feedback is not None and self.feedback.repair():
             self.version += 1
-
-    def _clear_residual(self) -> None:
-        if self.residual is None:
-            return
-        if self._host is None:
-            self.residual.zero_()
-        else:
-            self.residual = self._new_residual()
-            self._host.residual.release()
-        (self._residual_checksum,) = quick_checksums(self._residual_signature(self.residual))
 
     # Windows, and saved states ---------------------------------------------------------------------------------------
 
@@ -453,7 +421,8 @@ class Fragment:
                     name: torch.empty_like(globals_).copy_(value) if _is_like(value, globals_) else copy.deepcopy(value)
                     for name, value in moments.items()
                 }
-        self._clear_residual()  # it belonged to the replaced state
+        if self.feedback is not None:
+            self.feedback.clear()  # it belonged to the replaced state
         self.committed = state["checksums"]
         self.steps = state["steps"]
         self.version += 1
@@ -473,13 +442,14 @@ class Fragment:
 
     def residual_state(self) -> dict[str, Any]:
         """Return the residual, without copying it."""
-        return {"values": self.residual, "checksum": self._residual_checksum, VERSION: self.version}
+        checksum = None if self.feedback is None else self.feedback.checksum
+        return {"values": self.residual, "checksum": checksum, VERSION: self.version}
 
     def load_residual(self, state: dict[str, Any]) -> None:
         self._make_changeable()
-        if self.residual is not None:
-            self.residual.copy_(state["values"])
-            self._residual_checksum = state["checksum"]
+        if self.feedback is not None:
+            self.feedback.values.copy_(state["values"])
+            self.feedback.checksum = state["checksum"]
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return the global parameters, optimizer state and residual by name, sharded like the parameters.

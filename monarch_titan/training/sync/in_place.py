@@ -23,7 +23,6 @@ class InPlaceSum:
     """The gradients that one sum overwrites."""
 
     def __init__(self, writer: SnapshotWriter, device: torch.device) -> None:
-        self._device = device
         self._memory = HostTensors(writer, device)
         self._saved: dict[int, torch.Tensor] = {}
         """The id of a parameter -> the place of its gradient in host memory."""
@@ -50,11 +49,11 @@ class InPlaceSum:
         """Put this replica's own gradients back."""
         for parameter in self._overwritten:
             local_gradient(parameter).copy_(self._saved[id(parameter)], non_blocking=True)
-        if self._overwritten and self._device.type != "cpu":
-            torch.accelerator.current_stream().synchronize()  # a peer's state may arrive in that memory next
+        self._memory.release()
         self.forget()
 
     def forget(self) -> None:
+        """Give up this replica's own gradients, once the host has waited for the sum."""
         self._overwritten = []
         self._saved = {}
-        self._memory.release()
+        self._memory.release(waits=False)

@@ -97,7 +97,6 @@ class Placement:
         finally:
             for parameter, gradient in zip(owners, saved, strict=True):
                 parameter.grad = shard_like(parameter, gradient.to(self._device, non_blocking=True))
-            torch.accelerator.current_stream().synchronize()
             memory.release()
 
 

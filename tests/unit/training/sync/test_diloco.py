@@ -21,6 +21,7 @@ from monarch_titan.training.sync.float_buffers import FloatBuffers
 from monarch_titan.training.sync.fragments import Fragment, split
 from monarch_titan.training.sync.outer_optimizer import outer_optimizer, outer_sgd
 from monarch_titan.training.sync.quorum import ReplicaManager
+from monarch_titan.training.sync.residual import Residual
 from tests.support.outer_steps import (
     DESCRIPTION,
     TAIL,
@@ -723,7 +724,7 @@ def test_model_is_not_common_while_any_fragment_has_local_steps():
 def test_small_total_weight_does_not_amplify_the_residuals():
     (replica,) = replicas(1, method="local_sgd")
     (part,) = replica.sync.fragments
-    part.residual = torch.zeros(1)
+    part.feedback = Residual(1, torch.device("cpu"), None)
     part.step(torch.tensor([0.01]) / part.divisor(torch.tensor(0.002)))
     assert part.globals[0].item() == pytest.approx(0.96)
 
