@@ -31,6 +31,12 @@ EXPONENT = -0.0953
 FIT_ERROR = 0.012
 """The joint fit's mean error in the logarithm of the loss, on a model that was left out of it (table 11)."""
 
+MOST_REPLICAS = max(replicas for _, losses in LOSSES.values() for replicas in losses)
+
+MULOCO_EXCESS = {4: 0.010, 8: 0.017, 16: 0.033}
+"""By replicas: the share by which DiLoCo's loss exceeds the synchronous one in a second tuned study, with AdamW and
+3.1B parameters (https://arxiv.org/abs/2505.23725). The first two are read from a chart of its repository."""
+
 CHEAP_REPLICAS = 4
 """With more replicas, each model of the paper lost about a fifth of its hours or more."""
 
@@ -72,6 +78,17 @@ def nearest(parameters: float, replicas: int) -> Measurement:
     return min(measurements(), key=distance)
 
 
+def worth(parameters: float, replicas: int) -> float:
+    """Return the worth in the nearest run. Beyond the replicas of all runs, it falls as the fit does.
+
+    The fit itself would be kinder to a large model on 9 replicas than the runs are on 8.
+    """
+    run = nearest(parameters, replicas)
+    if replicas <= MOST_REPLICAS:
+        return run.worth
+    return run.worth * fit(parameters, replicas).worth / fit(parameters, run.replicas).worth
+
+
 def fit(parameters: float, replicas: int) -> Fit:
     """Compare DiLoCo's joint fit (table 10) with the fit of synchronous training (table 7)."""
     diloco = 19.226 * parameters**-0.0985 * replicas**0.0116
@@ -80,6 +97,12 @@ def fit(parameters: float, replicas: int) -> Fit:
     error = _worth(math.exp(FIT_ERROR))
     covered = any(run.parameters >= parameters and run.replicas >= replicas for run in measurements())
     return Fit(worth=worth, low=worth * error, high=worth / error, extrapolated=not covered or parameters < min(LOSSES))
+
+
+def in_muloco(replicas: int) -> Measurement:
+    """Return the run of the second study with the nearest number of replicas."""
+    count = min(MULOCO_EXCESS, key=lambda each: abs(math.log(each / replicas)))
+    return Measurement(parameters=3.1e9, replicas=count, worth=_worth(1 + MULOCO_EXCESS[count]))
 
 
 def _worth(loss_ratio: float) -> float:

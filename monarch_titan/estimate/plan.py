@@ -143,8 +143,8 @@ class Plan:
 
     @property
     def worth(self) -> float:
-        """The share of its tokens with which synchronous training reaches its loss, in the nearest published run."""
-        return diloco_cost.nearest(self.estimate.active, self.estimate.num_replicas).worth if self.uses_diloco else 1.0
+        """The share of its tokens with which synchronous training reaches its loss, by published runs."""
+        return diloco_cost.worth(self.estimate.active, self.estimate.num_replicas) if self.uses_diloco else 1.0
 
     @property
     def others_wait(self) -> bool:

@@ -225,6 +225,12 @@ def _diloco_lines(job: Plan) -> Iterator[str]:
         f"- {fit.low:.0%} to {fit.high:.0%}, around {fit.worth:.0%}, by the paper's fit for {replicas} replicas and "
         f"{_count(active)} active parameters"
     )
+    if replicas > run.replicas >= diloco_cost.MOST_REPLICAS:
+        yield f"- {job.worth:.0%} for this plan: that measurement, falling with the replicas as the fit does"
+    if replicas >= diloco_cost.CHEAP_REPLICAS:
+        other = diloco_cost.in_muloco(replicas)
+        size = f"{other.replicas} replicas, {_count(other.parameters)} parameters"
+        yield f"- {other.worth:.0%} in a second study, MuLoCo (arXiv 2505.23725): {size}"
     if fit.extrapolated:
         yield "- this job is outside the published runs, so the fit may be further off (docs/reference/planning.md)"
 

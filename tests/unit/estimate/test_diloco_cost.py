@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
 from monarch_titan.cli import main
-from monarch_titan.estimate.diloco_cost import fit, measurements, nearest
+from monarch_titan.estimate.diloco_cost import fit, in_muloco, measurements, nearest, worth
 from tests.support import ROOT
 
 
@@ -26,7 +28,15 @@ def test_job_outside_the_published_runs_gets_the_nearest(job, run):
 def test_manual_has_these_figures():
     page = (ROOT / "docs/reference/planning.md").read_text()
     assert " | ".join(f"{nearest(2.4e9, replicas).worth:.0%}" for replicas in (2, 4, 8)) in page
-    assert " | ".join(f"{fit(37e9, replicas).worth:.0%}" for replicas in (2, 4, 8, 128)) in page
+    assert " | ".join(f"{fit(37e9, replicas).worth:.0%}" for replicas in (2, 4, 8, 16, 128)) in page
+    assert " | ".join(f"{in_muloco(replicas).worth:.0%}" for replicas in (4, 8, 16)) in page
+
+
+@pytest.mark.parametrize("parameters", [1e9, 8e9, 37e9])
+def test_worth_falls_with_each_replica_beyond_the_published_runs(parameters):
+    worths = [worth(parameters, replicas) for replicas in (8, 9, 16, 64, 128)]
+    assert worths[0] == nearest(parameters, 8).worth
+    assert all(more < fewer for fewer, more in itertools.pairwise(worths))
 
 
 @pytest.mark.slow
