@@ -283,11 +283,11 @@ def _spoil_next_window() -> None:
 
 def _corrupt_next_outer_step() -> None:
     """Flip what a broken memory may flip: one value of the global parameters, within the bounds of the step."""
-    step = Fragment.step
+    step = Fragment._update
 
     def step_wrongly(self: Fragment, *arguments: Any) -> None:
-        Fragment.step = step  # type: ignore[method-assign]
+        Fragment._update = step  # type: ignore[method-assign]
         step(self, *arguments)
         self.globals[0].view(-1)[0] += 1e-4
 
-    Fragment.step = step_wrongly  # type: ignore[method-assign]
+    Fragment._update = step_wrongly  # type: ignore[method-assign]
