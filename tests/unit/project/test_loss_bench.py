@@ -37,6 +37,12 @@ def test_slow_replica_trains_its_share_and_muon_changes_the_update():
     assert (every, cut) == (80, 66) and muon != adamw
 
 
+def test_orthogonalizing_changes_the_curve_from_the_first_outer_step_on():
+    options = "steps=20,batch=4,sync_steps=10"
+    plain, changed = (train(loss.parse(f"{options},orthogonalize={each}"), 0)["losses"] for each in ("false", "true"))
+    assert [one == other for one, other in zip(plain, changed, strict=True)] == [True] * 4 + [False] * 6
+
+
 def test_curve_changes_at_the_first_kill_and_not_before():
     options = "steps=20,batch=4,sync_steps=4,fragments=2,delay=1,float8=true"
     calm, killed = (train(loss.parse(f"{options},kill_every={windows}"), 0)["losses"] for windows in (0, 4))
