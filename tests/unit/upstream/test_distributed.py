@@ -199,6 +199,17 @@ def test_sums_of_floats_are_gathered_in_this_thread_and_only_within_the_context(
         assert results() == [2, 1, 1, 1, 1]
 
 
+def test_shard_in_host_memory_stays_there_only_without_from_local():
+    with compat.fake_world(0, 2, "partial_dtensor"):
+        like = DTensor.from_local(torch.ones(2), dist.init_device_mesh("cpu", (2,)), [Shard(0)])
+        shard = torch.zeros(2, dtype=torch.float64)
+        wrapped = upstream.as_dtensor(shard, like)
+        assert wrapped.to_local().data_ptr() == shard.data_ptr()
+        assert (wrapped.shape, wrapped.dtype, wrapped.placements) == (like.shape, shard.dtype, like.placements)
+    source = inspect.getsource(inspect.getmodule(DTensor.from_local))
+    assert "local_tensor = local_tensor.to(device_type)" in source, "from_local can replace as_dtensor"
+
+
 def test_changes_of_a_gradient_are_counted_but_not_under_a_public_name_or_through_its_data():
     with compat.fake_world(0, 2, "partial_dtensor"):
         sharded = DTensor.from_local(torch.ones(2), dist.init_device_mesh("cpu", (2,)), [Shard(0)])
