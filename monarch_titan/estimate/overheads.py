@@ -117,7 +117,7 @@ def exchange(config: MonarchTrainer.Config, parameters: int, buckets: Sequence[i
     )
 
 
-def exchange_of(config: MonarchTrainer.Config, rank: RankGroup) -> Exchange:
+def exchange_with_host_traffic(config: MonarchTrainer.Config, rank: RankGroup) -> Exchange:
     """Count the exchanges of a rank, with what they move between its GPU and its host."""
     section = config.fault_tolerance
     memory = rank.memory

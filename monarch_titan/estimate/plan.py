@@ -274,7 +274,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         replica_layout = layout(config, estimate)
     replicas = monarch.num_replicas
     sync_steps = 1 if section.semi_sync_method == "none" else section.sync_steps
-    exchange = overheads.exchange_of(config, estimate.worst)
+    exchange = overheads.exchange_with_host_traffic(config, estimate.worst)
 
     def network(hardware: Gpu) -> float:
         return hardware.network if assumed.network is None else assumed.network * hardware.network / gpu.network

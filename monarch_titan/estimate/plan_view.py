@@ -118,9 +118,9 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
             f"{shares['outer steps']:.2%} of the time"
         )
     if streamed := job.exchange.streamed:
-        seconds = f"{job.exchange.streaming_seconds(job.assumed.rates):.2f} s" + (
-            " of that wait" if replicas > 1 else ""
-        )
+        seconds = f"{job.exchange.streaming_seconds(job.assumed.rates):.2f} s"
+        if replicas > 1:
+            seconds += " of that wait"
         yield f"- the outer state is in host memory: each GPU moves {_size(streamed)} per window, in {seconds}"
     if job.exchange.saved:
         yield f"- the GPUs are full, so {_size(job.exchange.saved)} of gradients go to the host during that sum"

@@ -23,8 +23,6 @@ from monarch_titan.training.tensors import local, sharded
 
 logger = logging.getLogger(__name__)
 
-FLOAT32 = 4
-
 SCALARS = 64
 """Blocks for single numbers, such as learning rates, besides the step count of each parameter."""
 
@@ -74,7 +72,7 @@ def _outer_sizes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor
     sizes = []
     for fragment in split(parameters, section.num_fragments):
         numels = [local(each).numel() for _, each in fragment if each.requires_grad or section.sync_frozen_parameters]
-        sizes += [FLOAT32 * numel for numel in numels] * (2 if section.uses_momentum else 1)
+        sizes += [torch.float32.itemsize * numel for numel in numels] * (2 if section.uses_momentum else 1)
         if has_error_feedback(config.float8_comm, sum(numels)):
-            sizes.append(FLOAT32 * sum(numels))
+            sizes.append(torch.float32.itemsize * sum(numels))
     return sizes

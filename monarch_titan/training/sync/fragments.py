@@ -275,7 +275,7 @@ class Fragment:
                         new_momentum[index] = memory[count + index]
                         moves.append((memory[count + index], moment))
                 going_out()  # the piece before keeps its memory on the device until here
-                going_out = queue_on_side_stream(functools.partial(_copy_all, moves))  # while the next comes in
+                going_out = queue_on_side_stream(functools.partial(_queue_copies, moves))  # while the next comes in
             going_out()
         self._bind(memory[:count], new_momentum)
 
@@ -516,7 +516,7 @@ def _mix(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]], alpha: float) -> No
         shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
 
 
-def _copy_all(moves: list[tuple[torch.Tensor, torch.Tensor]]) -> list[torch.Tensor]:
+def _queue_copies(moves: list[tuple[torch.Tensor, torch.Tensor]]) -> list[torch.Tensor]:
     """Queue a copy to the first tensor of each pair. Returns the sources, which must live until the copies are done."""
     for target, source in moves:
         target.copy_(source, non_blocking=True)

@@ -7,8 +7,7 @@ instead would show it twice to a user's code, and to the counters of tokens and 
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 
 import torch
 
@@ -28,13 +27,11 @@ class InPlaceSum:
         """The id of a parameter -> the place of its gradient in host memory."""
         self._overwritten: list[torch.Tensor] = []
 
-    @contextlib.contextmanager
-    def sending(self, buckets: Sequence[GradientBucket]) -> Generator[None]:
-        """Enclose the calls of ``replace`` for some buckets. ``restore`` or ``forget`` must follow."""
+    def begin(self, buckets: Sequence[GradientBucket]) -> None:
+        """Take the host memory for the gradients of some buckets. ``restore`` or ``forget`` must follow."""
         parameters = [parameter for bucket in buckets if bucket.can_hold_sum for parameter in bucket.parameters]
         with self._memory.rewriting([local_gradient(each) for each in parameters]) as saved:
             self._saved = dict(zip(map(id, parameters), saved, strict=True))
-            yield
 
     def replace(self, bucket: GradientBucket, buffer: SumBuffer) -> None:
         """Replace the gradients of the bucket that was sent last by its sum. Those in bfloat16 keep their bucket."""

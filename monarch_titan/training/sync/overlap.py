@@ -178,11 +178,12 @@ class Overlap:
             self._divide()
         buffer = self._buffer = self._buffer or self._new_buffer()
         rest = self.buckets[len(buffer.buckets) : -1]
-        with in_place.sending(rest) if in_place else contextlib.nullcontext():
-            for bucket in rest:
-                self._send(bucket, weight)
-                if in_place:
-                    in_place.replace(bucket, buffer)
+        if in_place is not None:
+            in_place.begin(rest)
+        for bucket in rest:
+            self._send(bucket, weight)
+            if in_place is not None:
+                in_place.replace(bucket, buffer)
         self._buffer = None
         return buffer
 

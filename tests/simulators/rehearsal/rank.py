@@ -173,7 +173,7 @@ def serve_and_heal(trainer, parts):
 
 def estimated(config):
     estimate = measure(config)
-    exchange = overheads.exchange_of(config, estimate.worst)
+    exchange = overheads.exchange_with_host_traffic(config, estimate.worst)
     memory = estimate.worst.memory
     sizes = {"changing": memory.changing, "snapshot": memory.snapshot, "slots": memory.slots, "items": memory.items}
     sizes |= {"written": overheads.checkpoint_bytes(config, estimate), "peak": memory.total}
