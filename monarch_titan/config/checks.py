@@ -5,6 +5,7 @@ TorchTitan and TorchFT repeat many of these checks, but only in the trainers, mi
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import inspect
 import os
@@ -31,6 +32,7 @@ from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.options.variables import expand_variables
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan import installed
+from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 from monarch_titan.training import callbacks
 from monarch_titan.training.sync.outer_optimizer import custom_outer_optimizer
 
@@ -69,6 +71,8 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
     installed.parallelism().check_parallelism(config)
     if config.torchtitan.optimizer == "muon":
         titan.check_muon(config)
+    if config.fault_tolerance.outer_optimizer.orthogonalize:
+        _check_orthogonalize(config)
     check_float8_comm(config)
     local_sources(config)
     if files:
@@ -297,6 +301,16 @@ def _check_outer_optimizer(section: FaultTolerance) -> None:
     require(isinstance(optimizer, torch.optim.Optimizer), f"{path}.optimizer", rule, outer.optimizer)
 
 
+def _check_orthogonalize(config: MonarchTrainer.Config) -> None:
+    option = "fault_tolerance.outer_optimizer.orthogonalize"
+    method = config.fault_tolerance.semi_sync_method
+    require(method == "diloco", option, f'be false with fault_tolerance.semi_sync_method "{method}"', True)
+    with contextlib.suppress(InspectionFailed), inspecting():  # a project's model may work only in a trainer
+        matrices = titan.block_matrices([installed.meta_model(config).whole])
+        rule = "be false for a model that trains no matrix in a block layers.N, other than LoRA's"
+        require(bool(matrices), option, rule, True)
+
+
 def _check_callbacks(monarch: Monarch) -> None:
     for index, path in enumerate(monarch.callbacks):
         option_path = f"monarch.callbacks.{index}"
@@ -365,7 +379,7 @@ def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
     require(0 <= alpha < 1, f"{path}.fragment_update_alpha", "be at least 0 and below 1", alpha)
     rule = f'be 0 with {path}.semi_sync_method "{method}", because only "diloco" mixes'
     require(alpha == 0 or method == "diloco", f"{path}.fragment_update_alpha", rule, alpha)
-    positive(outer, f"{path}.outer_optimizer", "lr")
+    positive(outer, f"{path}.outer_optimizer", "lr", "orthogonal_gain")
     if outer.optimizer:
         _check_outer_optimizer(section)
         rule = f'be "auto" or "gpu" with {path}.outer_optimizer.optimizer, whose state stays on the GPU'

@@ -14,7 +14,7 @@ from monarch_titan.options.records import WATCHED, Origins
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.runtime.assignments import assigned, watch
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.changed_defaults import CHANGED, COMPILE, RAMP
+from monarch_titan.titan.configuration.changed_defaults import CHANGED, COMPILE, MOMENTUM, RAMP
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -91,6 +91,8 @@ def _set_after_loading(config: MonarchTrainer.Config) -> dict[str, str]:
         written.add(ENABLE)
     if assigned(section.outer_optimizer) is not None and NESTEROV not in written:  # a momentum of 0 has changed it
         changed.discard(NESTEROV)
+    if section.outer_optimizer.momentum_is_default:  # it has followed orthogonalize
+        changed.discard(MOMENTUM)
     return {option: REPEATED if option in CORRECTED else PYTHON for option in written} | dict.fromkeys(changed, PYTHON)
 
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from monarch_titan.estimate.memory import Memory
+    from monarch_titan.estimate.orthogonalizing import Orthogonalizing
     from monarch_titan.titan.model.model_parts import BaseMetaModel
     from monarch_titan.training.trainer import MonarchTrainer
 
@@ -51,6 +52,7 @@ class RankGroup:
     stages: int
     """The number of pipeline stages on each rank."""
     memory: Memory
+    orthogonalizing: Orthogonalizing
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -221,6 +223,7 @@ def check_memory(config: MonarchTrainer.Config) -> None:
 
 
 def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel) -> RankGroup:
+    from monarch_titan.estimate import orthogonalizing
     from monarch_titan.estimate.memory import bucket_sizes, exchanged_numel, rank_memory
 
     return RankGroup(
@@ -235,6 +238,7 @@ def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel) -> RankGroup:
         tensors=len(rank_model.shards()),
         stages=len(rank_model.modules),
         memory=rank_memory(model.config, rank_model),
+        orthogonalizing=orthogonalizing.count(model.config, rank_model),
     )
 
 
@@ -302,6 +306,7 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
         "optimizer states": bf16 + shards + offload,
         "outer state": on_host + shards + offload,
         "pieces of the outer state": shards,
+        "whole matrices": ["fault_tolerance.outer_optimizer.orthogonalize = false"],
         "exchange between replicas": fragments + shards + offload,
         "gradients sent ahead": shards + offload,
         "gathered parameters": gathered,

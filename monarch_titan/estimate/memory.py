@@ -4,7 +4,7 @@ Memory peaks at three moments, whose temporary buffers never coexist. The total 
 
     state      parameters, buffers, gradients, optimizer states, outer state      from the first step on
     training   + gathered parameters, unreduced gradients, float8, activations, logits, gradients sent ahead
-    exchange   + the flat buffer that replicas reduce, less the gradients; or all buckets of gradients
+    exchange   + the flat buffer that replicas reduce, less the gradients, and whole matrices; or all buckets
     saving     + the weights that TorchTitan 0.3 gathers for a checkpoint
 
 Not all of training's items coexist either. The loss comes before the gradients, and the backward pass frees activations
@@ -27,6 +27,7 @@ import torch
 
 from monarch_titan import titan
 from monarch_titan.control.copies import SLOTS
+from monarch_titan.estimate import orthogonalizing
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.model_parts import local
@@ -192,13 +193,15 @@ def _memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, *, overl
             training[SENT_AHEAD] = ahead
             late += ahead
         lasting = replace(lasting, apart=min(late + recomputed, training["logits"] + min(late, saved)))
+    if whole_matrices := orthogonalizing.count(config, rank_model).memory:
+        lasting = replace(lasting, exchange={"whole matrices": whole_matrices})
     if options.offloads:
         host = sharded | {EXCHANGE: exchange}
         return replace(lasting, state=kept, training=training, host=host)
     exchanged = {EXCHANGE: exchange}
     if config.fault_tolerance.applied_delay:  # the exchange overlaps with training
         return replace(lasting, state=sharded | kept, training=training | exchanged)
-    return replace(lasting, state=sharded | kept, training=training, exchange=exchanged)
+    return replace(lasting, state=sharded | kept, training=training, exchange=exchanged | lasting.exchange)
 
 
 def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> Memory:

@@ -65,6 +65,8 @@ class Plan:
     exchange: Exchange
     waiting: float
     """Seconds that an outer step adds to the steps before it."""
+    orthogonalizing: float = 0.0
+    """The part of ``waiting`` in which the ranks orthogonalize their update."""
     copying: float
     """Seconds that a restarted replica needs to receive a peer's state, or a replica without peers to load its own."""
     heals_at_once: bool
@@ -258,6 +260,7 @@ def other_method(config: MonarchTrainer.Config, job: Plan) -> Plan | None:
     section.semi_sync_method = "none" if job.uses_diloco else "diloco"
     section.num_fragments = 1
     section.fragment_sync_delay = 0
+    section.outer_optimizer.orthogonalize = False
     try:
         return _build_plan(other, job.gpu, job.assumed)
     except ConfigError:
@@ -284,18 +287,21 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         wire = NETWORK_EFFICIENCY * network(hardware)
         return wire if tcp_limit is None else min(wire, overheads.tcp_rate(tcp_limit, hardware, rates, estimate))
 
+    def orthogonalizing(hardware: Gpu) -> float:
+        return max(group.orthogonalizing.seconds(hardware, group.ranks) for group in estimate.groups)
+
     def times(hardware: Gpu) -> tuple[dict[str, float], float]:
         """Return the seconds of a step by purpose, and the seconds of waiting per outer step."""
         step_times = step(model, hardware, replica_layout)
         overlap = 0.0 if installed.titan_options(config).offloads else overlap_share(step_times, replica_layout)
         if assumed.speed is not None:
             step_times = {"as measured": replica_layout.tokens / replica_layout.ranks / assumed.speed}
-        streaming = exchange.streaming_seconds(rates)
+        within_replica = exchange.streaming_seconds(rates) + orthogonalizing(hardware)
         if replicas == 1:
-            return step_times, streaming
+            return step_times, within_replica
         sending = rate(hardware, rates.gloo if exchange.backend == "gloo" else None)
         waiting = exchange.seconds(hardware, sending, rates, backward=overlap * sum(step_times.values()))
-        return step_times, streaming + _exposed_seconds(waiting, section, sum(step_times.values()))
+        return step_times, within_replica + _exposed_seconds(waiting, section, sum(step_times.values()))
 
     def seconds(hardware: Gpu) -> float:
         step_times, waiting = times(hardware)
@@ -317,6 +323,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         sync_steps=sync_steps,
         exchange=exchange,
         waiting=waiting,
+        orthogonalizing=orthogonalizing(gpu),
         copying=healing if replicas > 1 or mirrored else loading,
         heals_at_once=monarch.recovery.heal_within_window and sync_steps > 1,
         copies=Pause(interval=copies.interval) if assumed.speed else copies,  # a measured speed includes them

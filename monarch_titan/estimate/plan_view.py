@@ -117,10 +117,12 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
             f"- {replicas} replicas average their {averaged}, and wait {job.waiting:.2f} s for that ({sent}): "
             f"{shares['outer steps']:.2%} of the time"
         )
+    of_wait = " of that wait" if replicas > 1 else ""
+    if job.orthogonalizing:
+        share = job.orthogonalizing / job.waiting * shares["outer steps"]
+        yield f"- the GPUs orthogonalize each update in {job.orthogonalizing:.2f} s{of_wait}: {share:.2%} of the time"
     if streamed := job.exchange.streamed:
-        seconds = f"{job.exchange.streaming_seconds(job.assumed.rates):.2f} s"
-        if replicas > 1:
-            seconds += " of that wait"
+        seconds = f"{job.exchange.streaming_seconds(job.assumed.rates):.2f} s{of_wait}"
         yield f"- the outer state is in host memory: each GPU moves {_size(streamed)} per window, in {seconds}"
     if job.exchange.saved:
         yield f"- the GPUs are full, so {_size(job.exchange.saved)} of gradients go to the host during that sum"
@@ -231,6 +233,8 @@ def _diloco_lines(job: Plan) -> Iterator[str]:
         other = diloco_cost.in_muloco(replicas)
         size = f"{other.replicas} replicas, {_count(other.parameters)} parameters"
         yield f"- {other.worth:.0%} in a second study, MuLoCo (arXiv 2505.23725): {size}"
+    if job.orthogonalizing:
+        yield "- the published runs are without orthogonalize, which lowers this cost in small models"
     if fit.extrapolated:
         yield "- this job is outside the published runs, so the fit may be further off (docs/reference/planning.md)"
 

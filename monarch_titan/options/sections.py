@@ -126,6 +126,10 @@ class _Default(float):
     """Marks a default, to tell it apart from the same number set by the user."""
 
 
+DEFAULT_MOMENTUM = _Default(0.9)
+ORTHOGONAL_MOMENTUM = _Default(0.8)
+
+
 @dataclass(kw_only=True)
 class OuterOptimizer(Watched):
     """The optimizer that updates the global parameters of ``diloco``. Default: SGD with DiLoCo's settings."""
@@ -133,8 +137,8 @@ class OuterOptimizer(Watched):
     lr: float = 0.7
     """Outer learning rate."""
 
-    momentum: float = _Default(0.9)
-    """Momentum of SGD. 0 halves the size of the outer state."""
+    momentum: float = DEFAULT_MOMENTUM
+    """Momentum of SGD. 0 halves the size of the outer state. With ``orthogonalize``, the default is 0.8."""
 
     ramp_momentum: bool | None = None
     """Lower the momentum near the start and the end of the learning-rate schedule, and with ``sync_steps`` below 15.
@@ -150,10 +154,18 @@ class OuterOptimizer(Watched):
     options: dict[str, Any] = field(default_factory=dict)
     """Keyword arguments of ``optimizer``."""
 
+    orthogonalize: bool = False
+    """Give each matrix of the blocks equal singular values in a replica's pseudo-gradient, before the sum. This lowers
+    the loss of small models, most with many replicas."""
+
+    orthogonal_gain: float = 2.5
+    """Factor of these matrices with ``orthogonalize``. Their outer learning rate is ``lr`` times this."""
+
     # The value of ramp_momentum until it is set. It is no field, so that files omit it; dataclasses.replace passes it.
     _default_ramp: InitVar[bool | None] = None
 
     def __post_init__(self, _default_ramp: bool | None) -> None:
+        self._follow_orthogonalize()
         self._default_ramp = _default_ramp
         self.ramp_momentum = None if self.ramp_momentum == _default_ramp else self.ramp_momentum
 
@@ -163,13 +175,24 @@ class OuterOptimizer(Watched):
         super().__setattr__(name, value)
         if "_default_ramp" not in vars(self):  # the other fields are not there yet
             return
+        if name == "orthogonalize":
+            self._follow_orthogonalize()
         if name == "momentum" and value == 0:
             object.__setattr__(self, "nesterov", False)
         if name == "ramp_momentum" and value is not None:
             self._default_ramp = None
         elif name == "ramp_momentum" or (name == "momentum" and self.ramp_is_default):
-            object.__setattr__(self, "ramp_momentum", isinstance(self.momentum, _Default))
+            object.__setattr__(self, "ramp_momentum", self.momentum_is_default)
             self._default_ramp = self.ramp_momentum
+
+    def _follow_orthogonalize(self) -> None:
+        if self.momentum_is_default:
+            object.__setattr__(self, "momentum", ORTHOGONAL_MOMENTUM if self.orthogonalize else DEFAULT_MOMENTUM)
+
+    @property
+    def momentum_is_default(self) -> bool:
+        """Whether ``momentum`` is not set."""
+        return isinstance(self.momentum, _Default)
 
     @property
     def ramp_is_default(self) -> bool:

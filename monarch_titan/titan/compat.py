@@ -126,6 +126,13 @@ def run_muon_without_cuda() -> None:
     torch.cpu.Stream.__init__ = lambda *_, **__: None  # type: ignore[method-assign]
 
 
+def orthogonal_in_bfloat16(matrices: torch.Tensor, **options: Any) -> torch.Tensor:
+    """Run DistMuon's Newton-Schulz iteration, which has no public name."""
+    muon: Any = importlib.import_module("torchtitan.distributed.flex_shard.dist_muon")
+    result: torch.Tensor = muon._zeropower_via_newtonschulz(matrices, **options)
+    return result
+
+
 def orthogonalize_with(function: Callable[..., Any]) -> None:
     """Replace DistMuon's Newton-Schulz iteration in this process. TorchTitan has no option for its dtype."""
     muon: Any = importlib.import_module("torchtitan.distributed.flex_shard.dist_muon")

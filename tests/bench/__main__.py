@@ -27,6 +27,7 @@ BENCHES = [
     "faults",
     "case_study",
     "loss",
+    "loss_published",
     "outliers",
     "false_alarms",
     "unusual_runs",

@@ -16,6 +16,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 import torch
 
+from monarch_titan.options.sections import OuterOptimizer
 from monarch_titan.runtime.files import write_atomically
 from tests.bench.common import FIGURES, Tables, spread
 from tests.bench.loss_tasks import TASKS
@@ -55,9 +56,9 @@ def parse(text):
     if (task := fields.pop("task", "llama")) not in TASKS:
         raise ValueError(f"task must be one of {', '.join(TASKS)}, got {task!r}")
     try:
-        return Variant(
-            **{"task": task, "inner_lr": TASKS[task].inner_lr} | {k: json.loads(v) for k, v in fields.items()}
-        )
+        given = {name: json.loads(value) for name, value in fields.items()}
+        momentum = OuterOptimizer(orthogonalize=given.get("orthogonalize", False)).momentum
+        return Variant(**{"task": task, "inner_lr": TASKS[task].inner_lr, "momentum": momentum} | given)
     except (TypeError, ValueError) as error:
         names = ", ".join(field.name for field in dataclasses.fields(Variant))
         raise ValueError(f"a variant must be field=value pairs of {names}, got {text!r}") from error

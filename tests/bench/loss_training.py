@@ -11,8 +11,8 @@ import dataclasses
 import torch
 
 from monarch_titan.options.sections import FaultTolerance, Float8Comm, OuterOptimizer
-from monarch_titan.titan.stepping.muon import ARGUMENTS, is_matrix
-from tests.bench.loss_muon import Muon, matrices, orthogonal
+from monarch_titan.titan.stepping.muon import ARGUMENTS
+from tests.bench.loss_muon import Muon, matrices
 from tests.bench.loss_tasks import SEQUENCE, TASKS
 from tests.support.float8_exchange import Peers
 from tests.support.outer_steps import Replica
@@ -43,9 +43,7 @@ class Variant:
     kill_every: int = 0
     """Windows between two failures, each of which loses a replica's whole window and its tokens."""
     orthogonalize: bool = False
-    """Whether each replica gives the matrices of its pseudo-gradient equal singular values, before the sum."""
-    gain: float = 2.5
-    """The factor of these matrices."""
+    gain: float = DEFAULT.outer_optimizer.orthogonal_gain
 
     muon: bool = False
     muon_momentum: float = ARGUMENTS["momentum"]
@@ -67,7 +65,13 @@ def loss_of(model, batch):
 
 def connect(variant, models):
     """Give each model its ``OuterSync``."""
-    outer = OuterOptimizer(lr=variant.lr, momentum=variant.momentum, nesterov=variant.momentum > 0)
+    outer = OuterOptimizer(
+        lr=variant.lr,
+        momentum=variant.momentum,
+        nesterov=variant.momentum > 0,
+        orthogonalize=variant.orthogonalize,
+        orthogonal_gain=variant.gain,
+    )
     options = {
         "sync_steps": variant.sync_steps,
         "float8": Float8Comm(between_replicas=variant.float8, min_numel=0),
@@ -79,26 +83,7 @@ def connect(variant, models):
         "fragment_update_alpha": variant.alpha,
     }
     managers = Peers(variant.replicas).managers
-    replicas = [Replica(manager, model, **options) for manager, model in zip(managers, models, strict=True)]
-    for fragment in (each for replica in replicas for each in replica.sync.fragments if variant.orthogonalize):
-        orthogonalize(fragment, variant.gain)
-    return replicas
-
-
-def orthogonalize(fragment, gain):
-    """Change the pseudo-gradients of a fragment that has whole matrices. The package has no such option."""
-    write = fragment.write_pseudo_gradient
-
-    def write_equalized(values):
-        survey = write(values)
-        for name, parameter, view in zip(fragment._names, fragment._parameters, fragment._views(values), strict=True):
-            if is_matrix(name, parameter):
-                direction = orthogonal(view)
-                nearest = (direction * view).sum() / direction.square().sum().clamp(min=1e-12)  # by least squares
-                view.copy_(gain * nearest * direction)
-        return survey
-
-    fragment.write_pseudo_gradient = write_equalized
+    return [Replica(manager, model, **options) for manager, model in zip(managers, models, strict=True)]
 
 
 def kill(victim, replicas, optimizers):

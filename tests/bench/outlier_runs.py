@@ -9,6 +9,7 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from monarch_titan.control.events import Validation
 from tests.bench.loss_tasks import TASKS
 from tests.support.runs import warm
 from tests.support.runs.harness import TrainingRun
@@ -61,3 +62,9 @@ def train(folder, *options, config=None):
     with TrainingRun(folder, *options, config=config or folder.with_name("run.toml")) as run:
         assert run.finish(3600) in (0, 1), run.terminal()
     return run
+
+
+def final_loss(run, step):
+    """Return the validation loss at a step, over the shares of all replicas."""
+    parts = [each for each in run.events(Validation) if each.step == step]
+    return sum(each.loss * each.loss_tokens for each in parts) / sum(each.loss_tokens for each in parts)

@@ -13,9 +13,9 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from monarch_titan.control.events import WRONG_SUM, OuterStep, OutlierFound, ReplicaFailed, Validation
+from monarch_titan.control.events import WRONG_SUM, OuterStep, OutlierFound, ReplicaFailed
 from tests.bench.common import Tables
-from tests.bench.outlier_runs import documents, garbage, train, workplace, write
+from tests.bench.outlier_runs import documents, final_loss, garbage, train, workplace, write
 from tests.support.in_trainers.damage import damage
 
 STEPS, SAVED, HIT, BATCH = 300, 180, 190, 4
@@ -92,12 +92,11 @@ class Bench:
         return name, ", ".join(caught) or "nothing", self._change(plain), self._change(guarded)
 
     def _change(self, run):
-        return f"{final_loss(run) / final_loss(self.undisturbed) - 1:+.2%}" if run.finish() == 0 else "run failed"
-
-
-def final_loss(run):
-    parts = [each for each in run.events(Validation) if each.step == STEPS]
-    return sum(each.loss * each.loss_tokens for each in parts) / sum(each.loss_tokens for each in parts)
+        return (
+            f"{final_loss(run, STEPS) / final_loss(self.undisturbed, STEPS) - 1:+.2%}"
+            if run.finish() == 0
+            else "run failed"
+        )
 
 
 def main():
@@ -109,7 +108,7 @@ def main():
     with workplace(2) as (folder, pool):
         for replicas in arguments.replicas:
             bench = Bench(folder, replicas, arguments.option)
-            title = f"{replicas} replicas; the undisturbed loss is {final_loss(bench.undisturbed):.4f}"
+            title = f"{replicas} replicas; the undisturbed loss is {final_loss(bench.undisturbed, STEPS):.4f}"
             tables.begin("damage", "caught", "loss without the guard", "with it", title=title)
             names = [name for name in DAMAGES if re.search(arguments.only, name)]
             for row in pool.map(bench.row, names):

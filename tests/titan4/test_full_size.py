@@ -33,6 +33,11 @@ def test_first_layers_of_deepseek_671b_on_1024_gpus():
     expected.deepseek_671b(layers=7)
 
 
+@pytest.mark.parametrize(("recipe", "layers"), [("llama3_8b_diloco", 0), ("deepseek_v3_671b_float8_1024", 7)])
+def test_orthogonalized_outer_step(recipe, layers):
+    expected.orthogonalized(recipe, layers)
+
+
 @pytest.mark.usefixtures("warm_process")
 def test_float8_experts_train_heal_continue_and_export(tmp_path):
     as_on_gpus.float8_experts_train_heal_continue_and_export(tmp_path)

@@ -8,7 +8,6 @@ serves both. Embeddings, the output layer, routers, norms and biases stay with A
 from __future__ import annotations
 
 import dataclasses
-import functools
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal, TypedDict
@@ -26,14 +25,10 @@ from monarch_titan.options.overlay import derive
 from monarch_titan.options.sections import Base
 from monarch_titan.titan import compat, installed
 from monarch_titan.titan.contract import TrainerConfig
+from monarch_titan.titan.model.matrices import BLOCK, block_matrices, is_matrix, orthogonal_flops, orthogonal_in_float32
 from monarch_titan.titan.model.model_parts import axis_size, sharded_dim
 
 WITH_MUON = 'with torchtitan.optimizer = "muon"'
-
-BLOCK = re.compile(r".*?layers\.\d+\.")
-OTHERS = re.compile(r"bias[^.]*$|\.router\.|conv|embed|lora_[ab]")
-"""Parameters of a block that have several dimensions, but do not map one hidden state to another. LoRA's
-adapters would need a much higher rate with Muon."""
 
 
 class Arguments(TypedDict):
@@ -47,15 +42,9 @@ ARGUMENTS: Arguments = {"momentum": 0.9, "adjust_lr_fn": "match_rms_adamw"}
 Named = list[tuple[str, torch.Tensor]]
 
 
-def is_matrix(name: str, parameter: torch.Tensor) -> bool:
-    """Return whether Muon trains a parameter."""
-    return parameter.requires_grad and parameter.ndim > 1 and bool(BLOCK.match(name)) and not OTHERS.search(name)
-
-
 def operations(model: torch.nn.Module) -> float:
-    """Return the FLOPs of Muon's step on an unsharded model: five Newton-Schulz iterations on each matrix."""
-    matrices = ((each.numel(), *sorted(each.shape[-2:])) for name, each in _trained([model]) if is_matrix(name, each))
-    return sum(5 * numel * short * (4 + 2 * short / long) for numel, short, long in matrices)
+    """Return the FLOPs of Muon's step on an unsharded model."""
+    return sum(orthogonal_flops(each.shape) for name, each in _trained([model]) if is_matrix(name, each))
 
 
 def _trained(model_parts: Iterable[torch.nn.Module]) -> Named:
@@ -131,36 +120,6 @@ def _layout(name: str, parameter: Any) -> ComputeLayout:
     return ComputeLayout(shardings_by_mesh_axis={axes[0]: Owned()}, **in_bfloat16)
 
 
-def _orthogonal_in_float32(
-    matrices: torch.Tensor, *, ns_coefficients: tuple[float, float, float], ns_steps: int, eps: float
-) -> torch.Tensor:
-    """Bring the singular values of each matrix in (..., rows, columns) near 1, by Newton-Schulz iterations."""
-    first, third, fifth = ns_coefficients
-    is_tall = matrices.size(-2) > matrices.size(-1)
-    wide = (matrices.mT if is_tall else matrices).float()
-    wide = wide / torch.linalg.matrix_norm(wide, keepdim=True).clamp(min=eps)
-    for _ in range(ns_steps):
-        square = wide @ wide.mT
-        wide = first * wide + (third * square + fifth * square @ square) @ wide
-    return wide.mT if is_tall else wide
-
-
-def _projections(model_parts: Sequence[torch.nn.Module]) -> dict[str, Callable[[torch.Tensor], Sequence[torch.Tensor]]]:
-    """Map the name of each fused QKV weight to a function that splits it into query, key and value rows.
-
-    In the weight, these rows alternate by groups of heads.
-    """
-
-    def split(module: Any, matrix: torch.Tensor) -> Sequence[torch.Tensor]:
-        heads = [module.heads_per_kv, 1, 1]
-        return matrix.view(-1, sum(heads), module.head_dim, matrix.size(-1)).split(heads, dim=1)
-
-    fused = (
-        (name, each) for model in model_parts for name, each in model.named_modules() if hasattr(each, "heads_per_kv")
-    )
-    return {canonical_fqn(f"{name}.wqkv.weight"): functools.partial(split, each) for name, each in fused}
-
-
 def _emulates_bfloat16() -> bool:
     instructions = ("avx512_bf16", "amx_bf16", "bf16")  # the last is ARM's
     return upstream.accelerator() is None and not any(map(torch.cpu.get_capabilities().get, instructions))
@@ -179,13 +138,14 @@ def with_muon(container: Any, add: Callable[[Any, Sequence[torch.nn.Module]], An
 
         def build(self, *, model_parts: Sequence[torch.nn.Module], **kwargs: Any) -> Any:
             if options.muon_dtype != "bfloat16" and _emulates_bfloat16():
-                compat.orthogonalize_with(_orthogonal_in_float32)
+                compat.orthogonalize_with(orthogonal_in_float32)
             built = base.build(add(derive(self, base), model_parts), model_parts=model_parts, **kwargs)
             for optimizer in built.optimizers:
                 if isinstance(optimizer, DistMuon):
                     allocate_state(optimizer)
                     if options.muon_split_qkv is not False:
-                        compat.orthogonalize_apart(optimizer, _projections(model_parts))
+                        fused = {name: heads.split for name, heads in block_matrices(model_parts).items() if heads}
+                        compat.orthogonalize_apart(optimizer, fused)
             return built
 
     return derive(container, WithMuon)

@@ -14,6 +14,7 @@ import torch
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 
 from monarch_titan.titan.contract import TrainerConfig
+from monarch_titan.titan.model.matrices import is_matrix
 from monarch_titan.titan.model.model_parts import RankModel, local
 from monarch_titan.titan.model.model_size import (
     OPTIMIZER_STATES,
@@ -22,7 +23,6 @@ from monarch_titan.titan.model.model_size import (
     loss_bytes,
     peak_elements,
 )
-from monarch_titan.titan.stepping.muon import is_matrix
 from monarch_titan.titan.v3.titan_options import titan_options
 
 

@@ -9,9 +9,9 @@ import torch
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan.titan.contract import TrainerConfig
+from monarch_titan.titan.model.matrices import is_matrix
 from monarch_titan.titan.model.model_parts import RankModel, local
 from monarch_titan.titan.model.model_size import OPTIMIZER_STATES, loss_bytes, peak_elements
-from monarch_titan.titan.stepping.muon import is_matrix
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 

@@ -10,6 +10,7 @@ i after its inner steps, each replica contributes the pseudo-gradient d_i = g - 
 w_i is the number of tokens in the replica's loss, divided by that of full steps since its last outer step: 1 unless
 labels are masked, or it has skipped steps because it is slow (``training.sync.pace``) or has healed. Every healing
 starts from p_i = g, with the steps so far skipped. Frozen parameters take no part.
+With ``orthogonalize``, each replica first changes the matrices of d_i: see ``training.sync.orthogonalize``.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
@@ -46,6 +47,7 @@ from typing import Any
 import torch
 from torch.distributed import ReduceOp
 
+from monarch_titan import titan
 from monarch_titan.control.copies import MEMORY_SHARE
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
@@ -67,6 +69,7 @@ from monarch_titan.training.sync.float_buffers import FloatBuffers
 from monarch_titan.training.sync.fragments import RESIDUAL, Fragment, Survey, split
 from monarch_titan.training.sync.frozen import HAVE_CHANGED, Frozen
 from monarch_titan.training.sync.global_request import MAX_STEPS_CUT, GlobalRequest
+from monarch_titan.training.sync.orthogonalize import Orthogonalizer
 from monarch_titan.training.sync.outer_check import OuterStepCheck
 from monarch_titan.training.sync.outer_optimizer import is_custom, outer_optimizer, ramped_momentum
 from monarch_titan.training.sync.placement import Placement
@@ -149,6 +152,13 @@ class OuterSync(PeerSync):
             Fragment(group, outer, self._device, has_residual=has_residual, host=self._placement.host_memory())
             for group, has_residual in zip(groups, residuals, strict=True)
         ]
+        self._orthogonalizers: dict[Fragment, Orthogonalizer] = {}
+        if config.outer_optimizer.orthogonalize:
+            matrices = titan.block_matrices(model_parts)
+            for fragment, group in zip(self.fragments, groups, strict=True):
+                self._orthogonalizers[fragment] = Orthogonalizer(
+                    group, matrices, config.outer_optimizer.orthogonal_gain
+                )
         self._buffers = FloatBuffers(model_parts)
         self._steps = 0
         """Position in the window."""
@@ -305,6 +315,9 @@ class OuterSync(PeerSync):
         # After the vote, this collective would hide a hung rank: its wait has no limit.
         norm = fragment.norm(buffer.values)
         limit = fragment.weight * self._guard.largest_update if fragment.weight else 0.0
+        # The guard has measured the update by now. Afterwards, a damaged one would have the spectrum of any other.
+        if (orthogonalizer := self._orthogonalizers.get(fragment)) is not None:
+            limit = orthogonalizer.apply(fragment.views(buffer.values), limit)
         store_residual = None if fragment.feedback is None else fragment.feedback.store
         exchange = functools.partial(buffer.sum, fragment.residual, limit, store_residual)
         return _Pending(

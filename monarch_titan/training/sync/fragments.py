@@ -154,7 +154,7 @@ class Fragment:
     def survey(self, differences: torch.Tensor | None = None) -> Survey:
         """Pass over the global parameters. ``differences``, float32 (numel,), gets them minus the parameters."""
         signature = Signature()
-        views = [None] * len(self.globals) if differences is None else self._views(differences)
+        views = [None] * len(self.globals) if differences is None else self.views(differences)
 
         def subtract() -> Iterator[torch.Tensor]:
             for (shard, value), view in zip(self._pairs_on_device(), views, strict=True):
@@ -179,7 +179,7 @@ class Fragment:
     def norm(self, buffer: torch.Tensor) -> torch.Tensor:
         """Return the norm of all ranks' pseudo-gradient, without its weight. They must call this together."""
         norms: dict[int, list[torch.Tensor]] = {}
-        for view, parameter in zip(self._views(buffer), self._parameters, strict=True):
+        for view, parameter in zip(self.views(buffer), self._parameters, strict=True):
             norms.setdefault(ranks_per_shard(parameter), []).append(torch.linalg.vector_norm(view))
         terms = (torch.stack(each).square().sum() / copies for copies, each in norms.items())
         squares = sum(terms, buffer.new_zeros(()))
@@ -217,7 +217,7 @@ class Fragment:
         if momentum is not None:
             outer.param_groups[0]["momentum"] = momentum
         shards = [local(parameter) for parameter in self._parameters]
-        means = self._views(mean)
+        means = self.views(mean)
         old_moments = Signature()
         new_globals = Signature()
         new_moments = Signature()
@@ -456,7 +456,7 @@ class Fragment:
 
         Checkpoints are loaded into these tensors in place.
         """
-        residual = [None] * len(self.globals) if self.residual is None else self._views(self.residual)
+        residual = [None] * len(self.globals) if self.residual is None else self.views(self.residual)
         shards: dict[str, Sequence[Any]] = {"globals": self.globals, RESIDUAL: residual}
         moments = self._optimizer_states()
         for kind in sorted({kind for state in moments for kind in state}):
@@ -506,7 +506,8 @@ class Fragment:
         """Return SGD's momentum for each parameter, or None before its first step."""
         return [state.get(MOMENTUM) for state in self._optimizer_states()]
 
-    def _views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
+    def views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
+        """Return the part of (numel,) that belongs to each parameter, in the shape of its shard."""
         chunks = buffer.split([tensor.numel() for tensor in self.globals])
         return [chunk.view(tensor.shape) for chunk, tensor in zip(chunks, self.globals, strict=True)]
 

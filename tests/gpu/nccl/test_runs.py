@@ -18,6 +18,7 @@ from tests.support.clusters.openssh import over_ssh
 from tests.support.in_trainers.damage import damage
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, load_checkpoint
 from tests.support.runs.outliers import assert_left_out
+from tests.support.whole_updates import ONE_OUTER_STEP, assert_is_plain_torch
 
 pytestmark = pytest.mark.integration
 
@@ -129,6 +130,12 @@ def test_outlier_is_left_out_of_a_sum_in_float8(tmp_path, gpus):
     options += ("fault_tolerance.sync_steps=2", "training.steps=6", *damage(steps=[3]))
     with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
         assert_left_out(run, 4)
+
+
+def test_gpus_orthogonalize_whole_matrices_in_bfloat16(tmp_path, gpus):
+    options = ("monarch.procs_per_host=4", "parallelism.tensor_parallel_degree=2", *ONE_OUTER_STEP)
+    with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
+        assert_is_plain_torch(run, ranks=4, tolerance=0.1)
 
 
 def test_regions_sum_the_tensors_of_gpus_over_gloo(tmp_path, gpus):

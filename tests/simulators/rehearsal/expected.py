@@ -91,3 +91,18 @@ def deepseek_671b(layers=0):
     agrees_with_the_estimates(counts)
     assert counts["parts"]["outer step"]["collectives"] < 300
     assert layers or counts["parameters"] == pytest.approx(671e9 / 128, rel=0.005)
+
+
+def orthogonalized(recipe, layers=0):
+    """The option leaves the peak as it is, and ``plan`` counts its work."""
+    counts = rehearse(recipe, "fault_tolerance.outer_optimizer.orthogonalize=true", layers=layers)
+    without = rehearse(recipe, layers=layers)
+    estimate = counts["estimate"]["orthogonalizing"]
+    added = {
+        name: count - without["parts"]["outer step"][name] for name, count in counts["parts"]["outer step"].items()
+    }
+    assert counts["peak"] == pytest.approx(without["peak"], rel=0.001)
+    assert added["peak"] <= estimate["memory"]
+    assert added["flops"] == pytest.approx(estimate["flops"], rel=0.03), "plan counts a fused QKV weight as one matrix"
+    assert added["sent"] == pytest.approx(estimate["sent"], rel=0.15)
+    assert added["waits"] == 1

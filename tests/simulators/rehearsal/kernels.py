@@ -1,4 +1,4 @@
-"""Counts the operators that would launch a kernel, and the bytes of GPU memory that these read and write."""
+"""Counts the operators that would launch a kernel, their bytes in GPU memory, and the FLOPs of matrix products."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def _bytes(values):
 class KernelCount(TorchDispatchMode):
     """Adds the operators of this thread to ``totals``. One for a list of tensors counts once, a collective never."""
 
-    totals: ClassVar[dict[str, int]] = {"kernels": 0, "traffic": 0}
+    totals: ClassVar[dict[str, int]] = {"kernels": 0, "traffic": 0, "flops": 0}
 
     def __torch_dispatch__(self, operator, types, arguments=(), keywords=None):
         if DTensor in types:
@@ -26,6 +26,9 @@ class KernelCount(TorchDispatchMode):
         name = operator.name()
         if operator.is_view or "empty" in name or "c10d" in name:
             return result
+        if name.endswith("mm"):  # the last tensor is the second factor
+            *_, factor = (each for each in arguments if isinstance(each, torch.Tensor))
+            self.totals["flops"] += 2 * result.numel() * factor.size(-2)
         read = arguments[1:] if name == "aten::copy_" else arguments
         written = arguments[0] if "_foreach" in name and result is None else result
         if traffic := _bytes(read) + _bytes(written):

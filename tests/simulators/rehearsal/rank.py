@@ -8,6 +8,7 @@ In the synchronous mode, the outer step is what follows the backward pass. Kerne
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import json
 import os
@@ -178,6 +179,7 @@ def estimated(config):
     sizes = {"changing": memory.changing, "snapshot": memory.snapshot, "slots": memory.slots, "items": memory.items}
     sizes |= {"written": overheads.checkpoint_bytes(config, estimate), "peak": memory.total}
     sizes |= {"kernels": exchange.kernels, "streamed": exchange.streamed}
+    sizes["orthogonalizing"] = dataclasses.asdict(estimate.worst.orthogonalizing)
     return sizes | {"collectives": exchange.collectives, "sent": exchange.sent, "traffic": exchange.traffic}
 
 

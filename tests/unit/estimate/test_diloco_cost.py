@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 
 import pytest
 
@@ -50,3 +51,16 @@ def test_plan_gives_the_cost_of_diloco_and_warns_if_it_is_used(capsys, method, r
     told = capsys.readouterr().out
     assert (f"fit for {replicas} replicas and 8.0B active" in told) == has_cost
     assert ("More than 4 replicas" in told) == warns
+
+
+@pytest.mark.slow
+def test_plan_counts_orthogonalizing_even_with_a_delay_and_still_compares_the_methods(capsys):
+    job = ["plan", "llama3_8b_diloco", "fault_tolerance.num_fragments=2", "fault_tolerance.fragment_sync_delay=2"]
+    waits = []
+    for switch in ("false", "true"):
+        assert main([*job, f"fault_tolerance.outer_optimizer.orthogonalize={switch}", "--gpu", "H100-80GB"]) == 0
+        told = capsys.readouterr().out
+        waits.append(float(re.search(r"wait (\S+) s for that", told)[1]))
+    # 85 TFLOP on each rank, at 75% of at most 989 TFLOP/s
+    assert 0.115 < waits[1] - waits[0] < 0.25
+    assert f"orthogonalize each update in {waits[1] - waits[0]:.2f} s" in told and "\nsynchronous " in told

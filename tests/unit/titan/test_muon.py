@@ -77,7 +77,7 @@ def mesh(one_rank):
 def test_float32_orthogonalizes_each_expert_apart(shape):
     experts = torch.randn(shape).bfloat16()
     experts[0] = 0  # it got no token
-    ours = muon._orthogonal_in_float32(experts, ns_coefficients=loss_muon.COEFFICIENTS, ns_steps=5, eps=1e-7)
+    ours = muon.orthogonal_in_float32(experts, ns_coefficients=loss_muon.COEFFICIENTS, ns_steps=5, eps=1e-7)
     apart = torch.stack([loss_muon.orthogonal(each.float()) for each in experts.flatten(0, -3)])
     torch.testing.assert_close(ours, apart.view(shape), atol=1e-4, rtol=0)
 

@@ -1,0 +1,68 @@
+"""The cost of ``fault_tolerance.outer_optimizer.orthogonalize`` on the busiest rank of a pipeline stage."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from monarch_titan import titan
+from monarch_titan.estimate.throughput import COPY_EFFICIENCY, MATMUL_EFFICIENCY, NETWORK_EFFICIENCY, Gpu
+from monarch_titan.titan import installed
+from monarch_titan.titan.model.model_parts import local
+from monarch_titan.training.sync.orthogonalize import kinds_of
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+BF16 = 2
+
+TRAFFIC_BYTES = 70
+"""Bytes per element that are read and written in the GPU's memory, besides those of the matrix products."""
+
+MEMORY_BYTES = 14
+"""Bytes of temporary memory per element of the whole matrices that a rank has at once."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Orthogonalizing:
+    """One rank's work in a window."""
+
+    flops: float = 0.0
+    elements: int = 0
+    """Those of the whole matrices that the rank changes."""
+    sent: int = 0
+    """Bytes sent within the replica."""
+    memory: int = 0
+    """The most bytes of temporary memory."""
+
+    def seconds(self, gpu: Gpu, ranks: int) -> float:
+        """Return the time for which training waits, in a replica of ``ranks``."""
+        wire = COPY_EFFICIENCY * gpu.link if ranks <= gpu.per_host else NETWORK_EFFICIENCY * gpu.network
+        products = self.flops / (MATMUL_EFFICIENCY * gpu.bf16)
+        passes = TRAFFIC_BYTES * self.elements / (COPY_EFFICIENCY * gpu.bandwidth)
+        return products + passes + self.sent / wire
+
+
+def count(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> Orthogonalizing:
+    """Count a rank's work, which is none without the option. Fragments are assumed to have equal parts of each kind."""
+    section = config.fault_tolerance
+    if not (section.enable and section.outer_optimizer.orthogonalize):
+        return Orthogonalizing()
+    named = (each for module in rank_model.modules for each in module.named_parameters())
+    parameters = [(installed.trainer().canonical_fqn(name), parameter) for name, parameter in named]
+    flops = 0.0
+    elements = 0
+    sent = 0
+    at_once = 0
+    for kind, indices in kinds_of(parameters, titan.block_matrices(rank_model.modules)).items():
+        matrices = sum(math.prod(local(parameters[index][1]).shape[:-2]) for index in indices)
+        fragments = max(1, min(section.num_fragments, len(indices)))
+        in_a_fragment = math.ceil(matrices / fragments / kind.ranks)
+        own = fragments * in_a_fragment
+        size = kind.rows * kind.columns
+        flops += own * titan.orthogonal_flops((kind.rows, kind.columns))
+        elements += own * size
+        sent += 2 * len(kind.axes) * BF16 * own * size
+        at_once = max(at_once, min(in_a_fragment, kind.per_rank) * size)
+    return Orthogonalizing(flops=flops, elements=elements, sent=sent, memory=MEMORY_BYTES * at_once)

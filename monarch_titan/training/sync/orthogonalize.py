@@ -1,0 +1,143 @@
+"""``fault_tolerance.outer_optimizer.orthogonalize``: equal singular values in the matrices of a pseudo-gradient.
+
+A few directions dominate a replica's update, and the outer momentum overshoots in those. Each replica therefore
+replaces every matrix D of its pseudo-gradient by
+
+    gain * s * U        U is D with singular values near 1, and s = <U, D> / <U, U> brings it nearest to D
+
+The idea is IsoLoCo's (https://github.com/shoroi/isoloco), which applies it to the sum. Before the sum, replicas stay
+equal even if their GPUs round matrix products differently. The result is proportional to D, so it keeps D's weight.
+
+GPUs compute and send bfloat16, as TorchTitan's Muon does. CPUs use float32, which is faster on most of them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+
+from monarch_titan import titan, upstream
+from monarch_titan.training.outliers.rule import OVERFLOW
+from monarch_titan.training.sync.whole_matrices import Axis, axes_of, map_whole
+from monarch_titan.training.tensors import PIECE, largest_element, rank_count
+
+ROUNDING = 1.01
+"""Covers the conversion to bfloat16."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Kind:
+    """The facts that matrices must share to be stacked."""
+
+    rows: int
+    columns: int
+    heads: titan.FusedHeads | None
+    axes: tuple[Axis, ...]
+
+    @property
+    def ranks(self) -> int:
+        """The number of ranks that divide such matrices among them."""
+        return math.prod(axis.size for axis in self.axes)
+
+    @property
+    def per_rank(self) -> int:
+        """The number of whole matrices that a rank has at once."""
+        return max(1, PIECE // (self.rows * self.columns))
+
+
+def kinds_of(
+    parameters: Sequence[tuple[str, torch.Tensor]], matrices: Mapping[str, titan.FusedHeads | None]
+) -> dict[Kind, list[int]]:
+    """Return the indices of the parameters of each kind. ``matrices`` is the result of ``titan.block_matrices``."""
+    kinds: dict[Kind, list[int]] = {}
+    for index, (name, parameter) in enumerate(parameters):
+        if name in matrices and parameter.numel():
+            rows, columns = parameter.shape[-2:]
+            kind = Kind(rows=rows, columns=columns, heads=matrices[name], axes=axes_of(name, parameter))
+            kinds.setdefault(kind, []).append(index)
+    return kinds
+
+
+class Orthogonalizer:
+    """Changes the pseudo-gradient of one fragment.
+
+    Args:
+        parameters: those of the fragment, with their canonical names.
+        matrices: see ``kinds_of``.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[tuple[str, torch.Tensor]],
+        matrices: Mapping[str, titan.FusedHeads | None],
+        gain: float,
+    ) -> None:
+        self._kinds = kinds_of(parameters, matrices)
+        self._gain = gain
+        self._device = torch.device(upstream.accelerator() or "cpu")  # also if the parameters are offloaded
+        self._dtype = torch.float32 if self._device.type == "cpu" else torch.bfloat16
+        self._largest = torch.zeros(3)
+        """During ``apply``: its limit, and the largest magnitudes in this rank's matrices before and after."""
+
+    def apply(self, shards: Sequence[torch.Tensor], limit: float) -> float:
+        """Change each parameter's pseudo-gradient in place. All ranks of the replica must call this together.
+
+        Args:
+            limit: the largest magnitude in the replica's pseudo-gradient, by an earlier measurement.
+
+        Returns:
+            The ``limit`` for ``SumBuffer.sum``. If the values were damaged, it is one that no sum can meet.
+        """
+        self._largest = torch.zeros(3, dtype=torch.float32, device=self._device)
+        self._largest[0].fill_(limit)
+        for kind, indices in self._kinds.items():
+            parts = [part for index in indices for part in _single_matrices(shards[index])]
+            count = kind.ranks * kind.per_rank
+            for start in range(0, len(parts), count):
+                self._change(parts[start : start + count], kind)
+        if rank_count() > 1:
+            dist.all_reduce(self._largest, dist.ReduceOp.MAX)
+        limit, before, after = self._largest.tolist()
+        # A bit that has flipped since that measurement dominates its matrix, and the result too. If the new limit
+        # followed that result, the damage would pass the check of the sum and reach all replicas.
+        if not before <= ROUNDING * limit:
+            return -OVERFLOW
+        return max(limit, after)
+
+    def _change(self, parts: Sequence[torch.Tensor], kind: Kind) -> None:
+        stack = torch.stack(list(parts)).to(self._device, self._dtype)
+        changed = map_whole(lambda whole: self._change_whole(whole, kind.heads), stack, kind.axes)
+        for part, result in zip(parts, changed, strict=True):
+            part.copy_(result)
+
+    def _change_whole(self, matrices: torch.Tensor, heads: titan.FusedHeads | None) -> torch.Tensor:
+        self._note_largest(1, matrices)
+        if heads is None:
+            matrices = equalized(matrices, self._gain)
+        else:
+            matrices = matrices.contiguous()
+            for rows in heads.split(matrices):
+                projections = rows.reshape(len(matrices), -1, matrices.size(-1))
+                rows.copy_(equalized(projections, self._gain).reshape(rows.shape))
+        self._note_largest(2, matrices)
+        return matrices
+
+    def _note_largest(self, index: int, matrices: torch.Tensor) -> None:
+        self._largest[index].clamp_(min=largest_element([matrices]))
+
+
+def equalized(matrices: torch.Tensor, gain: float) -> torch.Tensor:
+    """Return ``gain`` times the nearest matrix with equal singular values, for each of (count, rows, columns)."""
+    direction = titan.orthogonal(matrices)
+    overlap = (direction * matrices).sum((1, 2), keepdim=True, dtype=torch.float32)
+    square = direction.square().sum((1, 2), keepdim=True, dtype=torch.float32)
+    scale = overlap / square.where(square > 0, 1.0)  # a replica without a weight has only zeros
+    return direction.mul_(gain * scale)
+
+
+def _single_matrices(shard: torch.Tensor) -> Sequence[torch.Tensor]:
+    return shard.view(math.prod(shard.shape[:-2]), *shard.shape[-2:]).unbind()

@@ -1,0 +1,136 @@
+"""Trades the shards of many matrices for a few whole matrices on each rank of a replica, and back.
+
+The ranks undo one axis of the mesh at a time, with an all-to-all in the process group that this axis has already:
+
+    4 matrices, sharded by FSDP (2) and tensor parallelism (2)     each rank has a quarter of all 4
+    after FSDP's axis                                              a half of 2
+    after the axis of tensor parallelism                           1 whole matrix
+
+An axis that divides a stack, as expert parallelism does, needs no trade. On an axis that replicates, the ranks only
+divide the matrices. All of them then get the same bits back.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.training.tensors import local
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Axis:
+    """An axis of a mesh along which ranks have parts of the same matrices."""
+
+    mesh: DeviceMesh
+    index: int
+    dim: int | None = None
+    """-2 if it divides the rows, -1 for the columns, and None if it replicates."""
+    length: int = 0
+    """The rows or columns that its ranks have together."""
+
+    @property
+    def size(self) -> int:
+        return self.mesh.size(self.index)
+
+    @property
+    def chunk(self) -> int:
+        """The rows or columns of its first rank. The last ranks may have fewer, or none."""
+        return math.ceil(self.length / self.size)
+
+    @property
+    def own_length(self) -> int:
+        before = self.chunk * self.mesh.get_local_rank(self.index)
+        return max(0, min(self.chunk, self.length - before))
+
+    def shares(self, count: int) -> list[int]:
+        """Return the number of matrices that each of its ranks takes."""
+        each, rest = divmod(count, self.size)
+        return [each + (rank < rest) for rank in range(self.size)]
+
+    def gather(self, stack: torch.Tensor) -> torch.Tensor:
+        """Return this rank's share of the matrices in (count, rows, columns), with the parts of all its ranks."""
+        shares = self.shares(len(stack))
+        rank = self.mesh.get_local_rank(self.index)
+        if self.dim is None:
+            return stack.split(shares)[rank]
+        parts = self._all_to_all(_padded(stack, self.dim, self.chunk), shares, [shares[rank]] * self.size)
+        by_rank = parts.view(self.size, shares[rank], *parts.shape[1:])
+        joined = by_rank.movedim(0, self.dim - 1).flatten(self.dim - 1, self.dim)
+        return joined.narrow(self.dim, 0, self.length)
+
+    def scatter(self, stack: torch.Tensor, count: int) -> torch.Tensor:
+        """Undo ``gather`` of ``count`` matrices."""
+        if self.dim is None:
+            by_rank = stack.expand(self.size, *stack.shape)
+        else:
+            padded = _padded(stack, self.dim, self.size * self.chunk)
+            by_rank = padded.unflatten(self.dim, (self.size, self.chunk)).movedim(self.dim - 1, 0)
+        parts = self._all_to_all(by_rank.flatten(0, 1), [len(stack)] * self.size, self.shares(count))
+        return parts if self.dim is None else parts.narrow(self.dim, 0, self.own_length)
+
+    def _all_to_all(self, stack: torch.Tensor, sent: list[int], received: list[int]) -> torch.Tensor:
+        result = stack.new_empty(sum(received), *stack.shape[1:])
+        dist.all_to_all_single(result, stack.contiguous(), received, sent, group=self.mesh.get_group(self.index))
+        return result
+
+
+def axes_of(name: str, parameter: torch.Tensor) -> tuple[Axis, ...]:
+    """Return the axes that ``map_whole`` undoes for a parameter, in that order. Raises ConfigError."""
+    if not isinstance(parameter, DTensor):
+        return ()
+    mesh = parameter.device_mesh
+    replicating = []
+    dividing = []
+    lengths = {-2: parameter.size(-2), -1: parameter.size(-1)}
+    # FSDP precedes tensor parallelism in the mesh, but divides its shards. Such a placement has a split factor.
+    as_applied = sorted(enumerate(parameter.placements), key=lambda each: hasattr(each[1], "split_factor"))
+    for index, placement in as_applied:
+        if mesh.size(index) == 1:
+            continue
+        if (dim := getattr(placement, "dim", None)) is None:
+            replicating.append(Axis(mesh=mesh, index=index))
+        elif (dim := dim - parameter.ndim) in lengths:
+            axis = Axis(mesh=mesh, index=index, dim=dim, length=lengths[dim])
+            lengths[dim] = axis.own_length
+            dividing.append(axis)
+    if local(parameter).shape[-2:] != (lengths[-2], lengths[-1]):
+        rule = f"be false, because {name} has an unknown sharding, {parameter.placements}"
+        raise ConfigError.must("fault_tolerance.outer_optimizer.orthogonalize", rule, True)
+    return (*replicating, *reversed(dividing))
+
+
+def map_whole(
+    change: Callable[[torch.Tensor], torch.Tensor], shards: torch.Tensor, axes: Sequence[Axis]
+) -> torch.Tensor:
+    """Return the shards of ``change(whole matrices)``. All ranks of the axes must call this together.
+
+    Args:
+        change: maps (count, rows, columns) to that shape. Only one rank calls it for each matrix.
+        shards: this rank's part of each matrix, (count, rows, columns).
+    """
+    counts = []
+    for axis in axes:
+        if not len(shards):  # with more ranks than matrices, nothing is left for the ranks of the remaining axes
+            break
+        counts.append(len(shards))
+        shards = axis.gather(shards)
+    if len(shards):
+        shards = change(shards)
+    for axis, count in reversed(list(zip(axes, counts, strict=False))):
+        shards = axis.scatter(shards, count)
+    return shards
+
+
+def _padded(stack: torch.Tensor, dim: int, length: int) -> torch.Tensor:
+    if not (missing := length - stack.size(dim)):
+        return stack
+    return F.pad(stack, (0, missing) if dim == -1 else (0, 0, 0, missing))
