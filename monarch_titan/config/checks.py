@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import inspect
+import math
 import os
 import shutil
 import tempfile
@@ -34,7 +35,7 @@ from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 from monarch_titan.training import callbacks
-from monarch_titan.training.sync.outer_optimizer import custom_outer_optimizer
+from monarch_titan.training.sync.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
 
 if TYPE_CHECKING:
     from monarch_titan.options.schedulers import Kubernetes
@@ -303,11 +304,19 @@ def _check_outer_optimizer(section: FaultTolerance) -> None:
 
 def _check_orthogonalize(config: MonarchTrainer.Config) -> None:
     option = "fault_tolerance.outer_optimizer.orthogonalize"
-    method = config.fault_tolerance.semi_sync_method
+    section = config.fault_tolerance
+    method = section.semi_sync_method
     require(method == "diloco", option, f'be false with fault_tolerance.semi_sync_method "{method}"', True)
+    gain = section.outer_optimizer.orthogonal_gain
+    require(math.isfinite(gain), "fault_tolerance.outer_optimizer.orthogonal_gain", "be finite", gain)
+    if not is_custom(section):
+        alpha = section.fragment_update_alpha
+        limit = stable_alpha(section)
+        rule = f"be below {limit:.2f} with {option} and this outer rate, or the updates grow without bound"
+        require(alpha < limit, "fault_tolerance.fragment_update_alpha", rule, alpha)
     with contextlib.suppress(InspectionFailed), inspecting():  # a project's model may work only in a trainer
         matrices = titan.block_matrices([installed.meta_model(config).whole])
-        rule = "be false for a model that trains no matrix in a block layers.N, other than LoRA's"
+        rule = "be false for a model that trains no matrix in a block named layers.N (LoRA's adapters do not count)"
         require(bool(matrices), option, rule, True)
 
 

@@ -46,7 +46,9 @@ def derive_defaults(config: MonarchTrainer.Config, sources: Mapping[str, str]) -
     """
     _adjust_sections(config, sources)
     is_default = EXCHANGE_TIMEOUT not in sources and lookup(config, EXCHANGE_TIMEOUT) == _default(EXCHANGE_TIMEOUT)
-    if is_default and installed.titan_options(config).may_use_gpus:
+    # A CPU may orthogonalize for minutes, and a faster peer waits for it within the exchange.
+    takes_long = installed.titan_options(config).may_use_gpus or config.fault_tolerance.outer_optimizer.orthogonalize
+    if is_default and takes_long:
         config.fault_tolerance.process_group_timeout_ms = 1000 * timeouts.LARGE_EXCHANGE_SECONDS
     extend_collective_timeouts(config, lambda option: option in sources)
     if sources.get(RANKS) in (None, REPEATED) and config.monarch.procs_per_host == 1:

@@ -172,6 +172,8 @@ def loss_notes(config: MonarchTrainer.Config) -> list[str]:
         remedies['semi_sync_method = "local_sgd"'] = 'use "diloco"'
     if section.uses_momentum and outer.momentum >= 0.9 and not outer.ramp_momentum:
         remedies[f"outer_optimizer.momentum = {outer.momentum} without a ramp"] = "set ramp_momentum = true"
+    elif section.uses_momentum and outer.momentum >= 0.9 and outer.orthogonalize:
+        remedies[f"outer_optimizer.momentum = {outer.momentum} with orthogonalize"] = "use 0.8"
     if section.uses_momentum and outer.momentum >= 0.7 and outer.lr >= 1 and section.sync_steps <= 20:
         remedies[f"outer_optimizer.lr = {outer.lr}"] = "use 0.7"
     if section.sync_steps >= 100 and windows < 100:

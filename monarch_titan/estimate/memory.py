@@ -200,7 +200,8 @@ def _memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, *, overl
         return replace(lasting, state=kept, training=training, host=host)
     exchanged = {EXCHANGE: exchange}
     if config.fault_tolerance.applied_delay:  # the exchange overlaps with training
-        return replace(lasting, state=sharded | kept, training=training | exchanged)
+        at_its_start = exchanged | lasting.exchange if whole_matrices else {}
+        return replace(lasting, state=sharded | kept, training=training | exchanged, exchange=at_its_start)
     return replace(lasting, state=sharded | kept, training=training, exchange=exchanged | lasting.exchange)
 
 

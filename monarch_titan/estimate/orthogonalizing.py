@@ -6,6 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import torch
+
 from monarch_titan import titan
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY, MATMUL_EFFICIENCY, NETWORK_EFFICIENCY, Gpu
 from monarch_titan.titan import installed
@@ -15,7 +17,8 @@ from monarch_titan.training.sync.orthogonalize import kinds_of
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
-BF16 = 2
+BF16 = torch.bfloat16.itemsize
+FP32 = torch.float32.itemsize
 
 TRAFFIC_BYTES = 70
 """Bytes per element that are read and written in the GPU's memory, besides those of the matrix products."""
@@ -56,13 +59,17 @@ def count(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> Orthogo
     sent = 0
     at_once = 0
     for kind, indices in kinds_of(parameters, titan.block_matrices(rank_model.modules)).items():
-        matrices = sum(math.prod(local(parameters[index][1]).shape[:-2]) for index in indices)
+        shards = [local(parameters[index][1]) for index in indices]
+        matrices = sum(math.prod(shard.shape[:-2]) for shard in shards)
         fragments = max(1, min(section.num_fragments, len(indices)))
-        in_a_fragment = math.ceil(matrices / fragments / kind.ranks)
+        replicating, sharding = kind.axes
+        ranks = math.prod(axis.size for axis in (*replicating, *sharding))
+        in_a_fragment = math.ceil(matrices / fragments / ranks)
         own = fragments * in_a_fragment
         size = kind.rows * kind.columns
         flops += own * titan.orthogonal_flops((kind.rows, kind.columns))
         elements += own * size
-        sent += 2 * len(kind.axes) * BF16 * own * size
+        sent += 2 * len(sharding) * BF16 * own * size
+        sent += len(replicating) * FP32 * sum(shard.numel() for shard in shards)
         at_once = max(at_once, min(in_a_fragment, kind.per_rank) * size)
     return Orthogonalizing(flops=flops, elements=elements, sent=sent, memory=MEMORY_BYTES * at_once)

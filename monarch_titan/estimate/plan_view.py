@@ -255,7 +255,10 @@ def _progress(job: Plan) -> float:
 
 def _method_advice(methods: Sequence[Plan]) -> str:
     best = max(methods, key=lambda each: (each.estimate.shortage() is None, _progress(each)))
-    return f'recommended: fault_tolerance.semi_sync_method = "{"diloco" if best.uses_diloco else "none"}"'
+    advice = f'recommended: fault_tolerance.semi_sync_method = "{"diloco" if best.uses_diloco else "none"}"'
+    if not best.uses_diloco and any(each.orthogonalizing for each in methods):
+        return f"{advice} without orthogonalize, unless that closes the gap in loss on your model"
+    return advice
 
 
 def _count(parameters: float) -> str:

@@ -156,7 +156,7 @@ class OuterOptimizer(Watched):
 
     orthogonalize: bool = False
     """Give each matrix of the blocks equal singular values in a replica's pseudo-gradient, before the sum. This lowers
-    the loss of small models, most with many replicas."""
+    the loss of small models, the more so with many replicas."""
 
     orthogonal_gain: float = 2.5
     """Factor of these matrices with ``orthogonalize``. Their outer learning rate is ``lr`` times this."""
@@ -260,8 +260,8 @@ class FaultTolerance(Watched):
     region sums locally first, over gloo, which divides the traffic between regions by this number."""
 
     process_group_timeout_ms: int = 30_000
-    """Timeout of collectives and state transfers between replicas. On GPUs, the default is 600,000. A commit vote may
-    take three times as long."""
+    """Timeout of collectives and state transfers between replicas. On GPUs or with ``orthogonalize``, the default is
+    600,000. A commit vote may take three times as long."""
 
     @property
     def applied_delay(self) -> int:

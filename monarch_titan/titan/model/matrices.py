@@ -49,7 +49,7 @@ def block_matrices(model_parts: Iterable[torch.nn.Module]) -> dict[str, FusedHea
         fused = {
             canonical_fqn(f"{name}.wqkv.weight"): _heads_of(module)
             for name, module in model.named_modules()
-            if hasattr(module, "heads_per_kv")
+            if hasattr(module, "wqkv") and hasattr(module, "heads_per_kv")
         }
         names = (canonical_fqn(name) for name, each in model.named_parameters() if is_matrix(name, each))
         found |= {name: fused.get(name) for name in names}

@@ -13,6 +13,7 @@ GPUs compute and send bfloat16, as TorchTitan's Muon does. CPUs use float32, whi
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ import torch.distributed as dist
 
 from monarch_titan import titan, upstream
 from monarch_titan.training.outliers.rule import OVERFLOW
-from monarch_titan.training.sync.whole_matrices import Axis, axes_of, map_whole
+from monarch_titan.training.sync.whole_matrices import Axes, axes_of, divide_work, map_whole
 from monarch_titan.training.tensors import PIECE, largest_element, rank_count
 
 ROUNDING = 1.01
@@ -36,12 +37,7 @@ class Kind:
     rows: int
     columns: int
     heads: titan.FusedHeads | None
-    axes: tuple[Axis, ...]
-
-    @property
-    def ranks(self) -> int:
-        """The number of ranks that divide such matrices among them."""
-        return math.prod(axis.size for axis in self.axes)
+    axes: Axes
 
     @property
     def per_rank(self) -> int:
@@ -96,9 +92,7 @@ class Orthogonalizer:
         self._largest[0].fill_(limit)
         for kind, indices in self._kinds.items():
             parts = [part for index in indices for part in _single_matrices(shards[index])]
-            count = kind.ranks * kind.per_rank
-            for start in range(0, len(parts), count):
-                self._change(parts[start : start + count], kind)
+            divide_work(functools.partial(self._change, kind), parts, kind.axes.replicating)
         if rank_count() > 1:
             dist.all_reduce(self._largest, dist.ReduceOp.MAX)
         limit, before, after = self._largest.tolist()
@@ -108,13 +102,17 @@ class Orthogonalizer:
             return -OVERFLOW
         return max(limit, after)
 
-    def _change(self, parts: Sequence[torch.Tensor], kind: Kind) -> None:
-        stack = torch.stack(list(parts)).to(self._device, self._dtype)
-        changed = map_whole(lambda whole: self._change_whole(whole, kind.heads), stack, kind.axes)
-        for part, result in zip(parts, changed, strict=True):
-            part.copy_(result)
+    def _change(self, kind: Kind, parts: Sequence[torch.Tensor]) -> None:
+        change_whole = functools.partial(self._change_whole, kind.heads)
+        count = kind.per_rank * math.prod(axis.size for axis in kind.axes.sharding)
+        for start in range(0, len(parts), count):
+            together = list(parts[start : start + count])
+            stack = torch.stack(together).to(self._device, self._dtype)
+            stack = map_whole(change_whole, stack, kind.axes.sharding)
+            for part, result in zip(together, stack, strict=True):
+                part.copy_(result)
 
-    def _change_whole(self, matrices: torch.Tensor, heads: titan.FusedHeads | None) -> torch.Tensor:
+    def _change_whole(self, heads: titan.FusedHeads | None, matrices: torch.Tensor) -> torch.Tensor:
         self._note_largest(1, matrices)
         if heads is None:
             matrices = equalized(matrices, self._gain)

@@ -7,6 +7,8 @@ in loss. An ``lr`` of 0.5, or a ramp to a momentum of 0.7, changes that cost by 
 from __future__ import annotations
 
 import functools
+import math
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -61,3 +63,17 @@ def ramped_momentum(config: FaultTolerance, step: int, total_steps: int) -> floa
     windows = max(0, min(step, total_steps - step)) / config.sync_steps
     windows = min(windows, RAMP_WINDOWS * (config.sync_steps / SHORT_WINDOW_STEPS) ** 2)
     return min(config.outer_optimizer.momentum, windows / (windows + RAMP_WINDOWS))
+
+
+def stable_alpha(config: FaultTolerance) -> float:
+    """Return the ``fragment_update_alpha`` from which orthogonalized updates of SGD grow without bound.
+
+    An outer step of r times the pseudo-gradient d overshoots the replicas by (r - 1) d. The share alpha of that is in
+    the next pseudo-gradient, with the opposite sign. For such an alternating d, a momentum m changes r by a factor.
+    """
+    outer = config.outer_optimizer
+    momentum = ramped_momentum(config, sys.maxsize // 2, sys.maxsize)
+    momentum = outer.momentum if momentum is None else momentum
+    factor = (1 + 2 * momentum if outer.nesterov else 1) / (1 + momentum)
+    overshoot = outer.lr * outer.orthogonal_gain * factor - 1
+    return 1 / overshoot if overshoot > 0 else math.inf

@@ -6,8 +6,8 @@ The ranks undo one axis of the mesh at a time, with an all-to-all in the process
     after FSDP's axis                                              a half of 2
     after the axis of tensor parallelism                           1 whole matrix
 
-An axis that divides a stack, as expert parallelism does, needs no trade. On an axis that replicates, the ranks only
-divide the matrices. All of them then get the same bits back.
+An axis that divides a stack, as expert parallelism does, needs no trade. Ranks that have the same shards, as with
+HSDP, divide the matrices among them first. They broadcast their results, so that all of them have the same bits.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -28,18 +29,32 @@ from monarch_titan.training.tensors import local
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Axis:
-    """An axis of a mesh along which ranks have parts of the same matrices."""
+    """An axis of a mesh."""
 
     mesh: DeviceMesh
     index: int
-    dim: int | None = None
-    """-2 if it divides the rows, -1 for the columns, and None if it replicates."""
-    length: int = 0
-    """The rows or columns that its ranks have together."""
 
     @property
     def size(self) -> int:
         return self.mesh.size(self.index)
+
+    @property
+    def rank(self) -> int:
+        return self.mesh.get_local_rank(self.index)
+
+    @property
+    def group(self) -> dist.ProcessGroup:
+        return self.mesh.get_group(self.index)
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ShardAxis(Axis):
+    """An axis whose ranks have different parts of the same matrices."""
+
+    dim: int
+    """-2 if it divides the rows, and -1 for the columns."""
+    length: int
+    """The rows or columns that its ranks have together."""
 
     @property
     def chunk(self) -> int:
@@ -48,8 +63,7 @@ class Axis:
 
     @property
     def own_length(self) -> int:
-        before = self.chunk * self.mesh.get_local_rank(self.index)
-        return max(0, min(self.chunk, self.length - before))
+        return max(0, min(self.chunk, self.length - self.chunk * self.rank))
 
     def shares(self, count: int) -> list[int]:
         """Return the number of matrices that each of its ranks takes."""
@@ -59,37 +73,40 @@ class Axis:
     def gather(self, stack: torch.Tensor) -> torch.Tensor:
         """Return this rank's share of the matrices in (count, rows, columns), with the parts of all its ranks."""
         shares = self.shares(len(stack))
-        rank = self.mesh.get_local_rank(self.index)
-        if self.dim is None:
-            return stack.split(shares)[rank]
-        parts = self._all_to_all(_padded(stack, self.dim, self.chunk), shares, [shares[rank]] * self.size)
-        by_rank = parts.view(self.size, shares[rank], *parts.shape[1:])
+        own = shares[self.rank]
+        parts = self._all_to_all(_padded(stack, self.dim, self.chunk), shares, [own] * self.size)
+        by_rank = parts.view(self.size, own, *parts.shape[1:])
         joined = by_rank.movedim(0, self.dim - 1).flatten(self.dim - 1, self.dim)
         return joined.narrow(self.dim, 0, self.length)
 
     def scatter(self, stack: torch.Tensor, count: int) -> torch.Tensor:
         """Undo ``gather`` of ``count`` matrices."""
-        if self.dim is None:
-            by_rank = stack.expand(self.size, *stack.shape)
-        else:
-            padded = _padded(stack, self.dim, self.size * self.chunk)
-            by_rank = padded.unflatten(self.dim, (self.size, self.chunk)).movedim(self.dim - 1, 0)
+        padded = _padded(stack, self.dim, self.size * self.chunk)
+        by_rank = padded.unflatten(self.dim, (self.size, self.chunk)).movedim(self.dim - 1, 0)
         parts = self._all_to_all(by_rank.flatten(0, 1), [len(stack)] * self.size, self.shares(count))
-        return parts if self.dim is None else parts.narrow(self.dim, 0, self.own_length)
+        return parts.narrow(self.dim, 0, self.own_length)
 
     def _all_to_all(self, stack: torch.Tensor, sent: list[int], received: list[int]) -> torch.Tensor:
         result = stack.new_empty(sum(received), *stack.shape[1:])
-        dist.all_to_all_single(result, stack.contiguous(), received, sent, group=self.mesh.get_group(self.index))
+        dist.all_to_all_single(result, stack.contiguous(), received, sent, group=self.group)
         return result
 
 
-def axes_of(name: str, parameter: torch.Tensor) -> tuple[Axis, ...]:
-    """Return the axes that ``map_whole`` undoes for a parameter, in that order. Raises ConfigError."""
+class Axes(NamedTuple):
+    """The axes along which other ranks have a part of a parameter's matrices."""
+
+    replicating: tuple[Axis, ...] = ()
+    sharding: tuple[ShardAxis, ...] = ()
+    """In the order in which they are undone."""
+
+
+def axes_of(name: str, parameter: torch.Tensor) -> Axes:
+    """Return the axes of a parameter. Raises ConfigError."""
     if not isinstance(parameter, DTensor):
-        return ()
+        return Axes()
     mesh = parameter.device_mesh
     replicating = []
-    dividing = []
+    sharding = []
     lengths = {-2: parameter.size(-2), -1: parameter.size(-1)}
     # FSDP precedes tensor parallelism in the mesh, but divides its shards. Such a placement has a split factor.
     as_applied = sorted(enumerate(parameter.placements), key=lambda each: hasattr(each[1], "split_factor"))
@@ -99,17 +116,31 @@ def axes_of(name: str, parameter: torch.Tensor) -> tuple[Axis, ...]:
         if (dim := getattr(placement, "dim", None)) is None:
             replicating.append(Axis(mesh=mesh, index=index))
         elif (dim := dim - parameter.ndim) in lengths:
-            axis = Axis(mesh=mesh, index=index, dim=dim, length=lengths[dim])
+            axis = ShardAxis(mesh=mesh, index=index, dim=dim, length=lengths[dim])
             lengths[dim] = axis.own_length
-            dividing.append(axis)
+            sharding.append(axis)
     if local(parameter).shape[-2:] != (lengths[-2], lengths[-1]):
         rule = f"be false, because {name} has an unknown sharding, {parameter.placements}"
         raise ConfigError.must("fault_tolerance.outer_optimizer.orthogonalize", rule, True)
-    return (*replicating, *reversed(dividing))
+    return Axes(tuple(replicating), tuple(reversed(sharding)))
+
+
+def divide_work(
+    change: Callable[[Sequence[torch.Tensor]], None], shards: Sequence[torch.Tensor], replicating: Sequence[Axis]
+) -> None:
+    """Change contiguous shards in place. Each rank that has them calls ``change`` for its share, and gets the rest."""
+    if not replicating:
+        change(shards)
+        return
+    axis, *others = replicating
+    divide_work(change, shards[axis.rank :: axis.size], others)
+    for index, shard in enumerate(shards):
+        if shard.numel():
+            dist.broadcast(shard, group=axis.group, group_src=index % axis.size)
 
 
 def map_whole(
-    change: Callable[[torch.Tensor], torch.Tensor], shards: torch.Tensor, axes: Sequence[Axis]
+    change: Callable[[torch.Tensor], torch.Tensor], shards: torch.Tensor, axes: Sequence[ShardAxis]
 ) -> torch.Tensor:
     """Return the shards of ``change(whole matrices)``. All ranks of the axes must call this together.
 

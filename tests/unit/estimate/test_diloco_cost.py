@@ -64,3 +64,4 @@ def test_plan_counts_orthogonalizing_even_with_a_delay_and_still_compares_the_me
     # 85 TFLOP on each rank, at 75% of at most 989 TFLOP/s
     assert 0.115 < waits[1] - waits[0] < 0.25
     assert f"orthogonalize each update in {waits[1] - waits[0]:.2f} s" in told and "\nsynchronous " in told
+    assert '"none" without orthogonalize' in told

@@ -13,12 +13,14 @@ from torch import nn
 
 from monarch_titan import load
 from monarch_titan.config.checks import check
+from monarch_titan.config.notes import loss_notes
 from monarch_titan.config.origins import options_set
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.sections import OuterOptimizer
+from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.sync import orthogonalize
+from monarch_titan.training.sync.outer_optimizer import stable_alpha
 from tests.support.float8_exchange import FLOAT8, Peers, same
 from tests.support.outer_steps import Replica
 from tests.support.whole_updates import ON, equalized
@@ -156,6 +158,28 @@ def test_damage_in_the_buffer_never_reaches_the_model(moment, value, float8):
     assert_is_mean(pair[0], updates, (1, 1), atol=0.2 if float8 else 1e-4)
 
 
+@pytest.mark.parametrize(("factor", "grows"), [(0.9, False), (1.1, True)])
+@pytest.mark.parametrize(
+    "outer", [{"momentum": 0.8}, {"lr": 1.0, "momentum": 0.0, "nesterov": False}, {"lr": 1.0, "momentum": 0.5}]
+)
+def test_updates_grow_from_the_alpha_that_is_refused(outer, factor, grows):
+    outer = OuterOptimizer(orthogonalize=True, ramp_momentum=False, **outer)
+    alpha = factor * stable_alpha(FaultTolerance(outer_optimizer=outer))
+    replica = Replica(Peers(1).managers[0], model(), outer_optimizer=outer, fragment_update_alpha=alpha)
+    for parameter in replica.model.parameters():
+        parameter.detach().normal_(generator=torch.Generator().manual_seed(0))
+    for _ in range(60):  # nothing is trained any more
+        replica.end_step()
+    assert (replica.outcomes[-1].update_norm > replica.outcomes[20].update_norm) == grows
+
+
+def test_slow_cpu_gets_time_and_a_high_momentum_a_note():
+    config = load("llama3_debug", ON, f"{OUTER}.momentum=0.9", f"{OUTER}.ramp_momentum=true")
+    assert config.fault_tolerance.process_group_timeout_ms == 600_000
+    assert ["momentum = 0.9 with orthogonalize raises" in note for note in loss_notes(config)] == [True]
+    assert loss_notes(load("llama3_debug", ON)) == []
+
+
 @pytest.mark.parametrize(
     ("options", "momentum", "ramp"),
     [
@@ -192,6 +216,8 @@ def test_program_turns_it_on_and_off():
         ("fault_tolerance.semi_sync_method=none", 'orthogonalize must be false with .*"none"'),
         ("fault_tolerance.semi_sync_method=local_sgd", 'orthogonalize must be false with .*"local_sgd"'),
         ("torchtitan.lora.rank=4", "orthogonalize must be false for a model that trains no matrix"),
+        ("fault_tolerance.fragment_update_alpha=0.7", "fragment_update_alpha must be below 0.65 with"),
+        (f"{OUTER}.orthogonal_gain=inf", "orthogonal_gain must be finite"),
         (f"{OUTER}.orthogonal_gain=0", "orthogonal_gain must be .* got 0"),
     ],
 )

@@ -16,7 +16,7 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.training.sync import whole_matrices
-from monarch_titan.training.sync.whole_matrices import axes_of, map_whole
+from monarch_titan.training.sync.whole_matrices import axes_of, divide_work, map_whole
 from tests.simulators.wires import together
 
 pytestmark = pytest.mark.both_versions
@@ -57,7 +57,13 @@ def threads_as_ranks(monkeypatch):
             part.copy_(offered[group.name][rank][group.rank])
         barrier.wait()
 
+    def broadcast(tensor, group, group_src):
+        copies = tensor.new_empty(group.size, *tensor.shape)
+        all_to_all_single(copies, tensor.expand_as(copies).contiguous(), [1] * group.size, [1] * group.size, group)
+        tensor.copy_(copies[group_src])
+
     monkeypatch.setattr(dist, "all_to_all_single", all_to_all_single)
+    monkeypatch.setattr(dist, "broadcast", broadcast)
     monkeypatch.setattr(whole_matrices, "DTensor", Sharded)
     monkeypatch.setattr(whole_matrices, "local", lambda parameter: parameter.shard)
 
@@ -111,7 +117,15 @@ def test_each_matrix_is_whole_on_one_rank_and_returns_to_its_shards(shape, place
     def on_rank(rank):
         mesh = Mesh(shape, rank)
         parameter = parameter_of(whole, mesh, placements)
-        result = map_whole(change, parameter.shard, axes_of("weight", parameter))
+        replicating, sharding = axes_of("weight", parameter)
+        result = parameter.shard.clone()
+
+        def change_share(shards):
+            if shards:
+                for shard, new in zip(shards, map_whole(change, torch.stack(shards), sharding), strict=True):
+                    shard.copy_(new)
+
+        divide_work(change_share, result.unbind(), replicating)
         assert torch.equal(result, shard_of(running_sums(whole), mesh, placements))
 
     together([functools.partial(on_rank, rank) for rank in range(math.prod(shape))])
