@@ -26,19 +26,26 @@ from tests.support import ROOT
 PICTURE = ROOT / ".assets" / "loss.svg"
 BYTES_PER_SECOND = 1e9 / 8
 DRAWN = ("sync_steps=5", "sync_steps=20", "sync_steps=100")
+ORTHOGONALIZED = {
+    "replicas=4": (0.008, 0.032),
+    "replicas=8": (0.004, 0.008, 0.016),
+    "task=qwen3,replicas=4": (0.002, 0.004, 0.008),
+    "task=qwen3,replicas=8": (0.002, 0.004, 0.008),
+    "float8=true,fragments=2,delay=2,kill_every=10": (0.008,),
+    "muon=true": (0.008,),
+}
 VARIANTS = (
     "replicas=1",
     *DRAWN,
     "ramp=false",
-    "inner_lr=0.008",
     "lr=1.0,momentum=0.0",
-    *("replicas=2", "replicas=8"),
+    "replicas=2",
     *(f"replicas={count},{setting}" for count in (2, 4, 8) for setting in ("lr=0.5", "lr=1.0", "momentum=0.7")),
     "float8=true",
     *("fragments=2,delay=2", "fragments=2,delay=2,alpha=0.5"),
     "kill_every=10",
     "float8=true,fragments=2,delay=2,kill_every=10",
-    *("task=qwen3,replicas=1", "task=qwen3", "task=qwen3,ramp=false"),
+    *("task=qwen3,replicas=1", "task=qwen3,ramp=false"),
     # One replica at half speed: its windows are cut, or all wait and take about half the steps in the same time.
     *("slow=0.45", "steps=1050"),
     *(f"task=qwen3,replicas=1,inner_lr={rate}" for rate in (0.004, 0.016)),
@@ -47,6 +54,15 @@ VARIANTS = (
     *(f"replicas=1,muon=true,muon_momentum=0.95,inner_lr={rate}" for rate in (0.004, 0.008, 0.016, 0.032)),
     *(f"muon=true,inner_lr=0.008,kill_every=10,muon_momentum={momentum}" for momentum in (0.9, 0.95)),
     *(f"steps=1000,replicas=1,muon=true,inner_lr=0.008,split_qkv={split}" for split in ("false", "true")),
+    # With and without orthogonalized updates, at three inner rates each.
+    *(f"replicas=1,inner_lr={rate}" for rate in (0.008, 0.032)),
+    *(
+        f"{setting},inner_lr={rate},orthogonalize={is_on}"
+        for setting, rates in ORTHOGONALIZED.items()
+        for rate in rates
+        for is_on in ("false", "true")
+    ),
+    "orthogonalize=true",  # without it, this rate is that of sync_steps=20
 )
 
 
