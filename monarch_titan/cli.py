@@ -261,10 +261,10 @@ def demo(options: argparse.Namespace) -> int:
 
 def chaos(options: argparse.Namespace) -> int:
     """Train with random faults and check the recovery."""
-    from monarch_titan.checkpoints.saved.previous import previous_of
     from monarch_titan.config.origins import record_all_set
     from monarch_titan.control.events import Step
     from monarch_titan.monitor.chaos_verdict import Soak, print_verdict
+    from monarch_titan.resume.previous import previous_of
 
     soak = Soak()
     over = threading.Event()

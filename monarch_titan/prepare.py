@@ -18,21 +18,8 @@ from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG, CheckpointCorrupt
 from monarch_titan.checkpoints.folder.replacement import finish_replacements
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.resume.checks import (
-    adapt,
-    changed_options,
-    keep_shards,
-    require_no_experiment,
-    require_resumable,
-)
-from monarch_titan.checkpoints.resume.run_checkpoints import resumed_event
-from monarch_titan.checkpoints.resume.way_in import remove_borrowed
-from monarch_titan.checkpoints.saved.earlier_starts import keep_checkpoints
-from monarch_titan.checkpoints.saved.previous import choose, saved_run
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.config.checks import check, check_dump_folder, check_here
 from monarch_titan.config.copies import return_own_state
-from monarch_titan.config.data import RunData, list_data
 from monarch_titan.config.notes import notes
 from monarch_titan.config.resolve import resolve, with_checkpoints
 from monarch_titan.config.vocabulary import require_same_vocabulary, use_trained_tokenizer
@@ -54,6 +41,19 @@ from monarch_titan.monitor.observers import build_observers
 from monarch_titan.monitor.terminal import messages
 from monarch_titan.monitor.training_time import training_time
 from monarch_titan.options.sections import Monarch
+from monarch_titan.resume.checks import (
+    adapt,
+    changed_options,
+    keep_shards,
+    require_no_experiment,
+    require_resumable,
+)
+from monarch_titan.resume.data import RunData, list_data
+from monarch_titan.resume.earlier_starts import keep_checkpoints
+from monarch_titan.resume.previous import choose, saved_run
+from monarch_titan.resume.run import SavedRun
+from monarch_titan.resume.run_checkpoints import resumed_event
+from monarch_titan.resume.way_in import remove_borrowed
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import LOCK_SECONDS, REPEAT_SECONDS
 from monarch_titan.titan import installed

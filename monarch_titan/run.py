@@ -14,7 +14,6 @@ from typing import Any
 from monarch_titan import upstream
 from monarch_titan.checkpoints.bucket.last_upload import train_and_upload
 from monarch_titan.checkpoints.bucket.transfers import Transfers
-from monarch_titan.checkpoints.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.control.contracts import Cluster, HostShortage
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import Event, RunFinished
@@ -29,6 +28,7 @@ from monarch_titan.errors import ConfigError, RunFailed, one_line
 from monarch_titan.launch.contracts import MeshLauncher
 from monarch_titan.prepare import RunPlan, prepare
 from monarch_titan.released import moved_names
+from monarch_titan.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.runtime.files import output_to, raise_open_file_limit
 from monarch_titan.runtime.rotation import rotate_shared
 from monarch_titan.runtime.tasks import alongside, run_in_thread, suspend_running_loop

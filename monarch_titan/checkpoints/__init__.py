@@ -1,9 +1,4 @@
-"""All code for checkpoints, except what a rank does to write and load one, which is in ``training.checkpoints``.
+"""The files of checkpoints: on disk in ``folder``, and uploaded in ``bucket``.
 
-Each folder is a layer of its own, because ranks need the files and a resume needs the whole configuration:
-
-    resume    checks a configuration against its checkpoint
-    saved     chooses the checkpoint
-    bucket    uploads and downloads
-    folder    the files on disk
+A rank writes and loads them in ``training.checkpoints``, and ``resume`` chooses the one to start from.
 """

@@ -231,7 +231,7 @@ def choices(**_: Any) -> list[str]:
 
 def saved_steps(parsed_args: argparse.Namespace, **_: Any) -> list[str]:
     """List the steps of a run's checkpoints."""
-    from monarch_titan.checkpoints.saved.look import find_run
+    from monarch_titan.resume.look import find_run
 
     return [str(step) for step in find_run(Path(parsed_args.run_dir)).steps()]
 

@@ -24,7 +24,7 @@ def branch(options: argparse.Namespace) -> int:
 
     That run stays as it is, and may be training.
     """
-    from monarch_titan.checkpoints.saved import branch as branches
+    from monarch_titan.resume import branch as branches
 
     if re.match(r"\w+:/", str(options.new_folder)):
         raise ConfigError("NEW_FOLDER must be a folder, got a URL: give that to train, as checkpoint.folder.")

@@ -77,7 +77,7 @@ def export(options: argparse.Namespace) -> int:
 
 def _export_run(run: Path, options: argparse.Namespace, holds: contextlib.ExitStack) -> None:
     """Export the newest whole checkpoint in a run's folder, or that of ``--step``."""
-    from monarch_titan.checkpoints.saved.look import find_run, own_step
+    from monarch_titan.resume.look import find_run, own_step
 
     found = find_run(run)
     point = own_step(found, options.step)
@@ -122,8 +122,8 @@ def _export_for_torchtitan(run: Path, options: argparse.Namespace, holds: contex
     for flag, value in (("--dtype", options.dtype), ("--weights-only", options.weights_only)):
         if value:
             raise ConfigError(f"{flag} must be omitted with --for-torchtitan, which keeps the whole state as it is.")
-    from monarch_titan.checkpoints.saved.look import find_run, own_step
-    from monarch_titan.checkpoints.saved.run import SavedRun
+    from monarch_titan.resume.look import find_run, own_step
+    from monarch_titan.resume.run import SavedRun
 
     found = find_run(run)
     own_step(found, options.step)  # refuses before the long reads
@@ -132,7 +132,7 @@ def _export_for_torchtitan(run: Path, options: argparse.Namespace, holds: contex
     if shared_files.names_in(target):
         raise ConfigError(f"--output must be given for another export, because there is one in {target}.")
     with upstream.quiet_libraries(), importing_libraries():
-        from monarch_titan.checkpoints.resume.way_out import hand_over
+        from monarch_titan.resume.way_out import hand_over
 
     point = own_step(found, step_of(checkpoint))
     holds.enter_context(holding(point.step_dirs.values()))

@@ -5,9 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from monarch_titan.checkpoints.resume.way_in import plain_notes
 from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes
-from monarch_titan.config.data import list_data
 from monarch_titan.config.resolve import resolving
 from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import to_toml
@@ -15,6 +13,8 @@ from monarch_titan.launch.schedulers import manifests, own_job
 from monarch_titan.monitor.prometheus import parse_address
 from monarch_titan.options.given import require
 from monarch_titan.prepare import host_requirements
+from monarch_titan.resume.data import list_data
+from monarch_titan.resume.way_in import plain_notes
 from monarch_titan.titan import installed
 from monarch_titan.training.trainer import MonarchTrainer
 

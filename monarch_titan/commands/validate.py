@@ -204,12 +204,12 @@ def _check_and_measure(
     notes: list[str],
 ) -> tuple[Estimate | None, ConfigError | None]:
     """Check the configuration, add lines to ``data`` and ``notes``, and return its estimate and its error."""
-    from monarch_titan.checkpoints.resume.way_in import plain_notes
     from monarch_titan.config.checks import check
-    from monarch_titan.config.data import list_data
     from monarch_titan.config.vocabulary import require_same_vocabulary, template_notes
     from monarch_titan.estimate.job import measure
     from monarch_titan.estimate.throughput import local_gpu
+    from monarch_titan.resume.data import list_data
+    from monarch_titan.resume.way_in import plain_notes
     from monarch_titan.titan.hf.export import is_exportable
     from monarch_titan.titan.user_code.packing import require_packable
 

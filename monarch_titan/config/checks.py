@@ -20,7 +20,6 @@ import torch
 
 from monarch_titan import titan, upstream
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.config.data import list_data, local_sources
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.errors import ConfigError, one_line
@@ -31,6 +30,7 @@ from monarch_titan.launch.schedulers.kubernetes import pod_template
 from monarch_titan.launch.schedulers.skypilot import check_task
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.options.variables import expand_variables
+from monarch_titan.resume.data import list_data, local_sources
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting

@@ -15,8 +15,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan, upstream
-from monarch_titan.checkpoints.saved.look import find_run
-from monarch_titan.checkpoints.saved.previous import previous_in
 from monarch_titan.config import legacy, published, references
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options, needs_checkpoints
@@ -41,6 +39,8 @@ from monarch_titan.options.given import (
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.records import Origins
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance
+from monarch_titan.resume.look import find_run
+from monarch_titan.resume.previous import previous_in
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.changed_defaults import COMPILE, RAMP, run_defaults
 from monarch_titan.titan.configuration.one_optimizer import suggesting_short_names, without_overridden

@@ -14,7 +14,6 @@ import psutil
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.assets import MODEL, saved_assets
-from monarch_titan.checkpoints.saved.previous import given_url, previous_in
 from monarch_titan.config.paid_gpus import requested_gpus
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import (
@@ -30,6 +29,7 @@ from monarch_titan.options.given import (
 )
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base, Monarch
+from monarch_titan.resume.previous import given_url, previous_in
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
 from monarch_titan.titan.hf import hub

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.checkpoints.saved.previous import previous_of
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import needs_checkpoints
 from monarch_titan.config.kept_defaults import keep_defaults
@@ -17,6 +16,7 @@ from monarch_titan.config.origins import PYTHON, options_set
 from monarch_titan.config.program import complete
 from monarch_titan.options.overlay import check_types
 from monarch_titan.options.sections import SECTIONS
+from monarch_titan.resume.previous import previous_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.calls import fit_to_replica
 

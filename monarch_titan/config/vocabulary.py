@@ -13,10 +13,10 @@ from monarch_titan import titan
 from monarch_titan.checkpoints.folder.assets import ASSETS, TOKENIZER, saved_assets
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG
-from monarch_titan.checkpoints.saved.earlier_starts import recorded_model
-from monarch_titan.checkpoints.saved.previous import run_folder
 from monarch_titan.config.writer import named_tokenizer
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.earlier_starts import recorded_model
+from monarch_titan.resume.previous import run_folder
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.hf import hub

@@ -16,12 +16,12 @@ from rich.text import Text
 from monarch_titan.checkpoints.folder.choice import newest as newest_checkpoint
 from monarch_titan.checkpoints.folder.files import read_manifests
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.look import find_run
 from monarch_titan.monitor.formats import first_line, loss_text, plural
 from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, paragraph, skip_option
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
+from monarch_titan.resume.look import find_run
 from monarch_titan.runtime.shared_files import Unreadable
 from monarch_titan.titan.configuration.changed_defaults import without_version
 from monarch_titan.titan.configuration.stored_options import overrides_to_resume

@@ -8,9 +8,9 @@ from monarch_titan.checkpoints.bucket.mover import Share, move_share
 from monarch_titan.checkpoints.bucket.transfers import Transfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.download import download_missing
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.download import download_missing
+from monarch_titan.resume.run import SavedRun
 from tests.support.checkpoints import save
 
 

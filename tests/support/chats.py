@@ -2,8 +2,8 @@
 
 import json
 
-from monarch_titan.config.data import list_data
 from monarch_titan.config.loader import find, load_given
+from monarch_titan.resume.data import list_data
 from monarch_titan.titan.text.tokenizer import TransformersTokenizer
 
 PROMPT = "{% if add_generation_prompt %}<turn>assistant:{% endif %}"

@@ -4,9 +4,9 @@ import dataclasses
 import pickle
 
 from monarch_titan.checkpoints.folder.files import RankManifest
-from monarch_titan.checkpoints.resume.checks import keep_shards, require_resumable, with_changes
-from monarch_titan.checkpoints.saved.previous import choose, saved_run
 from monarch_titan.control.data_positions import KnownPositions
+from monarch_titan.resume.checks import keep_shards, require_resumable, with_changes
+from monarch_titan.resume.previous import choose, saved_run
 from monarch_titan.runtime import shared_files
 from monarch_titan.training.checkpoints.files import Activity, Item, write_file
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter

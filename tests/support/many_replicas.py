@@ -10,8 +10,8 @@ from unittest import mock
 from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.control.data_positions import KnownPositions
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.training.checkpoints import files
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 

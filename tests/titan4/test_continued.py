@@ -13,11 +13,11 @@ from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Resumed, Step
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from monarch_titan.titan.stepping.optimizers import ChangedOptions, follow_schedules

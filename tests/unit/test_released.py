@@ -28,7 +28,7 @@ from monarch_titan.launch.contracts import Scheduler
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options import schedulers, sections
 from monarch_titan.options.overlay import apply
-from monarch_titan.released import RENAMED
+from monarch_titan.released import MOVED, RENAMED
 
 pytestmark = pytest.mark.both_versions
 
@@ -479,6 +479,12 @@ def test_old_flags_of_torchtitan():
 def test_old_command_is_the_new_one(old, new, monkeypatch):
     monkeypatch.setattr(cli, "guarded", lambda verb, options: vars(options) | {"command_parser": None})
     assert cli.main(old.split()) == cli.main(new.split())
+
+
+def test_each_old_module_is_the_new_one():
+    moved = {old: new for old, new in MOVED.items() if not re.search(r"\.v[34]\.", new)}  # these need their version
+    assert "monarch_titan.checkpoints.saved.run" in moved
+    assert [old for old, new in moved.items() if importlib.import_module(old) is not importlib.import_module(new)] == []
 
 
 def test_old_module_can_be_the_first_import_of_a_program():

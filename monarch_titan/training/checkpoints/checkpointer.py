@@ -11,7 +11,7 @@ would save instead (``checkpoint.last_save_model_only``) goes to a separate fold
 A checkpoint that cannot be written, for example on a full disk, is reported and skipped so that training continues.
 Only the final checkpoint is retried, for up to an hour.
 
-``checkpoints.background`` writes them. ``checkpoints.saved.run`` decides which step the run resumes from.
+``checkpoints.background`` writes them. ``resume.run`` decides which step the run resumes from.
 """
 
 from __future__ import annotations

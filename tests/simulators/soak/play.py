@@ -11,9 +11,6 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from monarch_titan import titan
-from monarch_titan.checkpoints.resume.run_checkpoints import RunCheckpoints
-from monarch_titan.checkpoints.saved.previous import saved_run
-from monarch_titan.config.data import list_data
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import (
@@ -27,6 +24,9 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.folder.requests import Refused
 from monarch_titan.errors import RunFailed
+from monarch_titan.resume.data import list_data
+from monarch_titan.resume.previous import saved_run
+from monarch_titan.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.run import build_controller
 from tests.simulators.soak import audit
 from tests.simulators.soak.cluster import Cluster

@@ -36,9 +36,9 @@ from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.options.sections import Monarch
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.memory import Mapping
 from monarch_titan.snapshots.snapshot import Snapshot

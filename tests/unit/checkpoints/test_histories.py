@@ -23,9 +23,9 @@ from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.folder.files import read_options, verified
 from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
-from monarch_titan.checkpoints.saved.branch import branch
-from monarch_titan.checkpoints.saved.look import look
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.branch import branch
+from monarch_titan.resume.look import look
 from monarch_titan.runtime import shared_files
 from tests.simulators.nfs.imitation import Imitation
 from tests.support.buckets import Folder, Host, unreachable

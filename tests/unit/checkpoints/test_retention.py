@@ -7,8 +7,8 @@ from monarch_titan.checkpoints.folder import retention
 from monarch_titan.checkpoints.folder.history import History, Start
 from monarch_titan.checkpoints.folder.retention import expired, holding, retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved import branch
 from monarch_titan.control.events import BucketNotFreed, Resumed
+from monarch_titan.resume import branch
 from tests.support.buckets import steps_in
 from tests.support.checkpoints import save
 from tests.support.threads.actions import kill

@@ -9,9 +9,9 @@ from monarch_titan.checkpoints.bucket import mover, transfers
 from monarch_titan.checkpoints.bucket.mover import Content, TransferResult, run_mover
 from monarch_titan.checkpoints.bucket.transfers import SHARE_BYTES, SHARE_FILES, Transfers, divide
 from monarch_titan.checkpoints.folder.files import verified
-from monarch_titan.checkpoints.saved import download
 from monarch_titan.control.events import CheckpointDownloaded, DownloadFailed, DownloadStarted, FallbackUsed
 from monarch_titan.errors import RunFailed
+from monarch_titan.resume import download
 from tests.support.buckets import Host, steps_in, unreachable
 
 

@@ -21,12 +21,12 @@ from monarch_titan.checkpoints.folder.files import RankManifest, verified
 from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import KEEP, holding, retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.control.events import Resumed, to_json
 from monarch_titan.control.folder import requests
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.agents.leases import Lease, LeaseState
 from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files
 from tests.simulators.object_store import ObjectStore
 

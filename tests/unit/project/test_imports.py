@@ -50,8 +50,7 @@ UPSTREAM = {"torch", "torchft", "torchtitan", "monarch"}
 
 def layer_of(name: str) -> str:
     """The entry of ``LAYERS`` for a dotted name below monarch_titan."""
-    parts = name.split(".")
-    return "/".join(parts[:2]) if parts[0] == "checkpoints" else parts[0]
+    return name.partition(".")[0]
 
 
 @dataclass(frozen=True)

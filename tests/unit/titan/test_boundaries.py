@@ -9,11 +9,11 @@ import transformers
 
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import write_options
-from monarch_titan.checkpoints.saved.earlier_starts import keep_special_inputs
-from monarch_titan.config.data import list_data
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.data.formats import token_formats
 from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.resume.data import list_data
+from monarch_titan.resume.earlier_starts import keep_special_inputs
 from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.hf.hugging_face import complete, read_json

@@ -10,12 +10,12 @@ import torch
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import read_options, write_options
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.options.given import lookup
 from monarch_titan.released import VERSION
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
 from monarch_titan.titan.configuration.changed_defaults import (
     CHANGED,

@@ -7,7 +7,6 @@ import sys
 import pytest
 
 from monarch_titan import titan
-from monarch_titan.config.data import local_sources
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.recipes import available
 from monarch_titan.config.writer import load_for_export, to_toml
@@ -15,6 +14,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import measure
 from monarch_titan.options.overlay import paths
 from monarch_titan.options.sections import Base
+from monarch_titan.resume.data import local_sources
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.text.tokenizer import configured_template, tokenizer_config

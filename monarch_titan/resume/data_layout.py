@@ -19,9 +19,9 @@ from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config, writer
 from monarch_titan.checkpoints.folder.files import CONFIG, positions_path, read_manifest, read_positions
 from monarch_titan.checkpoints.folder.positions import ledger
-from monarch_titan.checkpoints.saved.run import SavedRun
-from monarch_titan.config.data import local_sources
 from monarch_titan.errors import ConfigError, reason_of
+from monarch_titan.resume.data import local_sources
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.stored_options import degree
 from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone

@@ -14,14 +14,14 @@ from monarch_titan.checkpoints.bucket.transfers import Transfers
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import SKIP_DATA, CheckpointCorrupt
 from monarch_titan.checkpoints.folder.positions import ledger
-from monarch_titan.checkpoints.resume.checks import adapt
-from monarch_titan.checkpoints.saved.download import download_missing
-from monarch_titan.checkpoints.saved.run import SavedRun
-from monarch_titan.config.data import list_data
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import Event, Resumed
 from monarch_titan.control.restart import Checkpoint, Damage
 from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.resume.checks import adapt
+from monarch_titan.resume.data import list_data
+from monarch_titan.resume.download import download_missing
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import BUCKET_OUTAGE_SECONDS, RETRY_SECONDS

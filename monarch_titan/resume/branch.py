@@ -21,8 +21,8 @@ from monarch_titan.checkpoints.folder.files import (
 )
 from monarch_titan.checkpoints.folder.retention import holding
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.look import find_run, own_step
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.look import find_run, own_step
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
 from monarch_titan.titan.configuration import stored_options

@@ -31,8 +31,8 @@ from monarch_titan.checkpoints.folder.choice import (
 from monarch_titan.checkpoints.folder.files import CONFIG, CheckpointCorrupt, RankManifest, is_positions, step_of
 from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable, Start, new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
-from monarch_titan.checkpoints.saved.files import SavedFiles
 from monarch_titan.errors import ConfigError, reason_of
+from monarch_titan.resume.files import SavedFiles
 from monarch_titan.runtime import shared_files
 from monarch_titan.titan.configuration import stored_options
 

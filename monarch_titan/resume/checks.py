@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config, replicas_to_load
 from monarch_titan.checkpoints.folder.files import CONFIG, SKIP_DATA, read_manifest
-from monarch_titan.checkpoints.resume.data_layout import with_data_layout
-from monarch_titan.checkpoints.resume.way_in import borrow
-from monarch_titan.checkpoints.saved.earlier_starts import keep_first_model, keep_special_inputs
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import is_within, leaves, with_source
+from monarch_titan.resume.data_layout import with_data_layout
+from monarch_titan.resume.earlier_starts import keep_first_model, keep_special_inputs
+from monarch_titan.resume.run import SavedRun
+from monarch_titan.resume.way_in import borrow
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ import pyarrow.feather
 import pyarrow.parquet
 import pytest
 
-from monarch_titan.config.data import list_data
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
+from monarch_titan.resume.data import list_data
 from monarch_titan.runtime import shared_files
 from tests.support.chats import PLAIN, listed, write_rows
 from tests.support.published import edit_config, save_model

@@ -14,10 +14,10 @@ from typing import Any
 
 from monarch_titan import upstream, versions
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
-from monarch_titan.checkpoints.resume.data_layout import loader_states, merged
-from monarch_titan.checkpoints.saved.plain import TORCHFT_POSITIONS, is_of_torchft, note_handed_over
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.data_layout import loader_states, merged
+from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft, note_handed_over
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime.files import link_or_copy, sync_paths
 from monarch_titan.titan.configuration.changed_defaults import ROUTING, TOKENIZATION, run_defaults
 from monarch_titan.titan.installed import option_name

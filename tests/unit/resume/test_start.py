@@ -13,9 +13,9 @@ from monarch_titan.checkpoints.bucket.layout import Index, read_history
 from monarch_titan.checkpoints.bucket.objects import Bucket, File
 from monarch_titan.checkpoints.bucket.run_bucket import require_no_run
 from monarch_titan.checkpoints.folder.files import verified
-from monarch_titan.checkpoints.saved.look import look
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.look import look
+from monarch_titan.resume.run import SavedRun
 from tests.support.buckets import Folder, damage, name_of, steps_in, unreachable
 from tests.support.checkpoints import save
 

@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 from monarch_titan.checkpoints.bucket.mover import TransferResult
 from monarch_titan.checkpoints.bucket.transfers import Transfers
-from monarch_titan.checkpoints.saved.files import SavedFiles
 from monarch_titan.control.events import CheckpointDownloaded, DownloadFailed, DownloadStarted, Event
 from monarch_titan.errors import RunFailed, reason_of
+from monarch_titan.resume.files import SavedFiles
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import BUCKET_OUTAGE_SECONDS, MAX_UPLOAD_RETRY_SECONDS, RETRY_SECONDS
 

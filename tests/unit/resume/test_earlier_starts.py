@@ -14,13 +14,13 @@ from monarch_titan.checkpoints.folder.files import RankManifest, write_options
 from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.earlier_starts import keep_checkpoints, keep_first_model
 from monarch_titan.config.checks import check
 from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import OuterOptimizer
+from monarch_titan.resume.earlier_starts import keep_checkpoints, keep_first_model
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.support.checkpoints import previous
 from tests.support.initial_weights import configured

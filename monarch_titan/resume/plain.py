@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
 from monarch_titan.checkpoints.folder.files import is_model, step_folder, step_of
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan import installed

@@ -9,7 +9,6 @@ import pytest
 
 from monarch_titan.checkpoints.folder import files as checkpoint_files
 from monarch_titan.checkpoints.folder.files import FileDamaged, read_manifest, read_manifests, verified
-from monarch_titan.checkpoints.saved.run import SavedRun
 from monarch_titan.cli import main
 from monarch_titan.control.events import (
     CheckpointDamaged,
@@ -20,6 +19,7 @@ from monarch_titan.control.events import (
     RunStarted,
 )
 from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.resume.run import SavedRun
 from monarch_titan.training.checkpoints import verification
 from tests.support.buckets import damage, steps_in
 from tests.support.checkpoints import flip, save
@@ -256,7 +256,7 @@ def test_repair_outlasts_a_failed_call_to_the_bucket(run, bucket, monkeypatch):
     failed = []
     choose_with = SavedRun._choose_with
     monkeypatch.setattr(SavedRun, "_choose_with", fail_once)
-    monkeypatch.setattr("monarch_titan.checkpoints.resume.run_checkpoints.RETRY_SECONDS", 0)
+    monkeypatch.setattr("monarch_titan.resume.run_checkpoints.RETRY_SECONDS", 0)
     run.train(ALONE, *SAVING, URL)
     assert failed
     assert run.events(Resumed, "step") == [8]

@@ -7,11 +7,11 @@ import pytest
 import torch.distributed.checkpoint as dcp
 
 from monarch_titan.checkpoints.folder.files import is_borrowed
-from monarch_titan.checkpoints.resume.way_in import check_step
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, Restarted, Resumed
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.way_in import check_step
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.saving.plain_step import StepEntries
 from tests.support.buckets import steps_in

@@ -30,8 +30,8 @@ from monarch_titan.checkpoints.folder.files import (
     write_positions,
 )
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.saved.plain import TORCHFT_POSITIONS, is_of_torchft
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_folder, write_atomically
 from monarch_titan.titan import installed

@@ -1,1 +1,0 @@
-"""Checks a configuration against its checkpoint, and adapts each to the other, at a start and at a restart."""
