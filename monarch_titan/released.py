@@ -176,7 +176,6 @@ MOVED = {
     "monarch_titan.titan.reader_keys": "monarch_titan.titan.saving.reader_keys",
     "monarch_titan.titan.registry": "monarch_titan.titan.configuration.registry",
     "monarch_titan.titan.routing": "monarch_titan.titan.model.routing",
-    "monarch_titan.titan.single_rank": "monarch_titan.titan.stepping.single_rank",
     "monarch_titan.titan.stored_options": "monarch_titan.titan.configuration.stored_options",
     "monarch_titan.titan.tokenizer": "monarch_titan.titan.text.tokenizer",
     "monarch_titan.titan.trained_model": "monarch_titan.titan.model.trained_model",

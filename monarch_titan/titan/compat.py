@@ -105,18 +105,6 @@ def install_cpu_device() -> None:
         tools.device_module = _CpuDevice("monarch_titan_cpu")
 
 
-@contextlib.contextmanager
-def without_fsdp() -> Generator[None]:
-    """Build language models without FSDP. TorchTitan has no option for that: it applies FSDP even to one rank."""
-    fsdp: Any = importlib.import_module("torchtitan.distributed.fsdp")
-    fully_shard = fsdp.fully_shard
-    fsdp.fully_shard = lambda *_, **__: None
-    try:
-        yield
-    finally:
-        fsdp.fully_shard = fully_shard
-
-
 def run_muon_without_cuda() -> None:
     """Let DistMuon run on other devices. TorchTitan 0.3 refuses them, and asks the CPU for a stream on a device."""
     import torch

@@ -1,5 +1,8 @@
 """The first weights of a new model, and the frozen ones under LoRA, on several ranks."""
 
+import shutil
+
+import numpy
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -42,3 +45,11 @@ def test_lora_leaves_router_and_bias_as_published_in_a_model_of_bfloat16(train, 
     assert torch.equal(bias, published["model.layers.1.mlp.gate.e_score_correction_bias"])
     assert torch.equal(gate, published["model.layers.1.mlp.gate.weight"])
     assert all(tensor.any() for name, tensor in found.items() if ".lora_b." in name)
+
+
+@pytest.mark.parametrize(("model", "layout"), [("llama_tied", [TENSORS]), ("qwen3_moe", [TENSORS, EXPERTS])])
+def test_checkpoint_of_one_rank_continues_on_two(train, tmp_path, model, layout):
+    steps = train("one", model)
+    shutil.copytree(tmp_path / "one/checkpoint/step-2", tmp_path / "two/checkpoint/step-2")
+    continued = train("two", model, *layout, size=2)  # both ranks read the same data
+    numpy.testing.assert_allclose(continued, steps[2:], rtol=5e-3)  # experts round to bfloat16

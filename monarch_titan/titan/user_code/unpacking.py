@@ -19,7 +19,6 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
-from monarch_titan.titan.stepping import single_rank
 from monarch_titan.titan.user_code import live_folder, tree
 from monarch_titan.titan.user_code.agreement import OwnValues, Value, Values, listed
 from monarch_titan.titan.user_code.calls import RANKS, SIZES, Variables, belongs_to_run, objects_of, reading_variables
@@ -51,7 +50,6 @@ def unpack(pickled: bytes, folder: Path, agree: Agree, warn: Warn) -> Any:
     report = _report(differing, read, packed.variables)
     agreed = agree(report) if packed.call else {}
     config = _Unpickler(packed, own, warn, differing=differing.keys()).load()
-    single_rank.may_be_patched = bool(packed.program.patches or read.values.items() - packed.variables.values.items())
     _take_values(config, own, agreed, warn)
     _warn_of_draws(report, agreed, warn)
     untouched = torch_settings().items() & defaults.items()

@@ -36,7 +36,6 @@ from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.model.lora import freeze_routing_biases, model_to_train
 from monarch_titan.titan.model.trained_model import model_record
 from monarch_titan.titan.stepping.optimizers import ChangedOptions
-from monarch_titan.titan.stepping.single_rank import fsdp_if_needed
 from monarch_titan.titan.stepping.warm_up import replaced, run_pass
 from monarch_titan.titan.text.local_text import data_record, input_record
 from monarch_titan.titan.text.tokenizer import tokenizer_config
@@ -116,8 +115,7 @@ class Adapter(BaseAdapter):
         upstream.install_loaded_positions()
         self.recorded_options = recorded(config)
         """The options to store with checkpoints. ``config`` itself changes during training."""
-        with fsdp_if_needed(self, config):
-            yield
+        yield
         self.recorded_options |= model_record(config.model_spec.model)
         if isinstance(self.dataloader, LocalTextDataLoader):
             self.recorded_options |= data_record(self.dataloader.texts)

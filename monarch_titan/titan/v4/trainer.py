@@ -41,7 +41,6 @@ from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.model.trained_model import model_record
 from monarch_titan.titan.stepping.optimizers import ChangedOptions
-from monarch_titan.titan.stepping.single_rank import fsdp_if_needed
 from monarch_titan.titan.stepping.warm_up import run_pass
 from monarch_titan.titan.text.local_text import data_record, input_record
 from monarch_titan.titan.text.tokenizer import tokenizer_config
@@ -155,8 +154,7 @@ class Adapter(BaseAdapter):
         self.enclose("engine_cls", self._build_engine)
         self._watch_old_methods()
         self._validates_all = False
-        with fsdp_if_needed(self, config):
-            yield
+        yield
         self.recorded_options |= model_record(config.model)
         for_loading(getattr(self.checkpointer, "sd_adapter", None))
         if self._validates_all:

@@ -15,7 +15,7 @@ def ranks(warm_process):
 
 @pytest.fixture
 def train(ranks, tmp_path):
-    """Return a function that trains one of the published models, and returns its steps and whether it had no FSDP."""
+    """Return a function that trains one of the published models, and returns its steps."""
     (tmp_path / "text.txt").write_text(" ".join(str(number**3) for number in range(2000)))
 
     def train(folder, model, *options, size=1):
@@ -23,7 +23,6 @@ def train(ranks, tmp_path):
             save_model(source, model)
         job = (f"torchtitan.model={source}", f"dataloader.dataset_path={tmp_path}/text.txt", "debug.seed=0")
         sizes = ("training.steps=4", "training.seq_len=64", "training.local_batch_size=2", "checkpoint.interval=2")
-        steps = ranks.train(tmp_path / folder, "", size, *job, *sizes, *options)
-        return steps, "trains without FSDP" in (tmp_path / folder / "rank_0.log").read_text()
+        return ranks.train(tmp_path / folder, "", size, *job, *sizes, *options)
 
     return train

@@ -194,20 +194,9 @@ def _halve(part: Any, seen: set[int]) -> None:
         _halve(value, seen)
 
 
-@dataclass(frozen=True)
-class WithFsdp:
-    """A user's code makes one CPU rank keep FSDP, so that its state consists of DTensors as on every GPU."""
-
-    parallelize: Any
-
-    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        return self.parallelize(*arguments, **keywords)
-
-
 def _trained(base: Trainer.Config, name: str) -> MonarchTrainer.Config:
     config = as_monarch(base)
     config.torchtitan.module, config.torchtitan.config = __name__, name
-    config.model_spec.parallelize_fn = WithFsdp(config.model_spec.parallelize_fn)
     config.dataloader = FaultyDataLoader.Config()
     config.tokenizer, config.hf_assets_path = ByteTokenizer.Config(), BYTE_TOKENIZER
     config.validator.enable = False  # its data would have to be downloaded

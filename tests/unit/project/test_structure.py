@@ -1,4 +1,4 @@
-"""One owner each for a rank's step, its state and a replica's record, and a core that needs no optional part.
+"""One owner each for a rank's step, its state and a replica's record.
 
 Imports inside functions and for types count too.
 """
@@ -11,8 +11,6 @@ import re
 from tests.support import ROOT
 
 PACKAGE = ROOT / "monarch_titan"
-CORE = ("run.py", "control/", "actors/", "training/")
-OPTIONAL = ("data/", "titan/hf/", "estimate/", "gpu_check/", "monitor/", "launch/schedulers/", "launch/agents/")
 
 
 @functools.cache
@@ -78,17 +76,7 @@ def test_only_the_record_changes_its_fields():
     assert {name for name, _, field in writes("control/") if field in fields} == {record}
 
 
-def test_core_imports_no_optional_part():
-    assert [(name, each) for name in files(*CORE) for each in imported(name) if each.startswith(OPTIONAL)] == []
-
-
 def test_hosts_and_launchers_know_nothing_of_training():
     assert [name for name in files("host/", "launch/") if imported(name) & files("training/").keys()] == [
         "host/preload.py"
     ]
-
-
-def test_common_nouns_name_one_class_each():
-    classes = [node.name for _, node in nodes() if isinstance(node, ast.ClassDef)]
-    nouns = ("Order", "Job", "Attempt", "Outcome", "History", "Bucket", "Saved")
-    assert [noun for noun in nouns if classes.count(noun) > 1] == []

@@ -16,7 +16,6 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed
-from monarch_titan.titan.stepping import single_rank
 from monarch_titan.titan.user_code import packing
 from monarch_titan.titan.user_code.agreement import FileScan, FileVersions, OwnValues, RankValues, Value
 from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_replica, from_entry_point
@@ -106,7 +105,6 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", list(sys.argv))
     monkeypatch.setattr(sys, "dont_write_bytecode", True)  # an edit may keep the size and the second
     monkeypatch.setattr(Trainer, "close", Trainer.close)
-    monkeypatch.setattr(single_rank, "may_be_patched", True)
     for name in STAND_INS:
         monkeypatch.delenv(name, raising=False)
     return Project(tmp_path, monkeypatch)
@@ -240,7 +238,6 @@ def test_patch_of_a_program_is_imported_or_named(project, at_import):
     del sys.modules[name]
     project.unpack(packed)
     check_patches(packed, project.warnings.append)
-    assert single_rank._patch() == ("the patch of torchtitan.trainer.Trainer.close" if at_import else None)
     assert (Trainer.close is not original) == at_import
     assert any("change to torchtitan.trainer.Trainer.close:" in text for text in project.warnings) != at_import
 
