@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 from monarch_titan.control.contracts import Failure
 from monarch_titan.control.copies import StateFault
-from monarch_titan.control.events import Event, ReplicasDiffer, ReplicaState
+from monarch_titan.control.events import Event, ReplicasDiffer
 from monarch_titan.control.fingerprint import difference, right_members
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.reports import MembersDiffer, OuterStepCommitted, StateAdopted
@@ -37,7 +37,6 @@ class Agreement:
         self._log = log
         self._fail = fail
         self._lineages = Lineages(self._voters)
-        self._states = States(self._voters)
         self._commits: dict[tuple[int, str], int] = {}
         """Outer step and lineage -> the replica that reported this commit first."""
         self._failed = False
@@ -45,7 +44,6 @@ class Agreement:
     def forget(self, replica: int) -> None:
         """Drop the reports of an ended attempt. If no peer committed its last outer step, the peers repeat it."""
         self._lineages.forget(replica)
-        self._states.forget(replica)
         self._commits = {commit: first for commit, first in self._commits.items() if first != replica}
 
     def note_commit(self, report: OuterStepCommitted) -> bool:
@@ -57,15 +55,11 @@ class Agreement:
         self._commits[report.outer_step, report.lineage] = report.replica
         return True
 
-    def take(self, report: OuterStepCommitted | StateAdopted | ReplicaState) -> None:
-        """Compare the state that a rank reports with the other ranks' reports."""
+    def take(self, report: OuterStepCommitted | StateAdopted) -> None:
+        """Compare the lineage that a rank reports with the other ranks' reports."""
         if not self._records[report.replica].attempt.votes:
             return  # a late report from an ended attempt
-        source = report.replica, report.rank, report.outer_step
-        if isinstance(report, OuterStepCommitted | StateAdopted):
-            differ = self._lineages.take(*source, report.lineage)
-        else:
-            differ = self._states.take(*source, f"{report.global_parameters} {report.outer_optimizer}")
+        differ = self._lineages.take(report.replica, report.rank, report.outer_step, report.lineage)
         if differ is not None:
             self._stop(differ)
 
@@ -110,7 +104,10 @@ class Lineages:
     def forget(self, replica: int) -> None:
         """Drop all reports of a replica."""
         for groups in self._reports.values():
-            _remove(replica, groups)
+            for lineage, group in list(groups.items()):
+                group.discard(replica)
+                if not group:
+                    del groups[lineage]
 
     def take(self, replica: int, rank: int, outer_step: int, lineage: str) -> ReplicasDiffer | None:
         """Record a rank's lineage. If lineages differ, return which replicas continue.
@@ -134,46 +131,3 @@ class Lineages:
         return ReplicasDiffer(
             outer_step=outer_step, rank=rank, right=sorted(right), wrong=sorted(wrong), what="history"
         )
-
-
-class States:
-    """Hashes of states, rank by rank."""
-
-    def __init__(self, voters: Callable[[], set[int]]) -> None:
-        self._voters = voters
-        # Outer step -> rank -> state hash -> replicas.
-        self._reports: dict[int, dict[int, dict[str, set[int]]]] = {}
-
-    def forget(self, replica: int) -> None:
-        """Drop all reports of a replica."""
-        for ranks in self._reports.values():
-            for groups in ranks.values():
-                _remove(replica, groups)
-
-    def take(self, replica: int, rank: int, outer_step: int, state: str) -> ReplicasDiffer | None:
-        """Record a rank's state. Return a difference once a majority agrees, or all have reported without one."""
-        groups = self._reports.setdefault(outer_step, {}).setdefault(rank, {})
-        self._reports = {key: value for key, value in self._reports.items() if key > outer_step - KEPT_OUTER_STEPS}
-        _remove(replica, groups)  # it may repeat an outer step
-        groups.setdefault(state, set()).add(replica)
-        if len(groups) == 1:
-            return None
-        voters = self._voters()
-        replicas = [sorted(group & voters) for group in groups.values() if group & voters]
-        if len(replicas) == 1:
-            return None
-        right = max(replicas, key=len)
-        if 2 * len(right) <= len(voters):
-            if sum(map(len, replicas)) < len(voters):
-                return None
-            right = []
-        wrong = sorted(each for group in replicas if group is not right for each in group)
-        return ReplicasDiffer(outer_step=outer_step, rank=rank, right=right, wrong=wrong, what="global parameters")
-
-
-def _remove(replica: int, groups: dict[str, set[int]]) -> None:
-    """Remove a replica from all groups, and drop those that become empty."""
-    for key, group in list(groups.items()):
-        group.discard(replica)
-        if not group:
-            del groups[key]

@@ -40,7 +40,6 @@ from monarch_titan.control.events import (
     ReplicaLeft,
     ReplicaLost,
     ReplicaStarted,
-    ReplicaState,
     RunEnding,
     SpareReady,
     SpikePersisted,
@@ -455,8 +454,6 @@ class Controller:
                     return
                 self._warnings.add(message.reason)
         self._log(message)
-        if isinstance(message, ReplicaState):
-            self._agreement.take(message)
 
     def _note_progress(self, record: ReplicaRecord) -> None:
         self.patience.note_progress(record.furthest)

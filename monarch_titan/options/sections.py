@@ -449,7 +449,7 @@ class Monarch(Watched, metaclass=OldNames):
     survive a fork; the terminal then shows a warning."""
 
     compare_replicas: Literal["end", "outer_step"] = "end"
-    """Compare the replicas bit for bit only at the ``end`` of the run, or also after every ``outer_step``. Either way,
+    """Compare the replicas bit for bit only at the ``end`` of the run, or also in every ``outer_step``. Either way,
     each outer step compares quick checksums."""
 
     log_megabytes: int = 100

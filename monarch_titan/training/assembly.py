@@ -151,6 +151,7 @@ def _peer_sync(
     frozen = frozen_parameters(built.model_parts, built.optimizers)
     layers = {type(module) for model in built.model_parts for module in model.modules()}
     has_user_code = built.has_user_code or not all(map(is_stock, layers))
+    compares_exactly = config.monarch.compare_replicas == "outer_step"
     if config.fault_tolerance.semi_sync_method == "none":
         return GradientSync(
             manager,
@@ -162,6 +163,7 @@ def _peer_sync(
             guard,
             frozen,
             has_user_code=has_user_code,
+            compares_exactly=compares_exactly,
             seed=installed.titan_options(config).seed or 0,
             writer=manager.server.writer,
         )
@@ -175,6 +177,7 @@ def _peer_sync(
         config.float8_comm,
         frozen=frozen,
         has_user_code=has_user_code,
+        compares_exactly=compares_exactly,
         saves_residuals=config.monarch.save_inner_optimizer != "once",
         guard=guard,
         writer=manager.server.writer,

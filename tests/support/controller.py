@@ -25,9 +25,11 @@ from monarch_titan.control.contracts import (
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import Event, OuterStep, ReplicaState, Step
+from monarch_titan.control.fingerprint import Fingerprint
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.reports import (
     AtStep,
+    MembersDiffer,
     OuterStepCommitted,
     QuorumFormed,
     QuorumRequested,
@@ -367,17 +369,24 @@ def train(
     return asyncio.run(follow())
 
 
-def state(
-    replica: int, outer_step: int, parameters: str = "same", momentum: str = "same", rank: int = 0
-) -> ReplicaState:
+def differ(run: Run, outer_step: int, checksums: dict[int, int]) -> None:
+    """Let the first of these replicas report the checksums with which they have entered an exchange."""
+    members = {
+        replica: Fingerprint(attempt=run[replica].launch.attempt, step=20, lineage=1, settings=1, checksum=checksum)
+        for replica, checksum in checksums.items()
+    }
+    run[min(members)].report(MembersDiffer, 0, outer_step=outer_step, members=members)
+
+
+def state(replica: int, outer_step: int, rank: int = 0) -> ReplicaState:
     return ReplicaState(
         replica=replica,
         rank=rank,
         outer_step=outer_step,
         step=20 * outer_step,
         healed=False,
-        global_parameters=parameters,
-        outer_optimizer=momentum,
+        global_parameters="same",
+        outer_optimizer="same",
         optimizer=f"own of {replica}",
         lr=1e-3,
     )

@@ -18,6 +18,10 @@ of another version answers ``unfit``.
 
 Message 2 also has ``session`` and ``timeout``, and message 1 the ``previous`` session, if any. To continue a session,
 the agent opens with ``resume`` and ``received``, and the controller answers ``received``: None if it is over.
+
+Step 0 cannot be the handshake of ``snapshots.connection``. A queued agent of an earlier release would take the
+controller for a stranger, and would time out without reaching step 3, where both ends learn that
+their versions differ.
 """
 
 from __future__ import annotations

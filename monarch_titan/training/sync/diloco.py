@@ -102,6 +102,7 @@ class OuterSync(PeerSync):
     Args:
         model_parts: the modules whose parameters are synchronised. Tied parameters count once.
         frozen: the frozen parameters. They are not synchronised, unless ``sync_frozen_parameters`` is set.
+        compares_exactly: whether the members compare every bit of the outer state, and not only quick checksums.
         saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
         writer: provides the host memory for the outer state.
         saving_bytes: see ``Placement``.
@@ -119,6 +120,7 @@ class OuterSync(PeerSync):
         *,
         frozen: Sequence[torch.Tensor] = (),
         has_user_code: bool = False,
+        compares_exactly: bool = False,
         saves_residuals: bool = True,
         guard: Guard | None = None,
         writer: SnapshotWriter | None = None,
@@ -127,6 +129,7 @@ class OuterSync(PeerSync):
         frozen = () if config.sync_frozen_parameters else frozen
         super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
         self._config = config
+        self._compares_exactly = compares_exactly
         self._saves_residuals = saves_residuals
         self._alpha = config.fragment_update_alpha
         self._delay = config.applied_delay
@@ -375,6 +378,10 @@ class OuterSync(PeerSync):
         settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
         changed = checksums != [each.committed for each in self.fragments]
         checksum = sum(map(sum, checksums)) + quick_checksum(self._frozen.parameters)
+        if self._compares_exactly:
+            # Float buffers may differ after a resume within a window, and the sum is about to average them.
+            tensors = (tensor for each in self.fragments for tensor in (*each.globals, *each.optimizer_tensors()))
+            checksum += int(digest(on_device(tensors, self._device)), 16)
         return SharedState(step=step, settings=settings, checksum=checksum, changed=changed)
 
     def _commit(self, pending: _Pending) -> SyncResult:

@@ -62,7 +62,11 @@ class _Passes(NamedTuple):
 
 
 class GradientSync(PeerSync):
-    """Averages the gradients of ``model_parts`` over the replicas at every step. FP8 has no error feedback here."""
+    """Averages the gradients of ``model_parts`` over the replicas at every step. FP8 has no error feedback here.
+
+    Args:
+        compares_exactly: whether the members compare every bit of the weights, and not only quick checksums.
+    """
 
     averages_gradients = True
 
@@ -78,12 +82,14 @@ class GradientSync(PeerSync):
         frozen: Sequence[torch.Tensor] = (),
         *,
         has_user_code: bool = False,
+        compares_exactly: bool = False,
         seed: int = 0,
         writer: SnapshotWriter | None = None,
     ) -> None:
         super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
         self._device = parameters_of(model_parts)[0].device
         self._model_parts = model_parts
+        self._compares_exactly = compares_exactly
         self._weight_sums = WeightSums(frozen)
         # A user's code may change weights for a pass, and restore them later. A CPU has no launches to hide.
         sums_early = self._device.type != "cpu" and not has_user_code
@@ -191,13 +197,16 @@ class GradientSync(PeerSync):
     def _await_passes(self, tokens: StepTokens, norm: torch.Tensor, request: Request) -> _Passes:
         """Return what an attempt needs on the host, with one wait for the device. Raises FloatingPointError."""
         weight = self._weight(tokens)
-        checksum = self._weight_sums.finish(self._overlap.parameters)
+        quick_sum = self._weight_sums.finish(self._overlap.parameters)
         figures = fetch(torch.stack([weight, norm.to(weight), self._overlap.is_outdated(weight).to(weight)]))
         own_request = request()  # this waits, so the figures have arrived after it
         own_weight, own_norm, is_outdated = figures().tolist()
         if not (math.isfinite(own_norm) or all(local(each).isfinite().all() for each in self._gradients())):
             raise FloatingPointError("gradients are not finite in this step")
-        return _Passes(weight, own_weight > 0, bool(is_outdated), checksum() + self._frozen.checksum, own_request)
+        checksum = quick_sum() + self._frozen.checksum
+        if self._compares_exactly:
+            checksum += int(self.digest(), 16)
+        return _Passes(weight, own_weight > 0, bool(is_outdated), checksum, own_request)
 
     def _attempt(self, own: _Passes) -> SyncResult:
         begin = time.monotonic()

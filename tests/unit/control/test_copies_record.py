@@ -6,7 +6,7 @@ from monarch_titan.control.copies import RESTORES, CopyLocation, StateFault
 from monarch_titan.control.data_positions import KEPT, PINNED, DataLedger
 from monarch_titan.control.events import CopiesOff
 from monarch_titan.control.reports import CopyKept
-from tests.support.controller import SavedSteps, fail, needs_copy, own_copy, policy, settle, state, train
+from tests.support.controller import SavedSteps, differ, fail, needs_copy, own_copy, policy, settle, train
 
 HERE = CopyLocation(writer="a", stores=())
 MIRRORED = CopyLocation(writer="a", stores=(), copies=1)
@@ -63,8 +63,7 @@ def test_after_a_lost_host_the_checkpoint_is_the_fallback(location, copies):
 def test_state_that_differs_from_the_peers_is_not_restored():
     async def scenario(run):
         copy(run[2], 20)
-        for replica in range(3):
-            run.controller.receive(state(replica, 1, parameters="wrong" if replica == 2 else "same"))
+        differ(run, 1, {0: 7, 1: 7, 2: 8})
         await settle()
 
     launch = train(scenario)[2].launch

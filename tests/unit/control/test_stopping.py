@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.controller import Run, fail, nothing, policy, settle, state, train
+from tests.support.controller import Run, differ, fail, nothing, policy, settle, train
 
 
 def cancel_after(scenario: Callable[[Run], Awaitable[None]], **options: Any) -> None:
@@ -120,18 +120,15 @@ def test_failed_run_stops_a_replica_that_is_just_being_launched():
 
         run.before_launch = never
         await fail(run, 1)
-        run.controller.receive(state(0, 1))
-        run.controller.receive(state(2, 1, "other"))
+        differ(run, 1, {0: 7, 2: 8})
 
     assert train(scenario).reason.startswith("replicas 0 and 2 differ")
 
 
 def test_first_reason_to_fail_is_the_one_told():
     async def scenario(run):
-        for replica in range(3):
-            run.controller.receive(state(replica, 1, f"of {replica}"))
-        for replica in range(3):
-            run.controller.receive(state(replica, 2, f"of {replica}"))
+        differ(run, 1, {0: 7, 1: 8, 2: 9})
+        differ(run, 2, {0: 7, 1: 8, 2: 9})
 
     assert train(scenario).reason == "replicas 0 and 2 differ after outer step 1, on rank 0"
 

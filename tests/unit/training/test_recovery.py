@@ -149,6 +149,28 @@ def test_replica_whose_global_parameters_have_changed_is_restarted(run):
     assert run.events(ReplicasDiffer, "right", "wrong") == [([0], [1])]
 
 
+@pytest.mark.parametrize("swapped", ["global parameters", "momentum", "synchronous weights"])
+def test_exact_comparison_finds_swapped_values_before_they_commit(run, swapped):
+    """They leave the quick checksums as they are."""
+    is_synchronous = swapped == "synchronous weights"
+
+    def swap(replica):
+        if is_synchronous:
+            tensor = next(replica.trainer.model_parts[0].parameters()).detach()
+        else:
+            (fragment,) = replica.trainer.membership.sync.fragments
+            tensor = fragment.moments()[0] if swapped == "momentum" else fragment.globals[0]
+        values = tensor.view(-1)
+        first, second = values.topk(2).indices.tolist()  # they are too close for the guard
+        assert values[first] != values[second]
+        values[[first, second]] = values[[second, first]]
+
+    run.before(step=6, replica=1, do=swap)
+    run.train("monarch.num_replicas=3", "monarch.compare_replicas=outer_step", *[SYNCHRONOUS] * is_synchronous)
+    assert run.events(ReplicasDiffer, "outer_step", "right", "wrong") == [(5 if is_synchronous else 1, [0, 2], [1])]
+    assert run.events(ReplicaFailed, "replica") == [1]
+
+
 @pytest.mark.parametrize(("options", "source"), [((COPIES,), "copies"), ((), "checkpoint")])
 def test_failure_of_all_replicas_changes_no_weight(run, options, source):
     for replica in (0, 1):
