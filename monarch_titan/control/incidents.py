@@ -66,7 +66,11 @@ class Incident:
     trained: int = 0
     """Steps that the attempt had trained before that step."""
     had_worked: bool = False
-    """Whether a restart has failed at once in what the run has done before, so that a host or an outage is likely."""
+    """Whether it has failed before it reached anything new, so that a host or an outage is the likely cause.
+
+    That is while its processes start, or in the first step after a restart if the run has passed that step. For
+    example, a replica returns from step 500 to its copy of step 480, and fails at once in step 481.
+    """
     had_begun: bool = False
     """Whether its trainers were built, and so may have used a state."""
     progress: int = 0

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
-from monarch_titan.checkpoints.folder.files import is_model, step_folder, step_of
+from monarch_titan.checkpoints.folder.files import is_model, step_folder
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.run import SavedRun
@@ -30,20 +30,49 @@ def or_plain(config: MonarchTrainer.Config, saved: SavedRun, own: ResumePoint, w
         wanted: the step that an option names.
     """
     steps = _plain_steps(saved.folder.plain_checkpoints)
-    newest = max(steps, default=-1)
-    if own.step and (wanted is not None or newest <= own.step):
+    if not own.step:
+        return _without_own_step(config, saved, own, steps, wanted)
+    if wanted is not None:  # ``own`` is that step
         return own
-    if own.step and not _continues(saved.folder, own.step, newest):
+    return _newer_of_both(config, saved.folder, own, steps)
+
+
+def _newer_of_both(
+    config: MonarchTrainer.Config, run: RunFolder, own: ResumePoint, steps: dict[int, Path]
+) -> ResumePoint:
+    """Return the run's newest checkpoint, unless TorchTitan has continued the training from it."""
+    newest = max(steps, default=-1)
+    if newest <= own.step:
+        return own
+    # A user has left at step 500 with ``export --for-torchtitan``, and torchrun has trained on to 900: we resume there.
+    # But TorchTitan's step 900 may also be from before the run, which was started from its step 400 on purpose. Taking
+    # the higher number would then drop all that the run has trained.
+    if not _continues(run, own.step, newest):
         load_step = installed.option_name("checkpoint.load_step")
         note = f"TorchTitan has saved the later {steps[newest]}: to resume from that, set {load_step} = {newest}"
         return replace(own, notes=[*own.notes, note])
-    if not own.step and _has_unusable_steps(saved, own, wanted):
+    if _is_replaced_by_initial_weights(config, steps[newest]):
         return own
-    folder = steps.get(newest if wanted is None else wanted)
-    if folder is not None and not (is_model(folder) and _names_initial_weights(config)):
-        return ResumePoint(step=step_of(folder), plain=folder, ignored=own.ignored)
-    initial = own if own.step else _whole_initial_state(config, own)
-    return initial if wanted in (None, initial.step) else own
+    return ResumePoint(step=newest, plain=steps[newest], ignored=own.ignored)
+
+
+def _without_own_step(
+    config: MonarchTrainer.Config, saved: SavedRun, new_run: ResumePoint, steps: dict[int, Path], wanted: int | None
+) -> ResumePoint:
+    """Return TorchTitan's step in the run's folder, or else that of ``initial_load_path``, or else ``new_run``."""
+    # The run has saved step 900, but cannot load it. TorchTitan's step 400, from which it began, is still there.
+    # Resuming from that would silently lose 500 steps. With ``new_run``, the start is refused and names the damage.
+    if _has_unusable_steps(saved, new_run, wanted):
+        return new_run
+    step = max(steps, default=-1) if wanted is None else wanted
+    if step in steps and not _is_replaced_by_initial_weights(config, steps[step]):
+        return ResumePoint(step=step, plain=steps[step], ignored=new_run.ignored)
+    initial = _whole_initial_state(config, new_run)
+    # An option asks for step 300, and ``initial_load_path`` has step 400. Loading that would ignore the option. With
+    # ``new_run``, the start is refused because the step does not exist.
+    if wanted is not None and wanted != initial.step:
+        return new_run
+    return initial
 
 
 def is_of_torchft(step: Path) -> bool:
@@ -71,7 +100,8 @@ def _plain_steps(folder: Path) -> dict[int, Path]:
 def _has_unusable_steps(saved: SavedRun, own: ResumePoint, wanted: int | None) -> bool:
     """Return whether the start is about to be refused, because the run has saved steps and cannot load them."""
     if wanted is not None:
-        return wanted in saved.folder.steps()  # an export of that step has the same damage, and no checksums
+        # TorchTitan's folder may have an export of that very step. It has the same damage, and no checksums to show it.
+        return wanted in saved.folder.steps()
     try:
         saved.require_usable(own)
     except ConfigError:
@@ -79,9 +109,14 @@ def _has_unusable_steps(saved: SavedRun, own: ResumePoint, wanted: int | None) -
     return False
 
 
-def _names_initial_weights(config: MonarchTrainer.Config) -> bool:
+def _is_replaced_by_initial_weights(config: MonarchTrainer.Config, step: Path) -> bool:
+    """Return whether a step of TorchTitan has only weights, and the options name the weights to begin with.
+
+    TorchTitan's last step is often such an export. A resume from it is refused, with the advice to set
+    ``checkpoint.initial_load_path``. If we still chose that step, a user who follows the advice would be refused again.
+    """
     options = installed.checkpoint_format(config).options
-    return bool(options.initial_load_path or options.initial_load_in_hf)
+    return is_model(step) and bool(options.initial_load_path or options.initial_load_in_hf)
 
 
 def _whole_initial_state(config: MonarchTrainer.Config, new_run: ResumePoint) -> ResumePoint:
@@ -92,6 +127,8 @@ def _whole_initial_state(config: MonarchTrainer.Config, new_run: ResumePoint) ->
     path = options.initial_load_path
     if not path or options.initial_load_model_only or "train_state" in options.exclude_from_loading:
         return new_run
+    # We cannot read a URL here, so the controller takes this for a new run, and TorchTitan loads the state in the
+    # ranks. The controller then does not know the data position at which the replicas began.
     if "://" in path:
         note = f"a replica that fails before the first checkpoint may read its data again, because {path} is a URL"
         return replace(new_run, notes=[*new_run.notes, f"{note}: to avoid that, download it"])

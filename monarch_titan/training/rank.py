@@ -107,10 +107,7 @@ class Rank(titan.Adapter):
         self.loop: Loop | None = None
         self.methods = self.users_methods()
         """The trainer's methods that the user has written, by name."""
-        classes = type(trainer).__mro__
-        below_ours = classes[classes.index(titan.Trainer) + 1 :]
-        self.plain_methods = {name for base in below_ours for name in users_methods(base)}
-        """Those that MonarchTrainer's methods call: of a plain trainer, of a fork, and patches."""
+        self.plain_methods = _users_methods_below_ours(type(trainer))
         self.is_stock = not (is_plain or self.methods or "build" in users_methods(type(config)))
         """Whether the trainer is exactly the code that this package is tested with. Only that gets shortcuts."""
         self.checks = CodeChecks(None, self.methods)
@@ -153,6 +150,8 @@ class Rank(titan.Adapter):
                 upstream.limit_nccl_connecting(config.fault_tolerance.process_group_timeout_ms / 1000)
         with self.building(config):
             construct()
+            # The constructor has not built its dataloader through TorchTitan, so we could not give it a shard. All
+            # replicas would read the same data.
             if self.place is not None and not self._opened:
                 CodeChecks(self.place.wait(), self.methods).refuse("__init__", NOT_BUILT)
         keep_precision(self.checkpointer)
@@ -162,7 +161,8 @@ class Rank(titan.Adapter):
         validation_tokens = None
         if options.validates:
             validation_tokens = divide_validation(self, options, validation_manager, self.context, self.device)
-        # Code that was written for torchrun may publish what it takes for the last step, also in a checkpointer.
+        # A stop at step 400 usually sets ``training.steps`` to 400. Code that was written for torchrun, in a trainer or
+        # in a checkpointer, would then take that step for the last one, and may publish its model as the final one.
         if not self._extends_ours and not (self.is_stock and is_stock(type(self.checkpointer))):
             self.clock.hide_stops()
         self.callbacks = Callbacks(config.monarch, self.clock, self.trainer, self.checks.warn)
@@ -220,6 +220,8 @@ class Rank(titan.Adapter):
     def _open_writer(self, context: ReplicaContext) -> SnapshotWriter:
         """Return the writer of this rank's snapshots. If the replica heals, its model is built by now."""
         writer = SnapshotWriter(context, self.config.monarch)
+        # Pinning host memory takes about 1 s per GB. If a returning replica did that when it receives its state, the
+        # peers would wait for it in their quorum. So it pins now, before the lighthouse knows of it.
         if context.sources.heals and upstream.accelerator() is not None and not self.options.offloads:
             with context.progress.waiting(Phase.PAUSE):
                 # A user's trainer may have another model and optimizer than its configuration says.
@@ -246,7 +248,9 @@ class Rank(titan.Adapter):
         compiles = upstream.accelerator() is not None or self.options.compiled
         if not self.is_stock or not (compiles and self.config.fault_tolerance.enable):
             return
-        # The ranks of a spare get their assignment at different times, but must all take the same decision.
+        # A replica that has connected is awaited already, so the pass would gain nothing. But a spare may get its
+        # assignment while it builds: rank 0 has connected, and rank 1 has not. If each decided alone, rank 1 would wait
+        # for ever in the collectives of the pass.
         no_rank_has_connected = on_all_ranks(self.context is None, self.device)
         if not no_rank_has_connected:
             return
@@ -257,7 +261,9 @@ class Rank(titan.Adapter):
             if on_all_ranks(batch is not None, self.device):
                 self.warm_up(batch)
         set_random_state(random)
-        if self.config.monarch.callbacks:  # compiled code would ignore their hooks; the caches on disk stay
+        # A callback registers its hooks on the model only later, and code that is compiled by now would never call
+        # them. So torch must trace the model again. That is quick, because the kernels stay in the caches on disk.
+        if self.config.monarch.callbacks:
             torch.compiler.reset()
             upstream.on_compilation(place.progress.note_compilation)
         logger.info("A pass without an update has compiled the kernels in %.1f s.", time.monotonic() - began)
@@ -305,23 +311,30 @@ class Rank(titan.Adapter):
         loop = self.loop = build_loop(self.config, context, self.manager, clock, self._components())
         self.followed_dataloader = self.dataloader
         self.steps.feed.follow(loop.data.shared_batches)
-        if loop.pace.may_cut:  # a slow replica may skip all steps that ``metrics.log_freq`` selects
+        # A slow replica trains steps 1 to 8 of each 20, and skips the rest. With a ``metrics.log_freq`` of 10 it would
+        # never log, and the run would show no loss for it.
+        if loop.pace.may_cut:
             should_log = self.metrics_processor.should_log
             self.metrics_processor.should_log = lambda step: should_log(step) or loop.pace.is_slow
+        # After a dropped window, the clock is back at step 100, which has been validated. TorchTitan would do that
+        # again.
         if self.options.validates:
             is_due = self.validator.should_validate
             self.validator.should_validate = lambda step: not clock.went_back and is_due(step)
         loop.recover()
         if has_not_loaded and self.replica_checkpoints is not None:
             self._expect_late_load(self.replica_checkpoints, loop)
-        if context.saves_only:  # before any callback, which may be what has failed
+        # The run is ending, and this replica was restarted only to turn its copy into a checkpoint. A callback may be
+        # what has failed. If it ran first, it would fail again, and the steps since the last checkpoint would be lost.
+        if context.saves_only:
             self.save_checkpoint()
         self.callbacks.begin()
         self._restore_late_states(last_chance=False)
         self.callbacks.follow(loop.sync.outer_step)
         self._restore_late_states(last_chance=False)  # those that on_heal or on_outer_step has registered
-        # The recovery may have included an outer step. The peers save after its callbacks if that is due. An earlier
-        # save would lack that step's update of a moving average.
+        # The recovery may have included the outer step of step 100, after which the peers save. TorchTitan's loop would
+        # next save after step 101, so this replica's part of step 100 would be missing. The save follows the callbacks,
+        # as in the peers: an earlier one would lack that outer step's update of a moving average.
         if not context.saves_only and loop.sync.window and (clock.committed or clock.interrupted):
             self.save_checkpoint()
         # The seed depends on the step, which is unknown before healing. Such a replica uses its attempt instead,
@@ -364,6 +377,8 @@ class Rank(titan.Adapter):
         return functools.partial(table.load, Use.QUORUM, host_copies(table.save(Use.QUORUM)))
 
     def _components(self) -> Components:
+        # A user's trainer may build several dataloaders, or wrap ours in its own. We can only open a peer's shard in
+        # place of one that we have built: a bare one in place of the wrapper would yield other batches.
         in_use = [(dataloader, loaders) for dataloader, loaders in self._opened if dataloader is self.dataloader]
         opened, loaders = in_use[0] if in_use else self._opened[0]
         parts = [
@@ -405,12 +420,16 @@ class Rank(titan.Adapter):
         wanted = wanted and not (self.clock.interrupted and self.clock.at_end)
         if self.stepped and self.replica_checkpoints is not None:
             self.replica_checkpoints.save_if_skipped()
+        # A user's method may look at the time, and say no in rank 0 only. Rank 1 would then wait for ever in the next
+        # step's collectives. With peers, the answer travels in the next outer step, which merges it over the ranks.
         if "should_continue_training" in self.methods and not self.has_peers:
-            wanted = on_all_ranks(wanted, self.device)  # ranks may differ, for example about the time
+            wanted = on_all_ranks(wanted, self.device)
         if wanted and self.has_peers and self.clock.at_end and not self.clock.interrupted:
             self.checks.warn("should_continue_training", BEYOND_END)
         if self.loop is not None:
             wanted = self.loop.continues(wanted=wanted, stepped=self.stepped)
+        # A user's method ends training before ``training.steps``. TorchTitan has not saved this step as the last one,
+        # so the steps since the last regular checkpoint would be lost.
         if not (wanted or self.clock.at_end):
             self.clock.end_here(interrupted=False)
             self.save_checkpoint()
@@ -419,7 +438,10 @@ class Rank(titan.Adapter):
     def open_iterator(self, make: upstream.MakeIterator) -> Iterator[Any]:
         """Create a dataloader's iterator, whose random draw for the workers must not change a resumed run."""
         batches = self._randomness.iterator(make) if self.place else make()
-        if not self.options.data.infinite and (not self.has_peers or self.config.monarch.data_shards == 1):
+        # Finite data may end one batch earlier in rank 0 than in rank 1, which would then hang in that step's
+        # collectives. Replicas that share shards need no wrapper: their ranks agree on the end of each shard anyway.
+        shares_shards = self.has_peers and self.config.monarch.data_shards > 1
+        if not self.options.data.infinite and not shares_shards:
             return iter(LockstepBatches(batches, self.device))
         return batches
 
@@ -435,6 +457,8 @@ class Rank(titan.Adapter):
                 inner_step(self.steps.feed.own)
         if self.replica_checkpoints is not None:
             self.replica_checkpoints.expect_save()
+        # The window was dropped, and the clock is back at step 100. The callbacks have had that step, and a moving
+        # average would count it twice.
         if not clock.went_back:
             self.callbacks.call("on_step")
             self.callbacks.follow(loop.sync.outer_step if loop else 0)
@@ -555,6 +579,18 @@ class Rank(titan.Adapter):
         """Stop the heartbeats to the lighthouse."""
         if self.manager is not None:
             self.manager.shutdown(wait=False)
+
+
+def _users_methods_below_ours(trainer: type) -> set[str]:
+    """Return the names of the user's methods that run inside MonarchTrainer's, through its calls of ``super``.
+
+    A subclass of MonarchTrainer comes before it in the order of the classes, so its ``train_step`` calls ours. In three
+    cases a user's method comes after it, and our ``train_step`` calls theirs: a subclass of TorchTitan's trainer that
+    we have combined with MonarchTrainer, an edited copy of TorchTitan, and a patch of TorchTitan's class.
+    """
+    classes = trainer.__mro__
+    below_ours = classes[classes.index(titan.Trainer) + 1 :]
+    return {name for base in below_ours for name in users_methods(base)}
 
 
 def share(micro_batches: int, rank: int, members: int) -> int:

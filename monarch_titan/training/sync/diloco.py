@@ -79,6 +79,8 @@ from monarch_titan.training.tensors import digest, from_all_ranks, local, on_dev
 SYNC = "sync"
 """Name of the part with the outer state in a checkpoint."""
 
+FLOAT32_BYTES = torch.float32.itemsize
+
 FROZEN_CHANGED = f"{HAVE_CHANGED}; if your code changes them, set fault_tolerance.sync_frozen_parameters = true"
 
 
@@ -150,7 +152,7 @@ class OuterSync(PeerSync):
         sizes = [sum(local(parameter).numel() for _, parameter in group) for group in groups]
         residuals = [float8 is not None and has_error_feedback(float8, size) for size in sizes]
         elements = sum(size * (1 + config.uses_momentum + has) for size, has in zip(sizes, residuals, strict=True))
-        self._placement = Placement(config, writer, self._device, torch.float32.itemsize * elements, saving_bytes)
+        self._placement = Placement(config, writer, self._device, FLOAT32_BYTES * elements, saving_bytes)
         self.fragments = [
             Fragment(group, outer, self._device, has_residual=has_residual, host=self._placement.host_memory())
             for group, has_residual in zip(groups, residuals, strict=True)
@@ -206,8 +208,11 @@ class OuterSync(PeerSync):
         return self._clock.step - before
 
     def cut_window(self) -> None:
+        # A stop has reached us at step 103 and a peer at 106, and a user's trainer must pass every step. That attempt
+        # was refused. The order still stands, so without this test we would cut again at 104, and be refused again.
         has_caught_up = self._clock.step >= self._earliest_cut
-        self._cut = has_caught_up and self._pending is None and self.interval - self._steps <= MAX_STEPS_CUT
+        fits_in_request = self.interval - self._steps <= MAX_STEPS_CUT
+        self._cut = has_caught_up and fits_in_request and not self.exchanging
 
     def start_from_parameters(self) -> None:
         for fragment in self.fragments:
@@ -233,11 +238,18 @@ class OuterSync(PeerSync):
     def window_is_over(self) -> bool:
         if self._pending is not None:
             return False
-        if self._in_quorum or self._retries or self._cut:
+        # A replica that has just healed in a quorum is one of its members. If it trained a window first, the others
+        # would wait for it in their sum until that times out.
+        if self._in_quorum:
+            return True
+        if self._retries or self._cut:
             return True
         if self._clock.at_end:  # each fragment that was trained since its last outer step takes another
             return self._synced_fragments < len(self.fragments)
-        return self.steps_to_quorum <= 0 and not self._synced_fragments
+        # With a delay of 2, a save at step 19 of 20 leaves a window of one step, whose quorum is overdue at once.
+        # Without an inner step since the last outer step, it would send an empty update.
+        has_new_steps = self._synced_fragments == 0
+        return self.steps_to_quorum <= 0 and has_new_steps
 
     @property
     def exchanging(self) -> bool:
@@ -267,8 +279,11 @@ class OuterSync(PeerSync):
         """
         steps = from_all_ranks(self._clock.step)
         self.skip_to(max(steps))
+        # Rank 0 has the state of a user's trainer at step 103, and rank 1 that of another peer at 106. If we kept both,
+        # rank 0 would lack whatever that code does in steps 104 to 106. Those peers now train up to one step and try
+        # again, and we heal a second time in that quorum.
         if self._clock.passes_all_steps and min(steps) < max(steps):
-            self._manager.discard_state()  # those peers now train to one step, and try again
+            self._manager.discard_state()
 
     def outer_steps(self, request: Request) -> Iterator[SyncResult]:
         """Start the exchange if the window is over, and yield each attempt to commit it once that is due.
@@ -276,7 +291,9 @@ class OuterSync(PeerSync):
         Raises FloatingPointError if our parameters are not finite. The manager may raise TooManyFailedCommits,
         PeersFinished and TooFewReplicas.
         """
-        with contextlib.ExitStack() as until_the_end:  # between two attempts, the failed one's buffer may still exist
+        # The gradients may go to host memory to make room for the buffer. If they came back after each attempt, the
+        # GPU would hold them and the buffer of a failed attempt together. So they stay there until the last attempt.
+        with contextlib.ExitStack() as until_the_end:
             while self.window_is_over or (self._pending is not None and self._must_commit):
                 with self._manager.waiting():
                     if self._pending is None:
@@ -293,7 +310,9 @@ class OuterSync(PeerSync):
             fragment.require_finite()
             fragment.repair_residual()
         changed = not self._frozen.are_intact()
-        if changed and self.outer_step > 0:  # code that changes them usually does so from the first window
+        # Code that changes frozen parameters usually does so from the first window, and gets the error below, which
+        # names the option. A later change is more likely a flipped bit: the replica restarts, and loads intact ones.
+        if changed and self.outer_step > 0:
             raise StateDamaged(FROZEN_CHANGED)
         if changed or any(parameter.requires_grad for parameter in self._frozen.parameters):
             rule = "be true if frozen parameters change during training, or get a gradient later"
@@ -302,9 +321,13 @@ class OuterSync(PeerSync):
     def _send(self, request: GlobalRequest) -> _Pending:
         """Begin an attempt. With a delay, its sum runs in the background."""
         begin = time.monotonic()
+        # During our long absence, a peer has taken over our shard. We have since trained batches that it reads too.
+        # If we sent that update, they would be in the model twice. So we go back, and join the sum with a weight of 0.
         if self._batches.is_ahead and not self._can_commit_batches():
             self._give_up_window()
-            if not self._must_commit:  # the steps of the delay would read the same batches, again without a weight
+            # The steps of the delay would read the same batches, again without a weight, and the next window would
+            # have to give them up once more.
+            if not self._must_commit:
                 self.skip_to(min(self._planned_end()[0], self._clock.last_step))
         # Choose the fragment after the quorum, because healing changes the outer step.
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
@@ -315,7 +338,8 @@ class OuterSync(PeerSync):
             each.write_pseudo_gradient(buffer.values) if each is fragment else each.survey() for each in self.fragments
         ]
         attempt.note_state(self._shared_state(fragment, surveys), self._drift(surveys))
-        # After the vote, this collective would hide a hung rank: its wait has no limit.
+        # The norm is only reported, but it takes a collective over our ranks. After the vote, a rank that hangs in it
+        # would seem to wait for peers, and one that dies in it would lose the report of a committed outer step.
         norm = fragment.norm(buffer.values)
         limit = fragment.weight * self._guard.largest_update if fragment.weight else 0.0
         # The guard has measured the update by now. Afterwards, a damaged one would have the spectrum of any other.
@@ -338,12 +362,15 @@ class OuterSync(PeerSync):
         After a long absence, a replica owns no shard until its next outer step. And the batches of a delay have no
         weight if no trained step has followed them.
         """
+        if self._guard.skips_batches:  # they are meant to count as read without an update
+            return True
         has_weight = any(fragment.share for fragment in self.fragments)
-        return self._guard.skips_batches or (has_weight and self._consumed.reads(self._batches.present.shard))
+        return has_weight and self._consumed.reads(self._batches.present.shard)
 
     def _terms(self, fragment: Fragment) -> dict[str, torch.Tensor]:
         sizes = {"weight": 1, "share": 1, "float buffers": self._buffers.size}
         terms = {name: torch.zeros(size, dtype=torch.float32, device=self._device) for name, size in sizes.items()}
+        # A replica that has only skipped steps adds zeros. It must not dilute the mean of those that have trained.
         if weight := fragment.weight:
             terms["weight"].fill_(weight)
             terms["share"].fill_(fragment.share)
@@ -394,8 +421,11 @@ class OuterSync(PeerSync):
             self._apply(pending.fragment, pending.attempt, result.agreed)
         elif result.outcome is Outcome.DROPPED:
             self._drop_window()
+        # The sum was refused because we have cut the window at step 103 and a peer at 106, and a user's trainer may not
+        # skip steps. A retry at once would be refused for ever, so we first train up to 106. A replica that has
+        # discarded its state does retry at once: it heals in that quorum, and so gets the peer's step.
         steps_to_train = pending.attempt.steps_to_train
-        if steps_to_train and self._manager.discarded:  # it gets a peer's step
+        if steps_to_train and self._manager.discarded:
             steps_to_train = 0
         self._earliest_cut = self._clock.step + steps_to_train if steps_to_train else 0
         self._retries = result.outcome is Outcome.RETRY and not steps_to_train
@@ -414,16 +444,21 @@ class OuterSync(PeerSync):
         self._buffers.read(total["float buffers"], weight)
         may_lack_data = self._consumed.finite or agreed.ends
         is_last = agreed.ends or self._clock.at_end
-        alpha = 0.0 if is_last else self._alpha
-        if not may_lack_data or weight > 0:
+        alpha = 0.0 if is_last else self._alpha  # otherwise each replica would end with a share of its own parameters
+        # If the data has ended in all members, the mean is 0, and the momentum alone would still move the parameters.
+        # Reading the weight makes the host wait for the GPU, so only a run that may lack data does that.
+        has_data = not may_lack_data or weight > 0
+        if has_data:
             divisor = fragment.divisor(weight, None if self._config.weigh_by_tokens is False else total["share"][0])
             check = OuterStepCheck(total.bound() / divisor, is_sgd=not is_custom(self._config))
             _, momentum = self._planned_end()
             fragment.step(total.values.div_(divisor), momentum, alpha, check)
-        else:  # momentum must not move the parameters without data
+        else:
             fragment.restore(alpha)
+        # The buffer left at step 18, and steps 19 and 20 are only in the parameters that alpha 0 has just replaced.
+        # If the last checkpoint counted their batches as read, a resumed run would never train on them.
         if is_last and self._delay and len(self.fragments) == 1:
-            self._batches.present.return_to(attempt.position)  # no weight has kept the batches of the delay
+            self._batches.present.return_to(attempt.position)
         self._synced_fragments += 1
 
     def _drop_window(self) -> None:
@@ -469,8 +504,12 @@ class OuterSync(PeerSync):
 
     def _memory_fault(self, *, for_copy: bool = False) -> str:
         for fragment in self.fragments:
-            # Copies share a state in host memory, so refusing one would save nothing. It has the checksums with it.
-            if not (for_copy and fragment.is_on_host) and not fragment.check_memory():
+            # A damaged state on the GPU must not replace the last intact copy. But a state in host memory is the very
+            # memory that the earlier copy refers to, so refusing the new one would save nothing. The copy has the
+            # checksums with it, and the next outer step finds the damage.
+            if for_copy and fragment.is_on_host:
+                continue
+            if not fragment.check_memory():
                 return HAS_CHANGED
         # After the last outer step, a user's code may merge adapters into the frozen parameters.
         return "" if self._frozen.are_intact(user_may_change=self._clock.at_end) else FROZEN_CHANGED
@@ -529,6 +568,8 @@ class OuterSync(PeerSync):
         counts = list(
             zip(steps, state.get("skipped_steps", []), state.get("masked_steps", [0.0] * len(steps)), strict=True)
         )
+        # The run resumes with another ``num_fragments``, so no saved count belongs to a present fragment. Each takes
+        # the smallest one, as the steps that all parameters have had since their last outer step.
         if len(counts) != count:
             counts = [(min([self._steps, *steps]), 0, 0.0)] * count
         for fragment, own in zip(self.fragments, counts, strict=True):
@@ -552,19 +593,25 @@ class OuterSync(PeerSync):
         return {identity(parameter): globals_ for parameter, globals_ in pairs}
 
     def copy_growth(self, *, at_outer_steps: bool) -> int:
-        """The outer optimizer may not have its state yet. A copy right after an outer step omits the parameters."""
+        # Before the first outer step, the outer optimizer has no state. Both later copies will have it.
         moments = 2 if self._config.outer_optimizer.optimizer else int(self._config.uses_momentum)
-        unallocated = sum(4 * moments * each.numel for each in self.fragments if not each.optimizer_tensors())
-        only, *others = self.fragments
-        plain = not (others or self._alpha) and len(only.float32_parameters()) == len(only.globals)
-        omitted = 4 * only.numel if plain and at_outer_steps else 0
-        # A state that starts in host memory lowers the free memory, but only until the first outer step.
-        on_host = sum(
-            4 * fragment.numel + sum(each.nbytes for each in fragment.moments())
-            for fragment in self.fragments
-            if fragment.is_on_host
-        )
-        return 2 * unallocated - omitted - int(MEMORY_SHARE * on_host)
+        without_state = [fragment for fragment in self.fragments if not fragment.optimizer_tensors()]
+        future_state = sum(FLOAT32_BYTES * moments * fragment.numel for fragment in without_state)
+        growth = 2 * future_state
+
+        # Right after an outer step, the parameters equal the global ones, and that copy omits them. With a second
+        # fragment, with alpha or with parameters of another dtype, some always differ.
+        first = self.fragments[0]
+        is_all_float32 = len(first.float32_parameters()) == len(first.globals)
+        if at_outer_steps and len(self.fragments) == 1 and not self._alpha and is_all_float32:
+            growth -= FLOAT32_BYTES * first.numel
+
+        # A state that starts in host memory lowers the free memory that the copies are measured against, but only until
+        # the first outer step. Without this credit, copies would stay off on a host where they fit.
+        on_host = [fragment for fragment in self.fragments if fragment.is_on_host]
+        global_bytes = sum(FLOAT32_BYTES * fragment.numel for fragment in on_host)
+        moment_bytes = sum(moment.nbytes for fragment in on_host for moment in fragment.moments())
+        return growth - int(MEMORY_SHARE * (global_bytes + moment_bytes))
 
     def digest(self) -> str:
         """Return a hash of the global parameters and the float buffers."""

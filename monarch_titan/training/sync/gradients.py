@@ -91,7 +91,9 @@ class GradientSync(PeerSync):
         self._model_parts = model_parts
         self._compares_exactly = compares_exactly
         self._weight_sums = WeightSums(frozen)
-        # A user's code may change weights for a pass, and restore them later. A CPU has no launches to hide.
+        # A user's code may add noise to the weights for a pass, and take it out afterwards. A checksum from within the
+        # backward pass would see each replica's own noise, and healthy replicas would seem to differ. On a CPU, an
+        # early checksum gains nothing: there are no kernel launches to hide.
         sums_early = self._device.type != "cpu" and not has_user_code
         self._overlap = Overlap(
             model_parts,
@@ -119,7 +121,9 @@ class GradientSync(PeerSync):
 
     def begin_passes(self, tokens: Callable[[], StepTokens]) -> None:
         self._may_overlap = self._headroom.allows_overlap(self._bucket_bytes())
-        # In the first step of a group, NCCL connects on this thread, and a new member may still be compiling.
+        # The first sum of a new process group connects NCCL on this thread, and waits for every member. A member that
+        # has just returned may compile for minutes, and our backward pass would stand still meanwhile, as if it hung.
+        # So in that step the sum follows the passes, where the wait counts as one for peers.
         self._group = self._manager.client.group_id
         overlaps = self._may_overlap and self._group == self._last_group and self._manager.num_participants() > 1
         self._weight_sums.forget()
@@ -139,8 +143,12 @@ class GradientSync(PeerSync):
         if not slots.keeps_copies and self._has_host_memory is None:
             self._has_host_memory = self._writer.has_room(self._bucket_bytes())
             slots.keeps_memory |= self._has_host_memory  # otherwise each step would pin it again
+        # Without host memory, a retry would have no gradients left to send. Then the buckets stay on the GPU, where
+        # they may still fit: ``fits_now`` keeps a margin.
         if slots.keeps_copies or self._has_host_memory:
-            # The older copy is about to go. Each rank completes the newer one before the ranks merge their requests.
+            # The gradients take the memory of the older copy. If rank 0 gave that up while rank 1 was still writing the
+            # newer one, a failure would leave no copy that all ranks have. So each rank completes the newer one here,
+            # and all wait for each other when they merge their requests, before the sum.
             self._writer.finish()
             self._in_place = InPlaceSum(self._writer, self._device)
             if not was_in_place:
@@ -148,7 +156,8 @@ class GradientSync(PeerSync):
 
     def _weight(self, tokens: StepTokens) -> torch.Tensor:
         """Return a float32 number on the device, without a wait for the device."""
-        # Batches from a shard that another replica still owns do not count.
+        # After a long absence, a peer still reads our shard until this step commits. With a weight, our batch would
+        # be trained twice: here, and by that peer.
         counted = tokens.counted if self._consumed.reads(self._batches.present.shard) else 0
         if isinstance(counted, torch.Tensor) and not counted.is_cpu:
             return (local(counted).reshape(()).double() / tokens.full).to(self._device, torch.float32)
@@ -179,14 +188,21 @@ class GradientSync(PeerSync):
         if fault := self._memory_fault():
             raise StateDamaged(fault)
         outer_step = self.outer_step
-        own = self._await_passes(tokens, norm, request)  # a GPU that hangs in them must not count as waiting for peers
+        # The passes may still be running on the GPU. Waits for peers do not count as a hang, so inside the block below,
+        # a GPU that hangs in its passes would go unnoticed.
+        own = self._await_passes(tokens, norm, request)
         with self._manager.waiting():
             while not (result := self._attempt(own)).committed:
                 yield result
                 is_outlier = self._manager.discarded
                 self.join_quorum()
+                # The guard has rejected our gradients, and we have healed from peers that still wait in this step's
+                # sum. If we began the step anew, they would wait for all our passes. So we join with a weight of 0, and
+                # apply their gradients.
                 if is_outlier and self.outer_step == outer_step:
-                    tokens = NO_TOKENS  # it applies the gradients of its peers, which still wait in this step
+                    tokens = NO_TOKENS
+                # The peers have committed this step without us, and we now have their state of a later step. Our
+                # gradients belong to the old weights, so the loop must take the passes again.
                 elif self._manager.healed:
                     raise StepSuperseded
                 own = self._await_passes(tokens, norm, request)
@@ -201,7 +217,9 @@ class GradientSync(PeerSync):
         figures = fetch(torch.stack([weight, norm.to(weight), self._overlap.is_outdated(weight).to(weight)]))
         own_request = request()  # this waits, so the figures have arrived after it
         own_weight, own_norm, is_outdated = figures().tolist()
-        if not (math.isfinite(own_norm) or all(local(each).isfinite().all() for each in self._gradients())):
+        # Finite gradients of 1e30 have an infinite norm in float32, which is no reason to fail. So the elements decide,
+        # but they are only read if the norm is not finite: that takes a wait for each tensor.
+        if not math.isfinite(own_norm) and not all(local(each).isfinite().all() for each in self._gradients()):
             raise FloatingPointError("gradients are not finite in this step")
         checksum = quick_sum() + self._frozen.checksum
         if self._compares_exactly:
@@ -216,6 +234,8 @@ class GradientSync(PeerSync):
         attempt = self._begin_attempt(own.request, contributes=own.contributes)
         attempt.note_state(SharedState(step=self.outer_step, checksum=own.checksum))
         self._sum(attempt, buffer, weight, is_outdated=own.is_outdated)
+        # A member has sent a bucket during its backward pass, and a further pass has then added to those gradients. The
+        # sum lacks that part. All members read this flag from the same sum, so all repeat it, without a new quorum.
         if self._manager.exchanged() and buffer["outdated"]:
             buffer.free()
             self._overlap.pause()
@@ -224,11 +244,14 @@ class GradientSync(PeerSync):
             self._sum(attempt, buffer, weight, is_outdated=False)
         result = self._decide(attempt, window_steps=1)
         if result.outcome is Outcome.RETRY:
+            # A sum in place has overwritten some gradients. The next attempt would send the peers' share a second time.
             self._restore_gradients()
             return replace(result, seconds=time.monotonic() - begin)
         if in_place is not None:
             in_place.forget()
         self._read_mean(buffer)
+        # If the data has ended in all members, the mean is 0. Adam's momentum and the weight decay would still move the
+        # weights, so the step commits without the optimizer.
         lacks_data = self._consumed.finite and not buffer["contributors"]
         has_update = result.outcome is Outcome.COMMITTED and not lacks_data
         if has_update and not self._is_only_replica:
@@ -259,6 +282,8 @@ class GradientSync(PeerSync):
 
     def _read_mean(self, buffer: SumBuffer) -> None:
         for parameter, members in zip(self._overlap.parameters, buffer["gradients"].tolist(), strict=True):
+            # A peer's batch has used a parameter that ours has not. The optimizer skips a parameter without a gradient,
+            # so only the peer would update it, and the replicas would differ.
             if members and parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
         weights = buffer["weight"][0]
@@ -292,7 +317,11 @@ class GradientSync(PeerSync):
         return digest(parameters_of(self._model_parts))
 
     def buffer_digests(self) -> BufferDigests:
-        return BufferDigests() if self._manager.healed else self._update.digests()
+        # The buffers are now a peer's. If that peer's last passes had no update, they hold its own counts, and we
+        # cannot know that. The controller would compare their hash with the others' at the end, and fail a healthy run.
+        if self._manager.healed:
+            return BufferDigests()
+        return self._update.digests()
 
     def checksum(self) -> str:
         return f"{quick_checksum(parameters_of(self._model_parts)):x}"

@@ -13,7 +13,6 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from typing import Any
 
 import torch
@@ -37,7 +36,15 @@ class _EpochEnded(Exception):
 
 
 class _TakenInside(BaseException):
-    """Leaves the inner step around a user's ``train_step``, which has taken a whole one through ours."""
+    """Leaves the inner step around a user's ``train_step``, which has taken a whole one through ours.
+
+    It carries what that method has returned or raised. It is no ``Exception``, so that nothing takes it for a failure.
+    """
+
+    def __init__(self, result: Any = None, error: Exception | None = None) -> None:
+        super().__init__()
+        self.result = result
+        self.error = error
 
 
 class Steps:
@@ -119,6 +126,8 @@ class Steps:
                 if not self._has_finished:
                     self._finish()
             except Exception:
+                # A checkpoint may be half written in the background. If the process failed at once, the restart would
+                # have to go back to the one before it.
                 if not self._has_finished:
                     self._has_finished = True
                     rank.wait_for_checkpoint(FAILING_SAVE_SECONDS)
@@ -155,8 +164,12 @@ class Steps:
             return method()
         if self._step_follows is None:
             follows = self._prepare_next_step(method)
-        else:  # a replica with peers cannot stop alone, so the earlier decision stands
+        else:
+            # The loop has drawn a batch or asked before, so the next step is decided. If a replica now left on its own
+            # answer, its peers would wait for it in their next quorum. Without peers, it may still change its mind.
             follows = (method() or self._rank.has_peers) and self._step_follows
+        # Under torchrun, a stop kills the process, so the lines after a user's loop run only when training is complete.
+        # They may upload the final model. If we returned False at a stop, they would do that with a half-trained one.
         if not follows and clock.hides_stop and clock.interrupted and not self._has_finished:
             raise _Ended
         return follows
@@ -176,6 +189,8 @@ class Steps:
         rank = self._rank
         early = None if self._loop_has_begun else self.feed.early
         self._loop_has_begun = True
+        # A user's loop has read batch 1 before its first step. If the state were taken now, it would count that batch
+        # as trained, and a restart would lose it. So the dataloader goes back, and the recovery sees the true position.
         if early is not None:
             self._draws += early.count
             rank.dataloader.load_state_dict(early.state)
@@ -183,12 +198,15 @@ class Steps:
         if early is not None and rank.step:
             rank.checks.warn("train", code_checks.NO_LOAD)
         elif early is not None:
+            # The run is new, and the loop still holds its batches. Without this draw, it would get them a second time.
             self.feed.discard(early.count)
 
     def _finish(self) -> None:
         rank = self._rank
         if self._count is not None:
             self._count.rewind()
+        # The loop has returned although a step should follow, as after a ``break``. If this replica just left, the
+        # steps of its window would reach no outer step, and its peers would wait for it.
         if rank.context is not None and self._prepare_next_step():
             if rank.stepped:
                 self._end_early()
@@ -241,6 +259,8 @@ class Steps:
             return train_step(*arguments, **keywords)
         is_replica = rank.context is not None and self._thread is not None
         if is_replica and not self._prepare_next_step():
+            # A loop such as ``for step in range(1000)`` knows nothing of a stop, or of the 600 steps before a restart.
+            # It would train beyond the last step, where no peer joins its quorums.
             if rank.stepped and not rank.clock.interrupted:
                 rank.checks.warn("train", code_checks.OWN_COUNT)
             raise _Ended
@@ -252,7 +272,9 @@ class Steps:
             with self._count.step() if self._count else contextlib.nullcontext(), rank.counting_step():
                 result = train_step(*arguments, **keywords)
                 if is_replica and self._steps_begun == taken:
-                    # The subclass has not called super().train_step(). The step must still count in the window.
+                    # The subclass usually calls super().train_step(), but has skipped it this time, as for a bad batch.
+                    # If the step did not count in the window, our outer steps would come at other steps than the
+                    # peers'.
                     self.take(lambda: None)
                 self._last_finished_step = rank.step
         finally:
@@ -262,41 +284,54 @@ class Steps:
         return result
 
     def _take_whole(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        """Call a subclass's ``train_step`` as the inner step, unless it is known to take that through ``take``.
+        """Call a subclass's ``train_step``. Only running it shows which of two kinds it is.
 
-        If it turns out to do so now, that call is the inner step, with any outer step, and this one is given up.
+        - It has its own passes and its own optimizer step. Then the whole method must run as the inner step, or no
+          quorum and no outer step would surround it.
+        - It calls ``super().train_step()``. Then that call is the inner step, with any outer step. If we counted the
+          method as one too, each step would count twice in the window.
+
+        So we assume the first kind, until the method is seen to call ours.
         """
+        step = functools.partial(train_step, *arguments, **keywords)
         if self._calls_super or self._in_passes or not self._rank.is_built:
-            return train_step(*arguments, **keywords)
-        outcome: Future[Any] = Future()
+            return step()
+        try:
+            return self._take(functools.partial(self._watch_for_super, step), is_users=True)
+        except _TakenInside as exception:
+            taken = exception
+        if taken.error is not None:  # outside the handler, so that the user's traceback does not show _TakenInside
+            raise taken.error
+        return taken.result
 
-        def observed() -> Any:
-            self._awaits_super = True
-            if self._calls_super:  # it has just healed from a peer, whose state has had the lines before that call
-                self._in_passes = False
-                self._restore_healed_state = self._rank.keep_state()
-            try:
-                result = train_step(*arguments, **keywords)
-            except Exception as error:
-                if not self._calls_super:
-                    raise
-                outcome.set_exception(error)
-                raise _TakenInside from None
-            finally:
-                self._awaits_super = False
-            if not self._calls_super:
-                return result
-            outcome.set_result(result)
-            raise _TakenInside
-
-        with contextlib.suppress(_TakenInside):
-            return self._take(observed, is_users=True)
-        return outcome.result()
+    def _watch_for_super(self, train_step: Callable[[], Any]) -> Any:
+        """Run a subclass's ``train_step`` within an inner step. Raises _TakenInside if it turns out to call ours."""
+        # A synchronous replica has healed at the start of this step, and has learned from its peer that the method
+        # calls ours. The peer has run the lines before that call already, and they may have changed its state. We are
+        # about to run them on that state again, so ``take`` puts it back.
+        if self._calls_super:
+            self._in_passes = False
+            self._restore_healed_state = self._rank.keep_state()
+        self._awaits_super = True
+        try:
+            result = train_step()
+        except Exception as error:
+            if self._calls_super:
+                raise _TakenInside(error=error) from None
+            raise
+        finally:
+            self._awaits_super = False
+        if self._calls_super:
+            raise _TakenInside(result)
+        return result
 
     def take(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Call TorchTitan's or a plain trainer's ``train_step`` as the inner step. Returns its result or None."""
+        # This is the call that ``_watch_for_super`` waits for. The inner step around it has trained nothing, and will
+        # be left without counting. This call takes the real one.
         if self._awaits_super:
-            self._awaits_super = self._in_passes = False
+            self._awaits_super = False
+            self._in_passes = False
             self._calls_super = True
             if self._restore_healed_state is not None:
                 self._restore_healed_state()
@@ -333,7 +368,8 @@ class Steps:
                 result = train_step()
         except titan.Trainer.DataExhausted:
             rank.clock.move_to(step)  # a user's train_step may have decremented the step counter
-            # A user's loop may begin another epoch. Only finite data that replicas share ends the run here.
+            # A user's loop may catch this error and begin another epoch. The rank would take it for the end of the run,
+            # so it travels past the rank under another name. Only finite data that replicas share ends the run here.
             is_users_loop = self._has_own_train and not is_running("Trainer.train")
             if is_users_loop and (rank.options.data.infinite or not rank.has_peers):
                 raise _EpochEnded from None
@@ -365,12 +401,16 @@ class Steps:
         if not self._has_gradients:
             self._has_gradients = True
             rank.prepare_update()
+        # A second backward pass and update in one step: the step's only sum is over, so each replica would apply its
+        # own gradients, and the replicas would differ.
         elif self._is_synchronous and rank.config.monarch.data_shards > 1:
             rank.checks.refuse("train_step", code_checks.ONE_UPDATE)
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if self._in_passes and self._has_gradients:
             return
+        # A user's step with its own passes has never reached the place where TorchTitan's gradients are complete. The
+        # optimizer's step is the last moment to average them. Otherwise each replica would apply its own.
         if self._in_passes:
             if self._is_synchronous:
                 self._rank.checks.warn("train_step", code_checks.LATE_AVERAGE)
@@ -384,6 +424,8 @@ class Steps:
     def _note_outside_update(self) -> None:
         """Refuse a loop that counts steps without ``train_step``. Other updates may only prepare the training."""
         rank = self._rank
+        # One update before the first step may be a warm-up. A second at another step number, with no ``train_step``
+        # between them, is a loop that trains by itself: no outer step would ever join the replicas.
         if self._outside_update not in (None, rank.step):
             rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
         self._outside_update = rank.step
@@ -408,6 +450,8 @@ class Steps:
         self._draws += 1
         if rank.context is None or threading.current_thread() is not self._thread:
             return next_batch()
+        # A user's loop may draw its batch before it calls anything else. The recovery and the copy of the last step
+        # must come first. Otherwise that batch would be from the old position, or the copy would count it as trained.
         self._prepare_next_step()
         if self._awaits_batch:
             self._awaits_batch = False
