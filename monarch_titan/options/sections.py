@@ -50,7 +50,7 @@ class Base:
     TorchTitan's defaults."""
 
     model: str = ""
-    """Published model to train, instead of ``module``: its name on the Hugging Face Hub, or a folder with its
+    """Pretrained model to train, instead of ``module``: its name on the Hugging Face Hub, or a folder with its
     ``config.json``, tokenizer and safetensors. Options that are not set get values that suit the model."""
 
     revision: str = ""

@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,9 @@ pytestmark = pytest.mark.integration
 
 PROGRAMS = {"monarch-titan", "torchrun", "source", "mkdir", "cp"}
 """Programs that stay on this host, besides ``make demo``. A block with another one needs a reason."""
+
+STAGES_OF_CI = re.compile(r"^(pip install \.|make test)( +#.*)?\n", re.MULTILINE)
+"""Lines that are left out here, because ``make test-installed`` and ``make test`` are stages of their own."""
 
 SMALL = "training.seq_len=32 training.local_batch_size=1"
 LAYOUT = "monarch.procs_per_host=1 monarch.recovery.hang_timeout_seconds=180"
@@ -49,6 +53,7 @@ def write_programs(folder: Path, overrides: str) -> None:
 
 
 def run_block(block: Block, folder: Path, overrides: str = SHORT) -> None:
+    block = replace(block, text=STAGES_OF_CI.sub("", block.text))
     for words in block.commands():
         starts_jobs = {"train", "chaos", "check"} & set(words) and "--dry-run" not in words
         toml = block.toml if ".toml" in block.text else ""  # a recipe does not read the page's file

@@ -93,3 +93,10 @@ def test_only_the_upgrade_page_tells_what_has_changed_between_releases():
 def test_a_page_cites_each_benchmark():
     manual = "".join(page.read_text() for page in MANUAL if page.name != "CHANGELOG.md")
     assert [name for name in BENCHES if not re.search(rf"make (bench-)?{name.replace('_', '-')}\b", manual)] == []
+
+
+def test_index_leads_to_every_file_of_the_manual():
+    docs = ROOT / "docs"
+    linked = {docs / link for link in re.findall(r"\]\(([^)#]+)", (docs / "README.md").read_text())}
+    files = {path for path in docs.rglob("*.*") if path.suffix != ".pyc"}
+    assert files - linked == {docs / "README.md"}
