@@ -66,10 +66,11 @@ class Incident:
     trained: int = 0
     """Steps that the attempt had trained before that step."""
     had_worked: bool = False
-    """Whether it has failed before it reached anything new, so that a host or an outage is the likely cause.
+    """Whether it has failed where a host or an outage is the likely cause, and not the code or the data.
 
-    That is while its processes start, or in the first step after a restart if the run has passed that step. For
-    example, a replica returns from step 500 to its copy of step 480, and fails at once in step 481.
+    That is while ``step`` is None, or in the first step after a restart if the run has passed that step. For example, a
+    replica returns from step 500 to its copy of step 480, and fails at once in step 481. It is false for a step that
+    keeps failing after training, for the kinds of failure that always count, and for a lack of hosts.
     """
     had_begun: bool = False
     """Whether its trainers were built, and so may have used a state."""

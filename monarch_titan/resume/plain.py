@@ -51,8 +51,11 @@ def _newer_of_both(
         load_step = installed.option_name("checkpoint.load_step")
         note = f"TorchTitan has saved the later {steps[newest]}: to resume from that, set {load_step} = {newest}"
         return replace(own, notes=[*own.notes, note])
-    if _is_replaced_by_initial_weights(config, steps[newest]):
-        return own
+    if _is_passed_over(config, steps[newest]):
+        # That step cannot be resumed. Without a note, the run would silently repeat torchrun's steps.
+        advice = f"to begin with them, name it in {installed.option_name('checkpoint.initial_load_path')} of a new run"
+        note = f"TorchTitan's later {steps[newest]} has only weights, which are not loaded: {advice}"
+        return replace(own, notes=[*own.notes, note])
     return ResumePoint(step=newest, plain=steps[newest], ignored=own.ignored)
 
 
@@ -65,7 +68,7 @@ def _without_own_step(
     if _has_unusable_steps(saved, new_run, wanted):
         return new_run
     step = max(steps, default=-1) if wanted is None else wanted
-    if step in steps and not _is_replaced_by_initial_weights(config, steps[step]):
+    if step in steps and not _is_passed_over(config, steps[step]):
         return ResumePoint(step=step, plain=steps[step], ignored=new_run.ignored)
     initial = _whole_initial_state(config, new_run)
     # An option asks for step 300, and ``initial_load_path`` has step 400. Loading that would ignore the option. With
@@ -93,6 +96,7 @@ def _continues(run: RunFolder, own: int, plain: int) -> bool:
 
 def _plain_steps(folder: Path) -> dict[int, Path]:
     """Return the steps that TorchTitan has completed. It writes the metadata last."""
+    # A last step in Hugging Face's format has no metadata. If we missed it, a finished job would silently train again.
     folders = {step: step_folder(folder, step) for step in steps_in(folder)}
     return {step: path for step, path in folders.items() if shared_files.exists(path / ".metadata") or is_model(path)}
 
@@ -101,6 +105,7 @@ def _has_unusable_steps(saved: SavedRun, own: ResumePoint, wanted: int | None) -
     """Return whether the start is about to be refused, because the run has saved steps and cannot load them."""
     if wanted is not None:
         # TorchTitan's folder may have an export of that very step. It has the same damage, and no checksums to show it.
+        # But if the run has no such step, the user has named TorchTitan's on purpose, whatever else the run has saved.
         return wanted in saved.folder.steps()
     try:
         saved.require_usable(own)
@@ -109,7 +114,7 @@ def _has_unusable_steps(saved: SavedRun, own: ResumePoint, wanted: int | None) -
     return False
 
 
-def _is_replaced_by_initial_weights(config: MonarchTrainer.Config, step: Path) -> bool:
+def _is_passed_over(config: MonarchTrainer.Config, step: Path) -> bool:
     """Return whether a step of TorchTitan has only weights, and the options name the weights to begin with.
 
     TorchTitan's last step is often such an export. A resume from it is refused, with the advice to set

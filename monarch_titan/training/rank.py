@@ -63,6 +63,7 @@ from monarch_titan.training.user_loop.code_checks import (
     NO_LOSS,
     NOT_BUILT,
     OTHER_CHECKPOINTER,
+    WRAPPED,
     CodeChecks,
 )
 
@@ -332,9 +333,10 @@ class Rank(titan.Adapter):
         self._restore_late_states(last_chance=False)
         self.callbacks.follow(loop.sync.outer_step)
         self._restore_late_states(last_chance=False)  # those that on_heal or on_outer_step has registered
-        # The recovery may have included the outer step of step 100, after which the peers save. TorchTitan's loop would
-        # next save after step 101, so this replica's part of step 100 would be missing. The save follows the callbacks,
-        # as in the peers: an earlier one would lack that outer step's update of a moving average.
+        # TorchTitan's loop saves only after a step. But the recovery may have ended the run, or may have included the
+        # outer step of step 100, after which the peers save. This replica's part of that checkpoint would be missing.
+        # The save follows the callbacks, as in the peers: an earlier one would lack that outer step's update of a
+        # moving average.
         if not context.saves_only and loop.sync.window and (clock.committed or clock.interrupted):
             self.save_checkpoint()
         # The seed depends on the step, which is unknown before healing. Such a replica uses its attempt instead,
@@ -361,6 +363,9 @@ class Rank(titan.Adapter):
                 if self.config.monarch.callbacks:
                     self.checks.warn("train", LATE_WEIGHTS)
 
+        # A user's loop may draw a batch before it loads, and the state is recovered by then. In a run that continues,
+        # torchrun's load would take that batch back, and so must ours, or it is lost. In a new run, the load brings the
+        # initial weights: without them, a fine-tuning would train from random ones.
         checkpoints.expect_late_load(loop.data.bookmark() if self.step else take_initial_weights)
 
     def _trainer_parts(self) -> list[Part]:
@@ -377,10 +382,13 @@ class Rank(titan.Adapter):
         return functools.partial(table.load, Use.QUORUM, host_copies(table.save(Use.QUORUM)))
 
     def _components(self) -> Components:
-        # A user's trainer may build several dataloaders, or wrap ours in its own. We can only open a peer's shard in
-        # place of one that we have built: a bare one in place of the wrapper would yield other batches.
+        # A user's trainer may build several dataloaders, or wrap ours in its own. We can open a peer's shard only with
+        # a bare dataloader, whose batches may differ from the wrapper's. So a replica with a wrapper takes over no
+        # shard, unless the data is finite: that run could not end otherwise.
         in_use = [(dataloader, loaders) for dataloader, loaders in self._opened if dataloader is self.dataloader]
         opened, loaders = in_use[0] if in_use else self._opened[0]
+        if not in_use and self._shares_shards and not self.options.data.infinite:
+            self.checks.warn("self.dataloader", WRAPPED)
         parts = [
             *self._trainer_parts(),
             *self.clock.parts(),
@@ -404,9 +412,14 @@ class Rank(titan.Adapter):
             has_user_code=self.has_user_code,
         )
 
+    @property
+    def _shares_shards(self) -> bool:
+        return self.has_peers and self.config.monarch.data_shards > 1
+
     def _restore_late_states(self, *, last_chance: bool) -> None:
         """Restore the objects that were registered with the checkpointer after the state was loaded."""
         names = self._user_states.adopt(last_chance=last_chance)
+        # An object that appears after the first step keeps its values: the checkpoint's are out of date.
         if names and not self.stepped and self.replica_checkpoints is not None:
             self.replica_checkpoints.load_late_states(names)
 
@@ -417,6 +430,7 @@ class Rank(titan.Adapter):
             wanted: the result of this trainer's own ``should_continue_training``.
         """
         self.check_last_step(is_last=self.clock.at_end)
+        # If stops are hidden, ``training.steps`` keeps its value, so even TorchTitan's method would train on.
         wanted = wanted and not (self.clock.interrupted and self.clock.at_end)
         if self.stepped and self.replica_checkpoints is not None:
             self.replica_checkpoints.save_if_skipped()
@@ -440,8 +454,7 @@ class Rank(titan.Adapter):
         batches = self._randomness.iterator(make) if self.place else make()
         # Finite data may end one batch earlier in rank 0 than in rank 1, which would then hang in that step's
         # collectives. Replicas that share shards need no wrapper: their ranks agree on the end of each shard anyway.
-        shares_shards = self.has_peers and self.config.monarch.data_shards > 1
-        if not self.options.data.infinite and not shares_shards:
+        if not self.options.data.infinite and not self._shares_shards:
             return iter(LockstepBatches(batches, self.device))
         return batches
 
@@ -504,6 +517,8 @@ class Rank(titan.Adapter):
             return NO_TOKENS
         if self.loss_tokens is not None and self.config.fault_tolerance.weigh_by_tokens is not False:
             return StepTokens(self.loss_tokens, self._full_tokens)
+        # Members accumulate different numbers of micro-batches, such as 3 and 2. With equal weights, a sample of the
+        # second would count more.
         if self.config.monarch.global_batch == "fixed":
             return StepTokens(self.gradient_accumulation_steps, self._configured_accumulation)
         return StepTokens(1, 1)

@@ -211,6 +211,7 @@ class OuterSync(PeerSync):
         # A stop has reached us at step 103 and a peer at 106, and a user's trainer must pass every step. That attempt
         # was refused. The order still stands, so without this test we would cut again at 104, and be refused again.
         has_caught_up = self._clock.step >= self._earliest_cut
+        # A request has 21 bits for the steps that are cut. In a longer window, the cut comes once they fit.
         fits_in_request = self.interval - self._steps <= MAX_STEPS_CUT
         self._cut = has_caught_up and fits_in_request and not self.exchanging
 
@@ -246,7 +247,7 @@ class OuterSync(PeerSync):
             return True
         if self._clock.at_end:  # each fragment that was trained since its last outer step takes another
             return self._synced_fragments < len(self.fragments)
-        # With a delay of 2, a save at step 19 of 20 leaves a window of one step, whose quorum is overdue at once.
+        # With a delay of 2, a save at step 18 of 20 leaves a window of two steps, whose quorum is due at once.
         # Without an inner step since the last outer step, it would send an empty update.
         has_new_steps = self._synced_fragments == 0
         return self.steps_to_quorum <= 0 and has_new_steps
@@ -266,6 +267,9 @@ class OuterSync(PeerSync):
 
     @property
     def steps_cut(self) -> int:
+        # With a delay, the buffer leaves at step 18, but we train on to 20. If we reported 2, a peer that a stop has
+        # cut at 15 would skip only to 18. And at our last step, a user's trainer would be told for ever to train up to
+        # its peers.
         if self._clock.at_end or not self._must_commit:
             return 0
         return min(max(0, self.interval - self._steps), MAX_STEPS_CUT)
@@ -280,8 +284,8 @@ class OuterSync(PeerSync):
         steps = from_all_ranks(self._clock.step)
         self.skip_to(max(steps))
         # Rank 0 has the state of a user's trainer at step 103, and rank 1 that of another peer at 106. If we kept both,
-        # rank 0 would lack whatever that code does in steps 104 to 106. Those peers now train up to one step and try
-        # again, and we heal a second time in that quorum.
+        # rank 0 would lack whatever that code does in steps 104 to 106. Those peers now train up to the same step and
+        # try again, and we heal a second time in that quorum.
         if self._clock.passes_all_steps and min(steps) < max(steps):
             self._manager.discard_state()
 
@@ -321,12 +325,13 @@ class OuterSync(PeerSync):
     def _send(self, request: GlobalRequest) -> _Pending:
         """Begin an attempt. With a delay, its sum runs in the background."""
         begin = time.monotonic()
-        # During our long absence, a peer has taken over our shard. We have since trained batches that it reads too.
-        # If we sent that update, they would be in the model twice. So we go back, and join the sum with a weight of 0.
+        # We have trained batches that this outer step cannot commit, so we go back, and join the sum with a weight of
+        # 0. Either a peer has taken over our shard during a long absence, and they would be trained twice. Or they fell
+        # into the last delay with no trained step since, and would count as read without an update.
         if self._batches.is_ahead and not self._can_commit_batches():
             self._give_up_window()
-            # The steps of the delay would read the same batches, again without a weight, and the next window would
-            # have to give them up once more.
+            # In the second case, they are the last batches of finite data. The steps of this delay would read them
+            # again without a weight, and so would those of every later window. They would never be committed.
             if not self._must_commit:
                 self.skip_to(min(self._planned_end()[0], self._clock.last_step))
         # Choose the fragment after the quorum, because healing changes the outer step.
@@ -338,9 +343,10 @@ class OuterSync(PeerSync):
             each.write_pseudo_gradient(buffer.values) if each is fragment else each.survey() for each in self.fragments
         ]
         attempt.note_state(self._shared_state(fragment, surveys), self._drift(surveys))
-        # The norm is only reported, but it takes a collective over our ranks. After the vote, a rank that hangs in it
-        # would seem to wait for peers, and one that dies in it would lose the report of a committed outer step.
+        # The norm is only reported, but it takes a collective over our ranks. After the vote, ranks that wait in it for
+        # one that hangs in the outer optimizer would seem to wait for peers, and the hang detector would miss that.
         norm = fragment.norm(buffer.values)
+        # Without a weight we send zeros. The guard's limit may be infinite, and 0 times that would be NaN.
         limit = fragment.weight * self._guard.largest_update if fragment.weight else 0.0
         # The guard has measured the update by now. Afterwards, a damaged one would have the spectrum of any other.
         if (orthogonalizer := self._orthogonalizers.get(fragment)) is not None:
@@ -370,7 +376,8 @@ class OuterSync(PeerSync):
     def _terms(self, fragment: Fragment) -> dict[str, torch.Tensor]:
         sizes = {"weight": 1, "share": 1, "float buffers": self._buffers.size}
         terms = {name: torch.zeros(size, dtype=torch.float32, device=self._device) for name, size in sizes.items()}
-        # A replica that has only skipped steps adds zeros. It must not dilute the mean of those that have trained.
+        # If all our labels were masked, the weight is 0 and the share is not. That share would lower FP8's smallest
+        # divisor, although we add nothing to the sum.
         if weight := fragment.weight:
             terms["weight"].fill_(weight)
             terms["share"].fill_(fragment.share)
@@ -475,14 +482,19 @@ class OuterSync(PeerSync):
     def end_without_commit(self) -> None:
         """End within the window, at the step of the furthest member. A resumed run takes the outer step."""
         self._drop_if_wrong()
-        if self._manager.alone:
+        if self._manager.alone:  # there is no quorum, so the sum below would have no process group
             return
         manager = self._manager
+        # The order to end has reached one replica at step 103 and another at 106. Each would save a checkpoint of its
+        # own step, and none of these would have all replicas.
         furthest = torch.tensor([self._clock.step], device=self._device)
         with manager.waiting():
             manager.allreduce(furthest, reduce_op=ReduceOp.MAX).wait()
             if manager.on_all_ranks(manager.exchanged()):
                 self.skip_to(int(furthest))
+        # We have healed in the quorum that was too small, whose error has skipped the rest of ``join_quorum``. The
+        # weights are now the peer's, but the dataloader is where our own steps have left it. The checkpoint would count
+        # these batches as trained, and a resumed run would skip them.
         if manager.healed:
             self._batches.rejoin()
 

@@ -103,6 +103,7 @@ class GradientSync(PeerSync):
             on_sent=lambda bucket: self._weight_sums.take(bucket.parameters if sums_early else ()),
         )
         self._is_only_replica = len(consumed.counts) == 1
+        # One replica has no peer, so it adds no counts or buffers to the sum.
         shared_parts = [] if self._is_only_replica else model_parts
         self._update = SharedUpdate(shared_parts, self._device, seed)
         self._loss: StepLoss | None = None
@@ -122,8 +123,8 @@ class GradientSync(PeerSync):
     def begin_passes(self, tokens: Callable[[], StepTokens]) -> None:
         self._may_overlap = self._headroom.allows_overlap(self._bucket_bytes())
         # The first sum of a new process group connects NCCL on this thread, and waits for every member. A member that
-        # has just returned may compile for minutes, and our backward pass would stand still meanwhile, as if it hung.
-        # So in that step the sum follows the passes, where the wait counts as one for peers.
+        # has just returned may compile for minutes, and our backward pass would stand still meanwhile. So in that step
+        # the sum follows the passes.
         self._group = self._manager.client.group_id
         overlaps = self._may_overlap and self._group == self._last_group and self._manager.num_participants() > 1
         self._weight_sums.forget()
@@ -196,9 +197,9 @@ class GradientSync(PeerSync):
                 yield result
                 is_outlier = self._manager.discarded
                 self.join_quorum()
-                # The guard has rejected our gradients, and we have healed from peers that still wait in this step's
-                # sum. If we began the step anew, they would wait for all our passes. So we join with a weight of 0, and
-                # apply their gradients.
+                # The guard has refused the sum, and we have given up our state. We have healed from peers that still
+                # wait in this step's sum. If we began the step anew, they would wait for all our passes. And our old
+                # gradients may be the wrong ones. So we join with a weight of 0, and apply theirs.
                 if is_outlier and self.outer_step == outer_step:
                     tokens = NO_TOKENS
                 # The peers have committed this step without us, and we now have their state of a later step. Our
@@ -254,6 +255,7 @@ class GradientSync(PeerSync):
         # weights, so the step commits without the optimizer.
         lacks_data = self._consumed.finite and not buffer["contributors"]
         has_update = result.outcome is Outcome.COMMITTED and not lacks_data
+        # A shared update has its own seed. One replica must keep torchrun's random numbers, to give torchrun's losses.
         if has_update and not self._is_only_replica:
             self._update.begin_update(buffer, self.outer_step)
         buffer.free()
@@ -317,8 +319,9 @@ class GradientSync(PeerSync):
         return digest(parameters_of(self._model_parts))
 
     def buffer_digests(self) -> BufferDigests:
-        # The buffers are now a peer's. If that peer's last passes had no update, they hold its own counts, and we
-        # cannot know that. The controller would compare their hash with the others' at the end, and fail a healthy run.
+        # The buffers are now a peer's. If that peer's last passes had no update, they hold values from its own batch,
+        # such as running statistics, and we cannot know that. The controller would wrongly warn that the buffers
+        # differ.
         if self._manager.healed:
             return BufferDigests()
         return self._update.digests()

@@ -54,6 +54,10 @@ EARLY_RETURN = "has returned before training.steps, which ends all replicas at t
 REPLACED = (
     "was replaced during training, so its position is lost in a failure: change the data inside the first dataloader"
 )
+WRAPPED = (
+    "is not the one that TorchTitan has built, and the data is finite, so a peer would read an absent replica's shard "
+    "without your wrapper: change the data inside the dataloader"
+)
 BEYOND_END = "continues beyond training.steps, where each step is treated as the last and is slow: raise training.steps"
 OUTSIDE_UPDATE = "steps an optimizer outside self.train_step(), where no replica averages or counts that update"
 LATE_WEIGHTS = "loads its initial weights after it has begun, so the callbacks' on_begin has seen others: load first"

@@ -164,10 +164,15 @@ class Steps:
             return method()
         if self._step_follows is None:
             follows = self._prepare_next_step(method)
+        elif self._rank.has_peers:
+            # The loop has drawn a batch or asked before, so the next step is decided, and the peers count on it. A no
+            # must still reach them in the next outer step. Otherwise a loop that always draws first could never end
+            # early.
+            if not method() and not clock.at_end:
+                clock.request(ends=True)
+            follows = self._step_follows
         else:
-            # The loop has drawn a batch or asked before, so the next step is decided. If a replica now left on its own
-            # answer, its peers would wait for it in their next quorum. Without peers, it may still change its mind.
-            follows = (method() or self._rank.has_peers) and self._step_follows
+            follows = method() and self._step_follows
         # Under torchrun, a stop kills the process, so the lines after a user's loop run only when training is complete.
         # They may upload the final model. If we returned False at a stop, they would do that with a half-trained one.
         if not follows and clock.hides_stop and clock.interrupted and not self._has_finished:
@@ -196,6 +201,7 @@ class Steps:
             rank.dataloader.load_state_dict(early.state)
         rank.begin_training()
         if early is not None and rank.step:
+            # The run continues, but the loop holds the first batches of the data, and we cannot take them back.
             rank.checks.warn("train", code_checks.NO_LOAD)
         elif early is not None:
             # The run is new, and the loop still holds its batches. Without this draw, it would get them a second time.
@@ -210,10 +216,12 @@ class Steps:
         if rank.context is not None and self._prepare_next_step():
             if rank.stepped:
                 self._end_early()
-            elif not self._steps_begun:
+            elif not self._steps_begun:  # it has never called train_step, so any training was not averaged
                 rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
         self._has_finished = True
         rank.wait_for_checkpoint()
+        # A replica that was restarted only to save is part of a failing run. ``on_end`` might publish its model as
+        # final.
         if rank.context is None or not rank.context.saves_only:
             rank.callbacks.call("on_end")
         if rank.loop is not None:
@@ -244,7 +252,9 @@ class Steps:
                 rank.trainer.train_step(self.feed.generator(rank.dataloader))
         clock.move_to(self._last_finished_step)
         while not clock.at_end:
-            # An outer step needs at least one inner step in its window.
+            # Usually we pretend that the data has ended, which leads to a last outer step. But if the loop has returned
+            # right after an outer step, the window is empty, and none would follow. The peers would never hear of the
+            # end. So we count one step without data.
             needs_step = loop.sync.window and not loop.sync.has_local_steps
             clock.move_to(clock.step + rank.loop_step_increment)
             with rank.counting_step():
@@ -298,11 +308,11 @@ class Steps:
             return step()
         try:
             return self._take(functools.partial(self._watch_for_super, step), is_users=True)
-        except _TakenInside as exception:
-            taken = exception
-        if taken.error is not None:  # outside the handler, so that the user's traceback does not show _TakenInside
-            raise taken.error
-        return taken.result
+        except _TakenInside as taken:
+            if taken.error is None:
+                return taken.result
+            error = taken.error
+        raise error  # outside the handler, so that the user's traceback does not show _TakenInside
 
     def _watch_for_super(self, train_step: Callable[[], Any]) -> Any:
         """Run a subclass's ``train_step`` within an inner step. Raises _TakenInside if it turns out to call ours."""
@@ -310,7 +320,7 @@ class Steps:
         # calls ours. The peer has run the lines before that call already, and they may have changed its state. We are
         # about to run them on that state again, so ``take`` puts it back.
         if self._calls_super:
-            self._in_passes = False
+            self._in_passes = False  # or a backward pass in those lines would be averaged as the step's
             self._restore_healed_state = self._rank.keep_state()
         self._awaits_super = True
         try:
@@ -368,8 +378,9 @@ class Steps:
                 result = train_step()
         except titan.Trainer.DataExhausted:
             rank.clock.move_to(step)  # a user's train_step may have decremented the step counter
-            # A user's loop may catch this error and begin another epoch. The rank would take it for the end of the run,
-            # so it travels past the rank under another name. Only finite data that replicas share ends the run here.
+            # A user's loop may catch this error and begin another epoch. The rank would end the run, so the error
+            # travels past it under another name. With peers and finite data, the rank must get it: it ends the shard,
+            # or the run if there is only one shard.
             is_users_loop = self._has_own_train and not is_running("Trainer.train")
             if is_users_loop and (rank.options.data.infinite or not rank.has_peers):
                 raise _EpochEnded from None
@@ -377,6 +388,7 @@ class Steps:
         finally:
             self._in_passes = False
             self._awaits_batch = False
+        # The replica trains again after steps without data, in which a user's method has run at most up to its draw.
         if self._was_idle and rank.clock.passes_all_steps:
             rank.checks.warn("train_step", code_checks.MISSED_STEPS)
         if rank.loop is not None and rank.dataloader is not rank.followed_dataloader:
@@ -401,20 +413,23 @@ class Steps:
         if not self._has_gradients:
             self._has_gradients = True
             rank.prepare_update()
-        # A second backward pass and update in one step: the step's only sum is over, so each replica would apply its
-        # own gradients, and the replicas would differ.
+        # The gradients are complete a second time in one step. The step's only sum is over, so each replica would apply
+        # its own, and the replicas would differ.
         elif self._is_synchronous and rank.config.monarch.data_shards > 1:
             rank.checks.refuse("train_step", code_checks.ONE_UPDATE)
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if self._in_passes and self._has_gradients:
             return
-        # A user's step with its own passes has never reached the place where TorchTitan's gradients are complete. The
-        # optimizer's step is the last moment to average them. Otherwise each replica would apply its own.
+        # A user's step with its own passes has never reached the place where TorchTitan's gradients are complete. This
+        # is the last moment before the weights change. Without it, synchronous replicas would each apply their own
+        # gradients, and DiLoCo would neither count the step's tokens nor measure it.
         if self._in_passes:
             if self._is_synchronous:
                 self._rank.checks.warn("train_step", code_checks.LATE_AVERAGE)
             self.note_gradients()
+        # A user's loop updates the weights by itself, which no replica averages. An update in the lines around
+        # ``super().train_step()``, or after the last step, is ordinary code, and must get no warning or refusal.
         elif self._has_own_train and not self._in_step and self._step_follows is not False:
             # Loading an optimizer's state takes a step with lr = 0, which is no training.
             trains = any(group.get("lr") for group in optimizer.param_groups)
@@ -458,6 +473,8 @@ class Steps:
             rank.progress.begin_passes()
         if self._is_synchronous and not self._in_passes:
             rank.checks.warn("train_step", code_checks.EARLY_DRAW)
+        # Only the first batch of a step is compared with the peers': one shows whether replicas read the same data. An
+        # idle step's filler is from shard 0, and would look like a repeat.
         if self._has_drawn or rank.context.idle or not self._checks_batches:
             return next_batch()
         self._has_drawn = True

@@ -260,6 +260,14 @@ def test_run_that_was_handed_over_comes_back_at_torchtitans_newest_step(run, tmp
     run.assert_weights(Reference().synchronous_steps(8))
 
 
+def test_run_that_was_handed_over_names_later_weights_that_it_does_not_begin_with(run):
+    run.train(*SAVING, SYNCHRONOUS, "training.steps=4")
+    assert export(run) == 0
+    only_weights(run.folder / "checkpoint/step-4", weights := run.folder / "checkpoint/step-6")
+    run.train(*SAVING, SYNCHRONOUS, f"checkpoint.initial_load_path={weights}")
+    assert run.events(Resumed, "step") == [4] and f"{weights} has only weights" in notes(run)
+
+
 def test_run_beside_an_unrelated_later_step_goes_on_and_names_it(run, tmp_path_factory):
     run.train(*SAVING, SYNCHRONOUS, "training.steps=4")
     go_on_under_torchrun(run, tmp_path_factory, 6)

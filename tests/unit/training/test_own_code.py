@@ -1,5 +1,6 @@
 """Corner cases of users' loops, steps and dataloaders, with replicas as threads."""
 
+import copy
 import itertools
 from dataclasses import dataclass
 
@@ -224,6 +225,24 @@ def test_own_loop_whose_text_looks_like_a_wrapper_trains_its_last_step(run, subc
     assert warnings(run) == ""
 
 
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS])
+def test_loop_that_draws_before_it_asks_can_end_early(run, subclass, options):
+    class AsksLate(MonarchTrainer):
+        def should_continue_training(self):
+            return self.step < 3
+
+        def train(self):
+            for batch in self.batch_generator(self.dataloader):
+                if not self.should_continue_training():
+                    break
+                self.step += 1
+                self.train_step(iter([batch]))
+
+    subclass(AsksLate)
+    run.train(*options, "training.steps=12")
+    assert set(run.events(ReplicaFinished, "step")) == {3 if options == WITHOUT_PEERS else 4}
+
+
 def other_loader(trainer):
     """Return a dataloader with the batches of shard 1, for a single replica."""
     return trainer.config.dataloader.build(dp_world_size=2, dp_rank=1)
@@ -255,6 +274,18 @@ def test_dataloader_that_is_replaced_during_training_is_read_and_named(run, subc
     run.train(*options, "training.steps=2")
     assert run.inputs == [model.batch(shard, 0)[0][0].tolist() for shard in (0, 1)]
     assert warnings(run).startswith("self.dataloader was replaced")
+
+
+@pytest.mark.parametrize("is_finite", [True, False])
+def test_wrapper_that_a_peer_would_lack_for_finite_data_is_named(run, subclass, is_finite):
+    class Wraps(MonarchTrainer):
+        def __init__(self, config):
+            super().__init__(config)
+            self.dataloader = copy.copy(self.dataloader)
+
+    subclass(Wraps)
+    run.train(*["dataloader.infinite=false", "dataloader.lengths=[4,4]"] * is_finite)
+    assert ("without your wrapper" in warnings(run)) == is_finite
 
 
 class Peeks(MonarchTrainer):
