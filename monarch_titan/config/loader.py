@@ -138,6 +138,7 @@ def _resumes_uncompiled(given: SourcedValue) -> bool:
 def load_given(given: SourcedValue) -> Loaded:
     """Build the configuration from options with native or legacy names."""
     reinterpreted = [item.note for _, item in leaves(given) if item.note]
+    base = None
     if legacy.is_legacy(given):
         translation = legacy.translate(given)
         check_sections(translation.native)
@@ -145,7 +146,10 @@ def load_given(given: SourcedValue) -> Loaded:
         given = translation.native
         rows = translation.rows
     else:
-        given = without_overridden(given)
+        check_sections(given)
+        if not names_model(given):  # a user's optimizer may have an ``lr`` of its own, which is no short name
+            base = _base_of(_expand_home(given))
+        given = without_overridden(given, base)
         rows = applied_rows(given)
     given = _with_local_validation(_expand_home(given))
     check_sections(given)
@@ -154,7 +158,7 @@ def load_given(given: SourcedValue) -> Loaded:
         with _located_in(given.value["torchtitan"]):
             given = published.pinned(given)
         settings = published.choose(given, build)
-    base = _base_of(given)
+    base = base or _base_of(given)
     config = build(published.with_settings(given, settings) if settings else given, base)
     rows = installed.options().renamed_rows(base, given, rows)
     rows = [_with_lost_run(row, config.dump_folder) for row in rows]

@@ -97,9 +97,12 @@ def flash_attention_notes(config: MonarchTrainer.Config) -> list[str]:
 
 
 def _has_flash_attention(version: int) -> bool:
+    try:  # a search for flash_attn.cute would import the package
+        package = importlib.util.find_spec("flash_attn_interface" if version == 3 else "flash_attn")
+    except ValueError:  # a user's code has put its own module into sys.modules
+        return True
     if version == 3:
-        return importlib.util.find_spec("flash_attn_interface") is not None
-    package = importlib.util.find_spec("flash_attn")  # a search for flash_attn.cute would import the package
+        return package is not None
     folders = (package and package.submodule_search_locations) or []
     return any(Path(folder, "cute").is_dir() for folder in folders)
 

@@ -156,12 +156,28 @@ def _repeat(failure: Incident, failures: list[Incident], run: Situation) -> Repe
 
 def _stays(repeat: Repeat, run: Situation, action: Action) -> bool:
     """Return whether the time is up, and neither other hosts nor a peer have got past the place."""
+    is_given_up = action is run.advice is Action.GIVE_UP and not run.peers_with_state
+    if is_given_up and repeat.blame is Blame.CODE:
+        return True  # the user's own limit ends the run, which should still save its copy and name the step
+    if _may_be_gpus(repeat, run):
+        return False
     if repeat.blame is Blame.DATA:
         return repeat.is_due and host_sets(repeat.failures) > 1 and not _needs_peer(repeat)
-    if action is run.advice is Action.GIVE_UP and not run.peers_with_state:
-        return True  # the user's own limit ends the run, which should still save its copy and name the step
     peers_repeat = all(repeat.tries[peer] > 1 for peer in run.peers_with_state)
     return repeat.is_due and peers_repeat and (repeat.has_tried_other_hosts or not run.is_cluster)
+
+
+def _may_be_gpus(repeat: Repeat, run: Situation) -> bool:
+    """Return whether the last GPU has reported a fault of its own, and further hosts are worth the wait.
+
+    A replica fails with ECC errors, waits two hours in the queue, and gets a second bad host. Its hour is over, and
+    other hosts have failed too, but nothing has shown that any of them works.
+    """
+    first = repeat.failures[0]
+    last = repeat.failures[-1]
+    is_cleared = repeat.clears_hosts or len(repeat.tries) > 1
+    has_outlasted = last.time > first.time + run.policy.max_outage_seconds
+    return run.is_cluster and last.kind is Kind.GPU_FAULT and not (is_cleared or has_outlasted)
 
 
 def _needs_peer(repeat: Repeat) -> bool:

@@ -8,7 +8,6 @@ import json
 import os
 import socket
 import subprocess
-import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -107,7 +106,7 @@ async def _probe(module: str, environment: dict[str, str], start: list[str], sec
         errors.seek(0)
         said = errors.read().decode(errors="replace").strip()
     if said:
-        print(said, file=sys.stderr, flush=True)
+        print(said, flush=True)  # an agent's stdout outlives a full disk, and its stderr does not
     if failure:
         return {"error": f"{failure}: {said.splitlines()[-1].strip()}" if said else failure}
     return dict(json.loads(output.splitlines()[-1]))

@@ -85,9 +85,11 @@ def check_step(config: MonarchTrainer.Config, folder: Path) -> CheckedStep:
         raise ConfigError.must("dump_folder", rule, f"{str(folder)!r}, where {problem}: {remedy}")
     check_version(config, entries.keys())
     titan.check_plain(config, folder)
-    _require_same_readers(config, folder, named_part(loaders))
+    # A user's dataloader may divide the data by itself, around one of TorchTitan's that has a single reader.
+    positions = loaders if world_size_in(named_part(loaders)) == 1 else named_part(loaders)
+    _require_same_readers(config, folder, positions)
     check_entries(config, folder, entries.keys())
-    readers = world_size_in(named_part(loaders))
+    readers = world_size_in(positions)
     tokens *= options.cp  # a rank counts its part of each sequence
     batch_tokens = options.microbatch_tokens if options.is_language_model else 0
     notes = [f"TorchTitan has saved {folder}: it is never changed, and must stay until this run has a checkpoint"]

@@ -4,6 +4,7 @@ import json
 import re
 import sys
 import tomllib
+import types
 
 import pytest
 
@@ -91,3 +92,8 @@ def test_start_warns_of_a_job_that_does_not_fit():
     assert memory_warnings(load(*options)) == []
     (warning,) = memory_warnings(load(*options, "training.local_batch_size=100000"))
     assert warning.startswith('the job will probably run out of memory: monarch.target_gpu "H100-80GB" has 79.14 GiB')
+
+
+def test_users_stand_in_for_flash_attention_is_no_error(monkeypatch):
+    monkeypatch.setitem(sys.modules, "flash_attn", types.ModuleType("flash_attn"))
+    assert flash_attention_notes(load("llama3_debug", "monarch.target_gpu=B200")) == []

@@ -17,14 +17,14 @@ LISTS = ("optimizer.param_groups", OPTIMIZERS)
 OUR_FILES = (Path(__file__).parents[2] / "configs").resolve()
 
 
-def without_overridden(given: SourcedValue) -> SourcedValue:
+def without_overridden(given: SourcedValue, config: Any = None) -> SourcedValue:
     """Let an argument that is set under a short and a long name have only the value with the higher precedence.
 
-    Raises ConfigError if one source gives it two values.
+    Raises ConfigError if one source gives it two values. ``config``: see ``short_names_in``.
     """
-    for short, long in SHORT_NAMES.items():
-        if (item := lookup(given, short)) is None:
-            continue
+    for short in short_names_in(given, config):
+        long = SHORT_NAMES[short]
+        item = lookup(given, short)
         others = {path: other for path in (long, name_in_0_4(long)) if (other := lookup(given, path)) is not None}
         lists = [each for path in LISTS if (each := lookup(given, path)) is not None and isinstance(each.value, list)]
         if any(other.layer > item.layer for other in (*others.values(), *lists)):

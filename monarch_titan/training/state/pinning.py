@@ -35,7 +35,11 @@ def pin_slots(
     options = installed.titan_options(config)
     if not (slots.keeps_copies or (options.checkpoints and not options.load_only)):
         return
-    sizes = _block_sizes(config, model_parts, SLOTS if slots.keeps_copies else 1) if model_parts else []
+    try:
+        sizes = _block_sizes(config, model_parts, SLOTS if slots.keeps_copies else 1) if model_parts else []
+    except Exception as error:  # noqa: BLE001 (a user's configuration of the optimizer may have any fields)
+        logger.info("the sizes of the snapshots are not known in advance: %s", error)
+        sizes = []
     try:
         # The room check counts the snapshots of a replica that has left this host as free, so they go first.
         slots.keep_only(range(monarch.ranks_per_replica))

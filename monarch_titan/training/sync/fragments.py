@@ -114,7 +114,10 @@ class Fragment:
         self._tokens: list[tuple[torch.Tensor, int]] = []
         """Arguments of ``count_tokens`` that are not in ``_masked`` yet."""
         self.feedback = Residual(self.numel, device, host.residual if host else None) if has_residual else None
-        self.committed = Checksums(quick_checksum(local(each).float() for each in self._parameters), moments=0)
+        # Some optimizers, such as Adagrad, have their state before their first step.
+        self.committed = Checksums(
+            quick_checksum(local(each).float() for each in self._parameters), quick_checksum(self.moments())
+        )
         """The checksums right after the last outer step, or at the start of this run."""
         self.version = 0
         """Changes whenever the global parameters, the outer optimizer's state or the residual may have changed."""

@@ -128,6 +128,12 @@ def test_only_replica_tries_other_hosts_in_time(minutes, move, verdict):
     assert (first(Action.REALLOCATE, results), first(Blame.CODE, results)) == (move, verdict)
 
 
+@pytest.mark.parametrize(("hosts", "verdict"), [("abbbbb", 4), ("aaaaaa", 4), ("abcccc", 2)])
+def test_gpus_that_report_their_own_faults_get_three_sets_of_hosts_or_six_hours(hosts, verdict):
+    failures = [at(741, host, kind=Kind.GPU_FAULT) for host in hosts]
+    assert first(Blame.CODE, decisions(*failures, minutes=100)) == verdict
+
+
 @pytest.mark.parametrize(("hosts", "trained", "moves"), [("ab", 240, False), ("abc", 0, False), ("ab", 0, True)])
 def test_replicas_keep_their_hosts_if_others_fail_alike(hosts, trained, moves):
     assert any(each.suspects for each in decisions(*in_all(741, hosts, trained=trained) * 9)) == moves

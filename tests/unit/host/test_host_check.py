@@ -3,7 +3,9 @@
 import asyncio
 import importlib.metadata
 import json
+import os
 import socket
+import sys
 import tomllib
 
 import pytest
@@ -13,7 +15,7 @@ import monarch_titan as mt
 from monarch_titan import prepare
 from monarch_titan.float8 import ops, reference
 from monarch_titan.gpu_check import quick
-from monarch_titan.host.host_check import FLOAT8_COMM, KERNELS, GpuCheck, identity, unmet_requirement
+from monarch_titan.host.host_check import FLOAT8_COMM, KERNELS, GpuCheck, _probe, identity, unmet_requirement
 from monarch_titan.launch.contracts import HOST_NAME
 from tests.support import ROOT
 
@@ -101,3 +103,9 @@ def test_host_of_a_job_with_float8_is_refused_for_a_kernel_that_loses_half_its_l
     monkeypatch.setattr(library, "unpack", unpack_half)
     wrong = quick.check_host()["wrong"]
     assert [each.startswith("its FP8 kernels differ") and "unpack" in each for each in wrong] == [True] * bool(kernels)
+
+
+def test_warning_of_a_check_goes_to_the_output_that_outlives_a_full_disk(capsys):
+    start = [sys.executable, "-c", "import sys; print('harmless', file=sys.stderr); print('{}')"]
+    assert asyncio.run(_probe("any", dict(os.environ), start, 60)) == {}
+    assert capsys.readouterr() == ("harmless\n", "")

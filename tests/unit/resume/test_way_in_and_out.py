@@ -309,6 +309,18 @@ def test_dataloader_that_wraps_torchtitans_leaves_and_returns_with_all_positions
     run.assert_weights(Reference().synchronous_steps(8))
 
 
+def test_dataloader_that_divides_the_data_around_a_single_reader_resumes(run, monkeypatch):
+    save, restore = NumberedBatches.state_dict, NumberedBatches.load_state_dict
+    inner = {"dp_rank_0": 7, "world_size": 1}
+    monkeypatch.setattr(NumberedBatches, "state_dict", lambda loader: {"inner": inner, "own": save(loader)})
+    monkeypatch.setattr(NumberedBatches, "load_state_dict", lambda loader, state: restore(loader, state["own"]))
+    run.train(*SAVING, SYNCHRONOUS, "training.steps=4")
+    assert export(run) == 0
+    keep_only_plain_steps(run)
+    run.train(*SAVING, SYNCHRONOUS)
+    run.assert_weights(Reference().synchronous_steps(8))
+
+
 def test_export_names_a_position_that_differs_between_ranks_under_one_key(run, capsys):
     run.before(step=3, replica=1, do=kill_for(2))
     run.train(CHECKPOINTS, SYNCHRONOUS)

@@ -59,6 +59,32 @@ def test_own_recipe_with_the_long_name_wins_over_the_recipe_that_it_extends(caps
     assert rates("copy.toml") == [0.5]
 
 
+OWN_RATE = """
+from dataclasses import dataclass
+from monarch_titan import titan
+
+
+def job():
+    config = titan.debug_config("llama3")
+
+    class Own(type(config.optimizer)._owner):
+        @dataclass(kw_only=True, slots=True)
+        class Config(type(config.optimizer)):
+            lr: float = 1.0
+
+    config.optimizer = Own.Config(param_groups=config.optimizer.param_groups)
+    return config
+"""
+
+
+@pytest.mark.titan3_only  # 0.4 has no section of that name
+def test_users_own_field_of_that_name_is_another_option(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    write(OWN_RATE, "own_rate.py")
+    config = load(write('torchtitan = { module = "own_rate", config = "job" }\noptimizer.lr = 0.5'), f"{LONG}=0.25")
+    assert (config.optimizer.lr, config.optimizer.param_groups[0].optimizer_kwargs["lr"]) == (0.5, 0.25)
+
+
 def test_job_with_two_optimizers_is_told_their_names():
     with pytest.raises(ConfigError) as error:
         load(write(BASE), TWO, "optimizer.lr=0.5")

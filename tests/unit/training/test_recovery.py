@@ -142,6 +142,11 @@ def test_weights_that_are_not_finite_reach_no_peer_and_discredit_the_copies(run)
     assert "head is not finite" in run.events(ReplicaFailed)[0].cause
 
 
+def test_outer_optimizer_that_begins_with_a_state_is_no_damage(run):
+    run.train("fault_tolerance.outer_optimizer.optimizer=torch.optim.Adagrad")
+    assert run.events(OuterStep, "outer_step", replica=0, committed=True) == [1, 2] and not run.events(ReplicaFailed)
+
+
 def test_replica_whose_global_parameters_have_changed_is_restarted(run):
     run.before(step=6, replica=1, do=lambda replica: replica.trainer.membership.sync.fragments[0].globals[0].add_(1e-3))
     run.train()
