@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 
 from monarch_titan.control.contracts import EndEarly, JoinQuorum, Leave
 from monarch_titan.control.events import CodeWarning, Event
@@ -79,7 +79,8 @@ class EndBarrier:
         await self._wait_until_aligned()
         reports = [report for record in self._records for report in record.attempt.finished.values()]
         if ranks := _differing((each.rank, (each.outer_step, each.state)) for each in reports):
-            return f"the replicas' global parameters differ at the end, on rank {min(ranks)}"
+            states = {each.replica: (each.outer_step, each.state) for each in reports if each.rank == min(ranks)}
+            return f"the replicas' global parameters differ at the end, on rank {min(ranks)}{_minority(states)}"
         if ranks := _differing((each.rank, each.biases) for each in reports if each.biases):
             return f"the replicas' routing biases differ at the end, on rank {min(ranks)}"
         if _differing((each.rank, each.buffers) for each in reports if each.buffers):
@@ -118,3 +119,12 @@ class EndBarrier:
 def _differing(states: Iterable[tuple[int, Hashable]]) -> list[int]:
     """Return the ranks that occur with more than one state."""
     return [rank for rank, count in Counter(rank for rank, _ in set(states)).items() if count > 1]
+
+
+def _minority(states: Mapping[int, Hashable]) -> str:
+    """Name the replicas whose last checkpoint and model must not be used, if a majority has another state."""
+    ((usual, count),) = Counter(states.values()).most_common(1)
+    if 2 * count <= len(states):
+        return ""
+    others = [f"replica {replica}" for replica, state in states.items() if state != usual]
+    return f", where the majority disagrees with {' and '.join(others)}"

@@ -108,7 +108,9 @@ def print_report(console: Console, summary: RunSummary, dump_folder: Path | str,
     else:
         console.print(Text(f"\nFiles in {dump_folder}", style="bold"), overflow="fold")
         console.print(_files(Path(dump_folder)))
-    _print_loading_code(console, Path(dump_folder))
+    has_failed = summary.finished is not None and summary.finished.status == "failed"
+    if not has_failed:  # if the replicas differ at the end, that model may be the wrong one
+        _print_loading_code(console, Path(dump_folder))
 
 
 def equal_models(summary: RunSummary) -> Text:

@@ -149,7 +149,7 @@ class SpikePersisted(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaState(Event):
-    """Hashes of one rank's state, to compare replicas bit for bit (``monarch.compare_replicas``)."""
+    """Hashes of one rank's state, which show in what replicas differ (``monarch.compare_replicas``)."""
 
     replica: int
     rank: int

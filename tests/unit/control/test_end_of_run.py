@@ -11,6 +11,11 @@ from monarch_titan.control.events import CodeWarning, ReplicaFailed, ReplicaFini
 from monarch_titan.runtime.tasks import ConditionSignal
 from tests.support.controller import RESPAWN, START, fail, policy, settle, train
 
+DIFFER = (
+    "the replicas' global parameters differ at the end, on rank {rank}, where the majority disagrees with "
+    "replica {replica}"
+)
+
 
 def test_replicas_are_held_until_all_have_finished():
     async def scenario(run):
@@ -246,7 +251,7 @@ def test_global_parameters_that_differ_at_the_end_fail_the_run():
             run[replica_id].finish(ranks=(1,), state=state)
 
     run = train(scenario, ranks=2)
-    assert run.reason == "the replicas' global parameters differ at the end, on rank 1"
+    assert run.reason == DIFFER.format(rank=1, replica=2)
     assert not any(replica.released for replica in run.replicas)
 
 
@@ -256,7 +261,7 @@ def test_first_of_several_ranks_that_differ_is_named():
         run[1].finish(state="other")
         run[2].finish()
 
-    assert train(scenario, ranks=2).reason == "the replicas' global parameters differ at the end, on rank 0"
+    assert train(scenario, ranks=2).reason == DIFFER.format(rank=0, replica=1)
 
 
 def test_ranks_of_a_replica_may_differ():
@@ -306,7 +311,7 @@ def test_replica_that_never_reaches_the_last_outer_step_fails_the_run(impatient,
             run[replica_id].finish(outer_step=outer_step)
 
     run = train(scenario)
-    assert run.reason == "the replicas' global parameters differ at the end, on rank 0"
+    assert run.reason == DIFFER.format(rank=0, replica=2)
     assert all(replica.attended > 0 for replica in run.replicas)
 
 
@@ -362,7 +367,7 @@ def test_replica_that_healed_to_other_parameters_in_the_last_quorum_fails_the_ru
             await asyncio.sleep(0.001)
         run[2].finish(outer_step=3, state="other")
 
-    assert train(scenario).reason == "the replicas' global parameters differ at the end, on rank 0"
+    assert train(scenario).reason == DIFFER.format(rank=0, replica=2)
 
 
 def test_nobody_leaves_while_one_waits_in_a_quorum_and_all_help_it_out(impatient):

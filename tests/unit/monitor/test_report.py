@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.sources import gather
 from monarch_titan.control.events import (
     CheckpointSaved,
@@ -169,6 +170,13 @@ def continued(step: int = 20) -> list[Event]:
     start, *rest = (dataclasses.replace(event, time=event.time + 1000) for event in run())
     resumed = Resumed(time=start.time, step=step, outer_step=step // 20, replicas=[0, 1], ignored=[])
     return [*first, start, resumed, *rest]
+
+
+@pytest.mark.parametrize("status", ["succeeded", "interrupted", "failed"])
+def test_model_of_a_failed_run_is_not_offered(monkeypatch, status):
+    monkeypatch.setattr(RunFolder, "newest_export", lambda _: Path("model/step-40"))
+    lines = printed(run(end=dataclasses.replace(END, status=status)))
+    assert ("Load the model in Python" in lines) == (status != "failed")
 
 
 def test_failures_are_those_of_the_whole_run():
