@@ -152,7 +152,6 @@ def load_given(given: SourcedValue) -> Loaded:
         given = without_overridden(given, base)
         rows = applied_rows(given)
     given = _with_local_validation(_expand_home(given))
-    check_sections(given)
     settings = []
     if names_model(given):
         with _located_in(given.value["torchtitan"]):

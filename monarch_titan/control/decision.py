@@ -156,8 +156,8 @@ def _repeat(failure: Incident, failures: list[Incident], run: Situation) -> Repe
 
 def _stays(repeat: Repeat, run: Situation, action: Action) -> bool:
     """Return whether the time is up, and neither other hosts nor a peer have got past the place."""
-    is_given_up = action is run.advice is Action.GIVE_UP and not run.peers_with_state
-    if is_given_up and repeat.blame is Blame.CODE:
+    is_at_users_limit = action is run.advice is Action.GIVE_UP and not run.peers_with_state
+    if is_at_users_limit and repeat.blame is Blame.CODE:
         return True  # the user's own limit ends the run, which should still save its copy and name the step
     if _may_be_gpus(repeat, run):
         return False

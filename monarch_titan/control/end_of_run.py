@@ -80,7 +80,9 @@ class EndBarrier:
         reports = [report for record in self._records for report in record.attempt.finished.values()]
         if ranks := _differing((each.rank, (each.outer_step, each.state)) for each in reports):
             states = {each.replica: (each.outer_step, each.state) for each in reports if each.rank == min(ranks)}
-            return f"the replicas' global parameters differ at the end, on rank {min(ranks)}{_minority(states)}"
+            return (
+                f"the replicas' global parameters differ at the end, on rank {min(ranks)}{_describe_minority(states)}"
+            )
         if ranks := _differing((each.rank, each.biases) for each in reports if each.biases):
             return f"the replicas' routing biases differ at the end, on rank {min(ranks)}"
         if _differing((each.rank, each.buffers) for each in reports if each.buffers):
@@ -121,7 +123,7 @@ def _differing(states: Iterable[tuple[int, Hashable]]) -> list[int]:
     return [rank for rank, count in Counter(rank for rank, _ in set(states)).items() if count > 1]
 
 
-def _minority(states: Mapping[int, Hashable]) -> str:
+def _describe_minority(states: Mapping[int, Hashable]) -> str:
     """Name the replicas whose last checkpoint and model must not be used, if a majority has another state."""
     ((usual, count),) = Counter(states.values()).most_common(1)
     if 2 * count <= len(states):

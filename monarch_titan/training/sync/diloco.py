@@ -454,8 +454,8 @@ class OuterSync(PeerSync):
         alpha = 0.0 if is_last else self._alpha  # otherwise each replica would end with a share of its own parameters
         # If the data has ended in all members, the mean is 0, and the momentum alone would still move the parameters.
         # Reading the weight makes the host wait for the GPU, so only a run that may lack data does that.
-        has_data = not may_lack_data or weight > 0
-        if has_data:
+        applies_mean = not may_lack_data or weight > 0
+        if applies_mean:
             divisor = fragment.divisor(weight, None if self._config.weigh_by_tokens is False else total["share"][0])
             check = OuterStepCheck(total.bound() / divisor, is_sgd=not is_custom(self._config))
             _, momentum = self._planned_end()
@@ -486,7 +486,7 @@ class OuterSync(PeerSync):
             return
         manager = self._manager
         # The order to end has reached one replica at step 103 and another at 106. Each would save a checkpoint of its
-        # own step, and none of these would have all replicas.
+        # own step, and neither checkpoint would be complete.
         furthest = torch.tensor([self._clock.step], device=self._device)
         with manager.waiting():
             manager.allreduce(furthest, reduce_op=ReduceOp.MAX).wait()
