@@ -12,7 +12,6 @@ pytestmark = pytest.mark.integration
 CONTRACT = "tests/unit/runtime/test_nfs_imitation.py"
 
 
-@pytest.mark.ci(4)
 def test_hosts_meet_on_real_nfs_as_on_its_imitation(tmp_path):
     code, output = pytest_on_nfs(
         ["tests/unit/checkpoints/test_two_hosts.py", CONTRACT, "-m", "not slow"], tmp_path, 360

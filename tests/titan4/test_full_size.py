@@ -22,7 +22,6 @@ def test_llama_8b_on_4_replicas_of_8_gpus():
     expected.llama_8b()
 
 
-@pytest.mark.ci(4, case="diloco")
 @pytest.mark.parametrize("method", ["diloco", "none"])
 def test_llama_70b_on_replicas_of_16_h100s(method):
     expected.full_gpus("llama3_70b_diloco", f"fault_tolerance.semi_sync_method={method}")
