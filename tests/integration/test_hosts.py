@@ -149,7 +149,9 @@ def test_agent_reports_the_exit_code_of_a_rank_without_preloading(tmp_path: Path
     with network(1), TrainingRun(tmp_path, *options, namespace=SWITCH) as run:
         run.wait_for_step(0, 1)
         kill(run.started(0).pids[0])
-        assert run.wait_for(ReplicaFailed).cause == "killed by SIGKILL"
+        # The tests of Kubernetes may run beside this one, and the kernel counts their pods' kills for this host too.
+        cause = run.wait_for(ReplicaFailed).cause.removesuffix(" when its host had run out of memory")
+        assert cause == "killed by SIGKILL"
 
 
 def certificates(folder: Path) -> dict[str, Path]:

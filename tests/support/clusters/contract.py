@@ -104,10 +104,21 @@ async def _check_sigterm(site: Site, hosts, job: str, agent: psutil.Process) -> 
     assert (await hosts.lost()).endswith("the job was stopped")
 
 
+async def _allocate(run, owner: str):
+    try:
+        return await run.allocate(owner)
+    except JobEnded as ended:
+        # Monarch's worker listens a moment before it can deliver. A message that arrives in between ends the job, and
+        # a controller then asks for another.
+        if "ttl expired" not in str(ended):
+            raise
+    return await run.allocate(owner)
+
+
 async def _check_reason(run, folder: Path) -> None:
     with pytest.MonkeyPatch.context() as patch, pytest.raises((JobEnded, LaunchError)) as ended:
         patch.setattr(job_queue, "AGENT", [sys.executable, "-m", "absent"])
-        await run.allocate("replica2")
+        await _allocate(run, "replica2")
     message, _, log = str(ended.value).partition(", log: ")
     assert "No module named absent" in message + ((folder / log).read_text() if log else ""), ended.value
 
@@ -131,7 +142,7 @@ async def _control(site: Site, folder: Path) -> None:
 
     async with launcher(monarch, folder, {"files": [], "versions": {}}, log) as run:
         run.table.suspect(excluded := list(site.names[: -site.hosts]), "a test")
-        hosts = await run.allocate("replica0")
+        hosts = await _allocate(run, "replica0")
         assert not excluded or set(lent[0].hosts) <= set(site.names[-site.hosts :]), "excluded hosts"
         agents = agents_of(folder)
         assert len(agents) == site.hosts
@@ -141,7 +152,7 @@ async def _control(site: Site, folder: Path) -> None:
         await hosts.release()
         await _check_nothing_left(site, folder)
         await _check_reason(run, folder)
-        await run.allocate("replica1")  # it still runs at the end
+        await _allocate(run, "replica1")  # it still runs at the end
     assert "stays for a checkpoint" in (folder / "hosts/replica0.log").read_text()
     await _check_nothing_left(site, folder)
 
