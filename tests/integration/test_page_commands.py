@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan import versions
 from tests.support import ROOT
 from tests.support.runs.harness import TrainingRun
 from tests.support.runs.warm import warmed
@@ -68,10 +69,17 @@ def run_block(block: Block, folder: Path, overrides: str = SHORT) -> None:
         assert run.finish() == 0, run.terminal()
 
 
+def versions_of(page: str) -> set[int]:
+    """Return the versions of TorchTitan on which a page's blocks run."""
+    if page == "docs/reference/planning.md":  # its Llama 70B fits an H100 only on 0.4
+        return {4}
+    return {3} if "/reference/" in page else {3, 4}
+
+
 RUN_HERE = [
-    pytest.param(page, marks=[] if "/reference/" in page else [pytest.mark.both_versions])
+    pytest.param(page, marks=pytest.mark.both_versions)
     for page, blocks in PAGES.items()
-    if page != SLURM_GUIDE and not all(each.excused for each in blocks)
+    if page != SLURM_GUIDE and versions.torchtitan() in versions_of(page) and not all(each.excused for each in blocks)
 ]
 
 
