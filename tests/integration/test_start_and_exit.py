@@ -48,7 +48,7 @@ def test_trainers_are_forks_of_the_first_server_and_do_not_sleep_at_the_end(tmp_
     assert (tmp_path / "servers").read_text() == "before torch\n"
     # The first line announces TorchTitan's sleep.
     log = (run.folder / "replica_0/rank_0.log").read_text()
-    times = re.findall(r"(\d{4}-\S+ [\d:,]+) - .*(?:Sleeping 2 seconds|Training completed)", log)
+    times = re.findall(r"(\d{4}-\S+ [\d:,]+Z) - .*(?:Sleeping 2 seconds|Training completed)", log)
     before, after = map(datetime.fromisoformat, times)
     assert (after - before).total_seconds() < 1.9
 
