@@ -4,12 +4,16 @@
 IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))'
 PYTHON ?= $(shell for python in python3 python3.11 python3.12 python3.13; do \
 	$$python $(IS_SUPPORTED) 2>/dev/null && echo $$python && break; done)
-# Installed before the package, whose own range leaves torch's build to the machine.
-TORCH ?= 2.13.0
+# A fact from the table of TorchTitan's releases.
+release = $(shell $(PYTHON) -c "import runpy; print(eval('$1', runpy.run_path('monarch_titan/titan_releases.py')))")
+# Installed before the package, which leaves torch's build to the machine.
+TORCH ?= $(call release,BY_MINOR[3].tested_torch)
 VENV ?= .venv
 # The second environment, with TorchTitan 0.4.
-TORCH4 ?= 2.16.0
+TORCH4 ?= $(call release,BY_MINOR[4].tested_torch)
 VENV4 ?= $(VENV)-titan4
+# The same with TorchTitan 0.5.
+VENV5 ?= $(VENV)-titan5
 # The third: the first with PyPI's CUDA build of its torch, for test-nccl and test-recipes.
 VENV_CUDA ?= $(VENV)-cuda
 # The fourth, for check-gpu. It uses the torch of PYTHON if that is a build for GPUs, as in the vendors' images.
@@ -53,7 +57,7 @@ CUDA_BUILDS := $(VENV4)/.ready $(if $(IN_CI),,$(VENV_CUDA)/.ready)
 	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean test-nccl \
 	test-nccl-titan3 test-nccl-titan4 soak-nccl types-titan3 types-titan4 test-skypilot test-next test-pip-lines \
 	test-kernels test-titan3 test-recipes test-recipes-titan3 test-recipes-titan4 environments programs constraints python \
-	soak-histories test-histories
+	soak-histories test-histories test-titan5
 
 demo: $(DEMO_READY)  ## train 3 small replicas, and kill one process
 	$(BIN)/monarch-titan demo
@@ -103,6 +107,15 @@ test-pip-lines: $(READY)
 test-titan4: kubernetes-programs $(VENV4)/.ready
 	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python $(VENV4)/bin/python -m pytest $(IN_PAIRS) --runs=$(RUNS) \
 		tests/integration tests/titan4 tests/unit
+
+# CI runs only the tests with the mark ci(5) here.
+test-titan5: $(if $(IN_CI),$(READY),kubernetes-programs) $(VENV5)/.ready
+	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python MONARCH_TITAN_PYTHON4=$(abspath $(VENV4))/bin/python \
+		$(VENV5)/bin/python -m pytest $(IN_PAIRS) --runs=$(RUNS) tests/integration tests/titan4 tests/unit
+ifndef IN_CI
+	$(VENV5)/bin/python -m pytest tests/gpu
+	$(VENV5)/bin/python -m tests.simulators.histories --first 75 --count 25
+endif
 
 # Torch's NCCL backend and NCCL's own library on a stand-in for CUDA; the GPU recipes on it, as on AMD's MI325X.
 test-nccl test-recipes: $(CUDA_BUILDS)
@@ -198,7 +211,7 @@ python:
 	@$(or $(PYTHON),false) $(IS_SUPPORTED) || \
 		{ echo "monarch_titan needs Python 3.11, 3.12 or 3.13: make PYTHON=/path/to/python3" >&2; exit 1; }
 
-environments: $(READY) $(CUDA_BUILDS)
+environments: $(READY) $(CUDA_BUILDS) $(VENV5)/.ready
 
 # Arguments: the name of the constraints file, torch, and the package's extras with other packages.
 # Nothing is compiled to bytecode: Python does that when it imports, and all of it would take longer than the rest.
@@ -225,6 +238,18 @@ $(DEMO_READY) $(READY): $(SOURCES) | python
 $(VENV4)/.ready: EXTRAS := titan4,cpu,float8,flux,kubernetes,s3
 $(VENV4)/.ready: $(SOURCES) | python
 	$(call install,titan4,"torch==$(TORCH4)",".[$(EXTRAS)]" $(TEST_TOOLS))
+
+# Hard links to the packages of TorchTitan 0.4, with the few that differ. pip replaces a file, and never writes into one.
+# See docs/reference/torchtitan.md for --no-deps. The attn-gym of 0.4 would break every model of 0.5.
+$(VENV5)/.ready: $(VENV4)/.ready
+	$(PYTHON) -m venv --clear --without-pip $(@D)
+	cp --archive --link $(VENV4)/lib $(@D)
+	for name in monarch-titan torchrun; do \
+		sed 's|$(abspath $(VENV4))/|$(abspath $(@D))/|' $(VENV4)/bin/$$name | install /dev/stdin $(@D)/bin/$$name; done
+	$(@D)/bin/python -m pip uninstall --quiet --yes attn-gym
+	$(@D)/bin/python -m pip install --quiet --no-compile --no-deps --requirement .ci/constraints/titan5.txt \
+		torchtitan==$(call release,BY_MINOR[5].version)
+	@touch $@
 
 # With three signs, pip takes no build with a suffix, such as +cpu.
 $(VENV_CUDA)/.ready: EXTRAS := titan3,float8,transformers
@@ -279,8 +304,7 @@ $(VENV_GPU)/.ready: pyproject.toml setup.py | python
 	$(PYTHON) -m venv $(VENV_GPU); \
 	if [ -n "$$packages" ]; then echo "$$packages" > $$(echo $(VENV_GPU)/lib/python*/site-packages)/machine.pth; \
 	else $(VENV_GPU)/bin/python -m pip install --quiet "torch==$(TORCH)" $(TORCH_INDEX:%=--index-url %); fi
-	titan=$$($(VENV_GPU)/bin/python -c "import torch; print('titan3' if torch.__version__ < '2.15.0.dev0' else 'titan4')"); \
-	$(VENV_GPU)/bin/python -m pip install --quiet --editable ".[float8,kernels,$$titan]" hypothesis pytest pytest-timeout
+	$(VENV_GPU)/bin/python -m pip install --quiet --editable ".[float8,kernels]" hypothesis pytest pytest-timeout
 	@touch $@
 
 clean:  ## delete the environments and caches

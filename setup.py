@@ -1,4 +1,4 @@
-"""Builds the FP8 kernels into the package, and picks a TorchTitan that fits torch. All else is in pyproject.toml.
+"""Builds the FP8 kernels into the package, and keeps pip from replacing torch or TorchTitan. See pyproject.toml.
 
 The library for CPUs takes a C++ compiler and seconds, and no torch: neither setuptools' own C++ extensions nor torch's
 fit a library that is loaded by ctypes and knows neither Python nor torch, so one wheel serves every version of both.
@@ -8,12 +8,10 @@ first use unless ``kernels/backend.py`` is asked for it.
 
 from __future__ import annotations
 
-import importlib.metadata
 import importlib.util
 import logging
 import os
-import re
-import site
+import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -23,16 +21,17 @@ from setuptools.command.bdist_wheel import bdist_wheel
 from setuptools.command.build import build
 
 
-def load_kernels_build() -> ModuleType:
-    """kernels/build.py: by its path, because no package is named ``kernels``."""
-    spec = importlib.util.spec_from_file_location("kernels_build", Path(__file__).parent / "kernels" / "build.py")
+def load(file: str) -> ModuleType:
+    """Load a file by its path: no package is named ``kernels``, and ours needs its dependencies."""
+    spec = importlib.util.spec_from_file_location(Path(file).stem, Path(__file__).parent / file)
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
 
 
-kernels = load_kernels_build()
+kernels = load("kernels/build.py")
+releases = load("monarch_titan/titan_releases.py")
 
 
 def has_compiler() -> bool:
@@ -43,16 +42,25 @@ def has_compiler() -> bool:
     return True
 
 
-def has_old_torch() -> bool:
-    """Return whether the environment that pip installs into has a torch on which TorchTitan 0.4 cannot run.
+def installed_version(name: str) -> str | None:
+    """Return the version of a package in the environment that pip installs into.
 
-    TorchTitan does not declare the torch that it needs, and a requirement cannot depend on another package's version.
-    pip builds with the environment's interpreter and only removes its packages from ``sys.path``.
+    pip builds with that environment's interpreter, and hides its packages by variables, which ``-E`` ignores.
     """
-    user = [site.getusersitepackages()] if sys.prefix == sys.base_prefix else []
-    for torch in importlib.metadata.distributions(name="torch", path=[*user, *site.getsitepackages()]):
-        return [int(number) for number in re.findall(r"\d+", torch.version)[:2]] < [2, 15]
-    return False
+    code = f"import importlib.metadata as m; print(*(each.version for each in m.distributions(name={name!r})))"
+    output = subprocess.run([sys.executable, "-E", "-P", "-c", code], capture_output=True, text=True, check=True).stdout
+    return next(iter(output.splitlines()[-1].split()), None)
+
+
+def for_this_environment(requirements: list[str]) -> list[str]:
+    """Return requirements with which pip keeps an installed torch and an installed TorchTitan."""
+    result = [each for each in requirements if not each.startswith("torchtitan")]
+    if torch := installed_version("torch"):
+        result.append(f"torch=={torch}")  # or the range of another dependency could replace it
+    # An installed TorchTitan is not named at all. If it lacks one of its own pins, pip would look for another release.
+    if not installed_version("torchtitan"):
+        result.append(releases.titan_requirement(torch))
+    return result
 
 
 class BuildKernels(Command):
@@ -113,8 +121,10 @@ class Package(Distribution):
 
     def parse_config_files(self, *arguments: object, **options: object) -> None:
         super().parse_config_files(*arguments, **options)
-        if has_old_torch():
-            self.install_requires = self.metadata.install_requires = [*self.install_requires, "torchtitan<0.4"]
+        # pip decides what to install from the result of this command. The wheel keeps the requirements of
+        # pyproject.toml, because it may be installed elsewhere: see kernels/backend.py.
+        if "dist_info" in self.script_args:
+            self.install_requires = self.metadata.install_requires = for_this_environment(self.install_requires)
 
 
 setup(distclass=Package, cmdclass={"build": Build, "build_kernels": BuildKernels, "bdist_wheel": Wheel})

@@ -2,6 +2,9 @@
 
 ``pip install .`` compiles only the CPU kernels; GPU kernels are compiled on first use. ``make wheel`` passes the
 setting ``gpus=all``. It can also name architectures: ``pip install -C gpus=gfx942 .``.
+
+Unlike PEP 517 says, a wheel does not reuse the metadata that was prepared for pip. That pins the installed torch (see
+setup.py), but ``pip wheel`` and pip's cache carry the wheel to other environments.
 """
 
 from __future__ import annotations
@@ -27,7 +30,13 @@ def build_wheel(
     wheel_directory: str, config_settings: dict[str, Any] | None = None, metadata_directory: str | None = None
 ) -> str:
     os.environ[GPUS] = _gpus(config_settings)
-    return build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)
+    return build_meta.build_wheel(wheel_directory, config_settings)
+
+
+def build_editable(
+    wheel_directory: str, config_settings: dict[str, Any] | None = None, metadata_directory: str | None = None
+) -> str:
+    return build_meta.build_editable(wheel_directory, config_settings)
 
 
 def _gpus(config_settings: dict[str, Any] | None) -> str:

@@ -16,7 +16,7 @@ from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 from typing import Any
 
-VERSION = "0.6.0"
+VERSION = "0.7.0"
 """The same as in pyproject.toml."""
 
 MOVED = {
@@ -236,7 +236,8 @@ TITAN_NAMES = {
     "{version}.titan_options": "facts",
     "{version}.meta_model": "MetaModel",
     "{version}.model_size": "activation_bytes logit_bytes optimizer_bytes saving_bytes",
-    "{version}.options": "apply_options extra_keys match_components native_paths release renamed_rows",
+    "{version}.options": "apply_options extra_keys match_components native_paths renamed_rows",
+    "installed": "release",
     "{version}.parallelism": "check_parallelism check_without_accelerator",
     "{version}.rules": "check_converters_here check_float8_comm check_tokenizer check_training notes",
     "{version}.trainer": "canonical_fqn init_optim_state prepare",

@@ -2,7 +2,7 @@
 
 Stock are Python's own modules, this package, the libraries that TorchTitan needs, and each file of TorchTitan whose
 content is that of a supported release. So an added or edited file of a fork is a user's, like a file anywhere else.
-``stock.json`` describes those releases; ``python -m tests.tools.stock`` writes it.
+``stock.json`` describes those releases; ``python -m tests.tools.titan_release --record`` writes it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator
-from pathlib import Path
+from pathlib import Path, PurePath
 from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, MethodType
 from typing import Any
 
@@ -32,7 +32,7 @@ BASE_OF_LAYERS = "torch.nn.modules.module"
 
 @dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
 class Release:
-    """A supported release of TorchTitan."""
+    """The code of a supported release of TorchTitan."""
 
     libraries: list[str]
     """The packages that it needs, whose names no user's package can take."""
@@ -58,6 +58,11 @@ def file_hash(file: str | Path) -> str:
 
 def package_of(module: str) -> str:
     return module.partition(".")[0]
+
+
+def module_of(file: PurePath) -> str:
+    """Return the name of the module at a path below a folder of ``sys.path``."""
+    return ".".join(file.with_suffix("").parts).removesuffix(".__init__")
 
 
 def file_of(module: str) -> str:

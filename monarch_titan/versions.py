@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.metadata
 import importlib.util
+import json
 import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -15,7 +17,8 @@ from packaging.version import Version
 
 from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.released import VERSION
-from monarch_titan.stock import file_hash, releases
+from monarch_titan.stock import file_hash, is_experiment, module_of, package_of, releases
+from monarch_titan.titan_releases import BY_MINOR, RELEASES, Release, newest_for, torch_requirement
 
 NAME = "monarch-titan"
 
@@ -65,7 +68,8 @@ def packages() -> list[Package]:
     extras = set(metadata.get_all("Provides-Extra") or []) - DEVELOPMENT
     by_name: dict[str, Package] = {}
     for text in metadata.get_all("Requires-Dist") or []:
-        requirement = Requirement(text)
+        # The metadata has no range for torch, with which pip would replace a vendor's build.
+        requirement = Requirement(torch_requirement() if text == "torch" else text)
         package = Package(tried=requirement, version=_installed(requirement.name))
         marker = requirement.marker
         needed = marker is None or marker.evaluate({"extra": ""})
@@ -118,13 +122,28 @@ def torchtitan_clone() -> Path | None:
     return folder
 
 
+def _source_tree() -> Path | None:
+    """Return that folder if it has a state between releases, whose version may be that of the last or of the next."""
+    if clone := torchtitan_clone():
+        return clone
+    if (version := _installed(TORCHTITAN)) is None:
+        return None
+    origin = json.loads(importlib.metadata.distribution(TORCHTITAN).read_text("direct_url.json") or "{}")
+    is_from_source = "vcs_info" in origin or "dir_info" in origin
+    return torchtitan_folder() if is_from_source or Version(version).is_devrelease else None
+
+
+@functools.cache
 def _nearest_release(folder: Path) -> str:
-    """Return the supported release whose top-level modules differ least from those in a folder."""
-    present = {f"torchtitan.{each.stem}" for each in folder.iterdir()}
+    """Return the supported release whose modules differ least from those in a folder."""
+    paths = (Path(TORCHTITAN, file.relative_to(folder)) for file in folder.rglob("*.py"))
+    present = set(map(module_of, paths))
 
     def differences(version: str) -> int:
         release = releases()[version]
-        return len(present ^ {name for name in (*release.stock, *release.others) if name.count(".") == 1})
+        # A fork may have deleted the experiments.
+        own = {name for name in present if not is_experiment(name)}
+        return len(own ^ {name for name in release.stock if package_of(name) == TORCHTITAN})
 
     return min(releases(), key=differences)
 
@@ -141,26 +160,52 @@ def torchtitan_fork() -> Path | None:
     return None
 
 
-def torchtitan() -> int:
-    """Return 3 or 4, for the supported version of TorchTitan that is nearest to the imported one.
+def torchtitan_release() -> Release:
+    """Return the supported release that is nearest to the imported TorchTitan, without importing that.
 
-    Raises ConfigError if TorchTitan cannot run on the installed torch.
+    Raises ConfigError for a newer minor release, because each so far has changed results without an error, and for a
+    release that cannot run on the installed torch.
     """
-    titan = _nearest_release(clone) if (clone := torchtitan_clone()) else _installed("torchtitan")
+    tree = _source_tree()
+    titan = _nearest_release(tree) if tree else _installed(TORCHTITAN) or RELEASES[0].version
     torch = _installed("torch")
-    if titan is None or Version(titan).release < (0, 4):
-        return 3
-    if torch is not None and Version(torch).release < (2, 15):
+    fitting = newest_for(torch)
+    if Version(titan).release[:2] > (0, RELEASES[-1].minor):
         raise ConfigError(
-            f"torchtitan {titan} needs torch 2.15 or newer, got {torch}. To keep this torch: "
-            "pip install 'torchtitan==0.3.*'"
+            f"torchtitan must be 0.{RELEASES[0].minor} to 0.{RELEASES[-1].minor} for {NAME} {VERSION}, got {titan}. "
+            f"Update {NAME}, or: {fitting.pip_line}"
         )
-    return 4
+    release = BY_MINOR.get(Version(titan).minor, RELEASES[0])
+    if release.minor > fitting.minor:
+        raise ConfigError(
+            f"torchtitan {titan} needs torch {release.oldest_torch} or newer, got {torch}. To keep this torch: "
+            f"{fitting.pip_line}"
+        )
+    return release
+
+
+def torchtitan() -> int:
+    """Return the minor version of ``torchtitan_release``."""
+    return torchtitan_release().minor
+
+
+def torchtitan_notes() -> list[str]:
+    """Return a note if the imported TorchTitan is a source tree, or a version that has not been tested."""
+    release = torchtitan_release()
+    if tree := _source_tree():
+        return [f"the TorchTitan in {tree} is a source tree: it runs as its nearest tested release, {release.version}"]
+    if (version := _installed(TORCHTITAN)) and Version(version).public != release.version:
+        return [f"TorchTitan {version} is untested, and runs as {release.version}. To install that: {release.pip_line}"]
+    return []
 
 
 def untried() -> list[Package]:
-    """List the dependencies that are missing or outside their tested range."""
-    return [package for package in packages() if not package.fits]
+    """List the dependencies that are missing or outside their tested range, except a TorchTitan that can be found.
+
+    That one is judged by ``torchtitan_release`` and ``torchtitan_notes``.
+    """
+    wrong = [package for package in packages() if not package.fits]
+    return [package for package in wrong if package.name != TORCHTITAN or torchtitan_folder() is None]
 
 
 def repair(wrong: Iterable[Package]) -> str:

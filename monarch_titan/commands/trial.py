@@ -52,11 +52,11 @@ def _train_alone(config: MonarchTrainer.Config) -> None:
     folder = Path(config.dump_folder)
     installed.trainer().prepare(config)
     trainer = plain_trainer(config)
+    parts = titan.Adapter(trainer, is_plain=True)
     if os.environ["RANK"] == "0":
         folder.mkdir(parents=True, exist_ok=True)
-        trainer.metrics_processor.logger = _StepEvents(RunFolder(folder).events, options.step_batch * options.seq_len)
+        parts.logger = _StepEvents(RunFolder(folder).events, options.step_batch * options.seq_len)
     if options.steps == 1:
-        parts = titan.Adapter(trainer, is_plain=True)
         optimizer = parts.optimizers.optimizers[0]
         optimizer.register_step_pre_hook(lambda *_: save_gradients(parts.model_parts[0], folder))
     trainer.train()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
-from monarch_titan import titan, versions
+from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.commands.imports import importing_libraries
 from monarch_titan.config import legacy
@@ -261,9 +261,7 @@ def print_validation(result: Validation, source: str, console: Console, *, all_k
     console.print(Text(f"written for {result.dialect}{model}"), soft_wrap=True)
     if options is not None:
         batch = f": {options.step_batch} sequences of {options.seq_len:,} tokens per step and replica"
-        clone = versions.torchtitan_clone()
-        release = f"from {clone}" if clone else versions.running("torchtitan")
-        line = f"runs on TorchTitan {release}{batch if options.is_language_model else ''}"
+        line = f"runs on {installed.description()}{batch if options.is_language_model else ''}"
         console.print(Text(line), soft_wrap=True)
     shown = [row for row in result.rows if all_keys or row.status != "applied" or row.reason]
     for row in sorted(shown, key=lambda row: row.status in ("not applied", "refused")):

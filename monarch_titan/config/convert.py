@@ -49,13 +49,13 @@ def convert(path: Path) -> str:
     given = gather(path)
     loaded = load_given(given)
     if not legacy.is_legacy(given) and all(row.old == row.new for row in loaded.rows):
-        raise ConfigError(f"{path}: this file is in {installed.options().release()}'s names already.")
+        raise ConfigError(f"{path}: this file is in {installed.release()}'s names already.")
     native = legacy.translate(given).native if legacy.is_legacy(given) else given
     translation = legacy.Translation(native=native, rows=loaded.rows)
     text = _Converter(tomlkit.parse(path.read_bytes().decode("utf-8-sig")), translation).text()
     after = load_given(with_overrides(parse(text, f"{path} converted"), ())).config
     if _comparable(loaded.config) != _comparable(after):
-        raise ConfigError(f"{path}: this file cannot be expressed in {installed.options().release()}'s names.")
+        raise ConfigError(f"{path}: this file cannot be expressed in {installed.release()}'s names.")
     return text
 
 

@@ -45,6 +45,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         for path, reason in installed.titan_options(config).unused_float8_paths.items()
     ]
     return [
+        *installed.release_notes(),
         *unused,
         *(f"{option} has no effect here: {reason}" for option, reason in titan.unmet_choices(config).items()),
         *no_checkpoint_notes(config),

@@ -126,9 +126,9 @@ def _row(setting: Setting) -> OptionStatus:
 
 
 def _is_set(given: SourcedValue, option: str) -> bool:
-    """Return whether the user sets an option, a key below it or a list around it, under either version's name."""
-    paths = {names.name_in_0_4(option), names.COMPUTED.get(option, option)}
-    keys = [names.name_in_0_4(key) for key, item in leaves(given) if item.value != {}]
+    """Return whether the user sets an option, a key below it or a list around it, under any release's name."""
+    paths = {names.current_name(option), names.current_name(names.COMPUTED.get(option, option))}
+    keys = [names.current_name(key) for key, item in leaves(given) if item.value != {}]
     return any(is_within(path, key) or is_within(key, path) for path in paths for key in keys)
 
 

@@ -55,7 +55,8 @@ def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
         if long in origins and long not in changed:
             origins[RATE] = origins.pop(long)
     for path, value in present.items():
-        if not any(other.startswith((path, OTHER_NAMES.get(path, path))) for other, _ in leaves(tree)):
+        other = OTHER_NAMES.get(path, path)
+        if not any(key.startswith((path, other, names.current_name(other))) for key, _ in leaves(tree)):
             tree = merge(tree, nested(path, with_source(value, "defaults")))
     rows = [
         OptionStatus.applied(path, path, item, f"edit first: {EDIT_FIRST[path]}")

@@ -13,7 +13,7 @@ from monarch_titan.options.given import SourcedValue, key_path, leaves, lookup, 
 from monarch_titan.options.settings import with_value
 from monarch_titan.options.variables import OTHER_REFERENCE, REFERENCE, SHELL_OPTIONS, expand_variables
 from monarch_titan.released import RENAMED
-from monarch_titan.titan.configuration.names import SHORT_NAMES, name_in_0_4
+from monarch_titan.titan.configuration.names import SHORT_NAMES, current_name
 from monarch_titan.titan.configuration.one_optimizer import without_overridden
 
 MISSING = "???"
@@ -89,13 +89,13 @@ def _under_all_names(given: SourcedValue) -> SourcedValue:
     Else ``${training.seq_len}`` would miss the argument ``training.max_context_length=512``.
     """
     items = dict(leaves(given))
-    deciding = {name_in_0_4(path): items[path] for path in sorted(items, key=lambda path: items[path].layer)}
+    deciding = {current_name(path): items[path] for path in sorted(items, key=lambda path: items[path].layer)}
     text = " ".join(str(items[path].plain()) for path in _referring(given))
     # Only names that are referred to are added, because a reference to a whole table would copy the others.
     others = (*RENAMED, *SHORT_NAMES, *SHORT_NAMES.values())
     added = [name for name in others if re.search(rf"\.{re.escape(name.rpartition('.')[2])}\b", text)]
     for path in (*items, *added):
-        item = deciding.get(name_in_0_4(RENAMED.get(path, path)))
+        item = deciding.get(current_name(RENAMED.get(path, path)))
         if item is not None and item is not items.get(path):
             given = merge(given, nested(path, item))
     return given

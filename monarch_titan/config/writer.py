@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import re
 import tomllib
+import typing
 from pathlib import Path
 from typing import Any
 
@@ -166,9 +168,17 @@ def _table(config: Any, base: Any, option: str, replaced: list[str]) -> dict[str
             if base is not None and type(value) is not type(old):
                 replaced.append(path)
             value = _table(value, old, path, replaced)
-        elif not is_plain(value):
+        elif not is_plain(value) or _lists_classes(value, hints[f.name]):
             continue
         if value == {} or (value is None and old is None):
             continue
         table[f.name] = value
     return table
+
+
+def _lists_classes(value: Any, hint: Any) -> bool:
+    """Return whether a list has components that only their classes tell apart, such as loggers."""
+    if not isinstance(value, list) or typing.get_origin(hint) is not list:
+        return False
+    (declared,) = typing.get_args(hint)
+    return inspect.isabstract(owner(declared)) and bool(value)

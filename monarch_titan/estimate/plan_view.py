@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from monarch_titan.estimate import diloco_cost, repairs
 from monarch_titan.estimate.plan import DAY, Plan
 from monarch_titan.estimate.throughput import ROCM
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -49,6 +50,7 @@ def render(job: Plan, alternatives: Sequence[Plan] = (), other_method: Plan | No
         *([Text(shortage, style="red")] if (shortage := estimate.shortage()) else []),
         Text(),
         Text(f"{job.speed:,.0f} tokens/s per GPU, {total_speed:,.0f} in total; MFU {job.mfu:.0%}", style="bold"),
+        *map(Text, installed.mfu_notes()),
     ]
     if job.assumed.speed is None:
         if job.costs.experts and job.gpu.kernels is ROCM:

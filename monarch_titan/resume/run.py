@@ -12,7 +12,6 @@ import shutil
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from monarch_titan import versions
 from monarch_titan.checkpoints.bucket.download import StoredStep
 from monarch_titan.checkpoints.bucket.layout import Index, step_name, steps_of
 from monarch_titan.checkpoints.bucket.objects import Bucket
@@ -34,6 +33,7 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.resume.files import SavedFiles
 from monarch_titan.runtime import shared_files
+from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import stored_options
 
 
@@ -296,7 +296,7 @@ class SavedRun:
                 id=start,
                 step=point.step,
                 keep=keep,
-                torchtitan=versions.torchtitan(),
+                torchtitan=installed.weights_layout(),
                 folder=path,
                 changed=changed,
                 new_folder=self._new_folder,

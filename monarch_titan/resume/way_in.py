@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan, versions
+from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint, move_aside, newest, steps_in
 from monarch_titan.checkpoints.folder.files import (
     BORROWED,
@@ -36,7 +36,7 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_folder, write_atomically
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.plain_checks import check_entries, check_version
-from monarch_titan.titan.configuration.names import STEP_BATCH
+from monarch_titan.titan.configuration.names import MICROBATCH, STEP_BATCH
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.plain_step import StepEntries
 from monarch_titan.titan.saving.reader_keys import named_part, of_reader, readers_in, world_size_in
@@ -145,7 +145,7 @@ def _batch_notes(config: MonarchTrainer.Config, before: int) -> list[str]:
     replicas = config.monarch.num_replicas
     now = replicas * options.step_batch * options.seq_len
     option, unit = "training.global_batch_size", options.seq_len
-    if versions.torchtitan() > 3 and option not in config.torchtitan.origins.sources:
+    if options.batch_option == MICROBATCH and option not in config.torchtitan.origins.sources:
         option, unit = STEP_BATCH, 1
     if before == now:
         return []

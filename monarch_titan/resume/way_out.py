@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import upstream, versions
+from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data_layout import loader_states, merged
@@ -21,7 +21,7 @@ from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime.files import link_or_copy, sync_paths
 from monarch_titan.titan.configuration.changed_defaults import ROUTING, TOKENIZATION, run_defaults
 from monarch_titan.titan.installed import option_name
-from monarch_titan.titan.saving.checkpoint_reader import written_by
+from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release, written_by
 from monarch_titan.titan.saving.plain_step import StepEntries
 from monarch_titan.titan.saving.reader_keys import RANK, named_part, readers_in, world_size_in
 from monarch_titan.training.checkpoints.rank_values import DATALOADER, hash_of
@@ -107,5 +107,5 @@ def _model_notes(point: ResumePoint, keys: list[str]) -> Iterator[str]:
     has_experts = any(".router." in key for key in keys)
     if has_experts and defaults.value(ROUTING) == ROUTING.new and written_by(point.options) == 3:
         yield f"TorchTitan 0.3 routes otherwise than {ROUTING.option} = 'transformers': give its model those routers"
-    if written_by(point.options) != versions.torchtitan():
+    if not is_of_installed_release(point.options):
         yield f"the step is for TorchTitan 0.{written_by(point.options)}, which has written it"

@@ -1,8 +1,8 @@
 """The only folder that imports TorchTitan or reads its options by name.
 
-``v3`` and ``v4`` adapt TorchTitan 0.3 and 0.4. Other folders call their functions through ``installed.py``, which has
-their contract. The names below are the classes to derive from, and functions that serve both versions. Each is imported
-on first use, because TorchTitan takes seconds to load.
+``v3`` adapts TorchTitan 0.3, and ``v4`` the later releases. Other folders call their functions through
+``installed.py``, which has their contract. The names below are the classes to derive from, and functions that serve
+both adapters. Each is imported on first use, because TorchTitan takes seconds to load.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Private APIs that TorchTitan 0.3 and 0.4 share, each with its reason. Importing this does not load TorchTitan."""
+"""Private APIs that both adapters use, each with its reason. Importing this does not load TorchTitan."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
+from monarch_titan.options.given import lookup
+from monarch_titan.titan import moves
 
 if TYPE_CHECKING:
     import torch
@@ -198,7 +200,20 @@ def forget_model_state(checkpoints: Any) -> None:
 
 def save_model(checkpoints: Any, step: int) -> None:
     """Write the model alone to the checkpointer's folder, as TorchTitan does at the last step."""
+    if moves.since(5):  # it would write to a subfolder "exports"
+        checkpoints._create_last_step_id = checkpoints._create_checkpoint_id
     checkpoints._save_last_step(step)
+
+
+def advance_profiler(profiler: Any, step: int) -> None:
+    """Raise the counters by which a profiler numbers its traces and memory snapshots. A user's class may lack them."""
+    if moves.since(5):
+        counters = {"trace._torch_profiler": "step_num", "memory_snapshot": "_step_num"}
+    else:
+        counters = {"torch_profiler": "step_num", "memory_profiler": "step_num"}
+    for path, name in counters.items():
+        if hasattr(counter := lookup(profiler, path), name):
+            setattr(counter, name, max(getattr(counter, name), step))
 
 
 def start_structured_log(config: Any) -> None:

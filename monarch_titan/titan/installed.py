@@ -7,7 +7,6 @@ Each module is imported on first use, because TorchTitan takes seconds to load.
 from __future__ import annotations
 
 import contextlib
-import functools
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping
 from pathlib import Path
@@ -16,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 from monarch_titan import versions
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.options.given import EVERYDAY
-from monarch_titan.stock import releases
-from monarch_titan.titan.configuration.names import name_in_0_4
+from monarch_titan.titan import moves
+from monarch_titan.titan.configuration.names import current_name
+from monarch_titan.titan_releases import RELEASES, newest_for
 
 if TYPE_CHECKING:
     import torch
@@ -28,10 +28,36 @@ if TYPE_CHECKING:
     from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel
 
 
-@functools.cache
 def version() -> str:
     """Return the folder for the installed TorchTitan: ``v3`` or ``v4``."""
-    return f"v{versions.torchtitan()}"
+    return moves.release().adapter
+
+
+def release() -> str:
+    """Return the name of the release whose option names ``convert`` writes."""
+    return f"TorchTitan {moves.release().version}"
+
+
+def description() -> str:
+    """Return the imported TorchTitan's name, with its version or its folder."""
+    clone = versions.torchtitan_clone()
+    return f"TorchTitan from {clone}" if clone else f"TorchTitan {versions.running('torchtitan')}"
+
+
+def release_notes() -> list[str]:
+    """Return a note unless the imported TorchTitan is a tested release."""
+    return versions.torchtitan_notes()
+
+
+def mfu_notes() -> list[str]:
+    """Return a note if TorchTitan's log counts the operations of a token otherwise than ``plan`` does."""
+    note = f"{moves.release().name} logs a lower MFU at this speed: it counts only the keys that a token attends to."
+    return [note] if moves.since(5) else []
+
+
+def weights_layout() -> int:
+    """Return a number that is equal for the releases which load each other's checkpoints."""
+    return moves.release().weights
 
 
 @contextlib.contextmanager
@@ -53,13 +79,16 @@ def _require_adapter(fork: Path) -> None:
     except ConfigError:
         raise
     except Exception as error:
-        rule = f"must be release {' or '.join(releases())}, or a fork of one"
-        raise ConfigError(f"the TorchTitan in {fork} {rule}; here its import fails with {one_line(error)}") from error
+        rule = f"must be release {' or '.join(each.version for each in RELEASES)}, or a fork of one"
+        problem = f"here its import fails with {one_line(error)}"
+        # A clone would hide whatever pip installs.
+        remedy = "" if versions.torchtitan_clone() else f"; {newest_for(versions.running('torch')).pip_line}"
+        raise ConfigError(f"the TorchTitan in {fork} {rule}; {problem}{remedy}") from error
 
 
 def option_name(option: str) -> str:
     """Return the name that messages use for an option of TorchTitan 0.3: usually the installed version's."""
-    return option if version() == "v3" or option in EVERYDAY else name_in_0_4(option)
+    return option if version() == "v3" or option in EVERYDAY else current_name(option)
 
 
 def titan_options(config: Any) -> TitanOptions:
@@ -130,9 +159,6 @@ class Options(Protocol):
     @property
     def native_paths(self) -> Callable[..., frozenset[str]]:
         """Maps a module and a flavor, by default Llama's debug model, to the dotted paths of all its options."""
-
-    def release(self) -> str:
-        """Return the release whose names ``convert`` writes."""
 
 
 def options() -> Options:

@@ -17,7 +17,7 @@ from torchtitan.components.loss import CrossEntropyLoss
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
 from monarch_titan.stock import users_methods
-from monarch_titan.titan import compat, installed
+from monarch_titan.titan import compat, installed, moves
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import BuildShard, ModelExport
 from monarch_titan.titan.hf.export import Export
@@ -63,6 +63,7 @@ class BaseAdapter:
     dataloader = forwarded("trainer.dataloader")
     gradient_accumulation_steps = forwarded("trainer.gradient_accumulation_steps")
     metrics_processor = forwarded("trainer.metrics_processor")
+    logger = forwarded("metrics_processor.logger")
     tokenizer = forwarded("trainer.tokenizer")
     validator = forwarded("trainer.validator")
 
@@ -158,7 +159,8 @@ class BaseAdapter:
     def _become_replica(self) -> None:
         """Hold back the trackers and notify Rank. A replica calls this once its process group exists."""
         self.tracked_metrics = self.config.metrics  # for start_trackers: a spare does not know its folder yet
-        self.config.metrics = replace(self.config.metrics, enable_tensorboard=False, enable_wandb=False)
+        no_trackers = {"loggers": []} if moves.since(5) else {"enable_tensorboard": False, "enable_wandb": False}
+        self.config.metrics = replace(self.config.metrics, **no_trackers)
         compat.skip_final_sleep()  # the controller waits for all ranks
         self._on_process_group()
 
@@ -200,6 +202,11 @@ class BaseAdapter:
         dims = self.parallel_dims
         rank = torch.distributed.get_rank()
         return rank % (dims.world_size // dims.pp) == 0 and (not dims.pp_enabled or self.pp_has_last_stage)
+
+    def throughput_counters(self) -> dict[str, Any]:
+        """Return the attributes with which the metrics processor measures the speed since the last logged step."""
+        names = ("ntokens_since_last_log", moves.attribute("observability.metrics.MetricsProcessor.time_last_log"))
+        return {name: value for name, value in vars(self.metrics_processor).items() if name in names}
 
     def loss_ignores_padding(self) -> bool:
         """Return whether validation batches may be padded: the data is ``local_text``, or the loss is cross entropy."""

@@ -167,7 +167,6 @@ class Rank(titan.Adapter):
         if not self._extends_ours and not (self.is_stock and is_stock(type(self.checkpointer))):
             self.clock.hide_stops()
         self.callbacks = Callbacks(config.monarch, self.clock, self.trainer, self.checks.warn)
-        metrics: Any = self.metrics_processor  # our wrappers are no subclasses of TorchTitan's logger
         if (context := self.context) is not None:
             if isinstance(self.checkpointer, ReplicaCheckpoints):
                 layout = RankLayout.of(options)
@@ -178,11 +177,11 @@ class Rank(titan.Adapter):
             if config.monarch.tracker.replicas:
                 self._start_replica_trackers(context, wandb=wandb)
             if self.reports_loss():
-                metrics.logger = self._reporter = StepReporter(
-                    metrics.logger, context, self.logged_window, lambda: self.loss_tokens, validation_tokens
+                self.logger = self._reporter = StepReporter(
+                    self.logger, context, self.logged_window, lambda: self.loss_tokens, validation_tokens
                 )
         if self.reports_loss():
-            metrics.logger = CallbackLogger(metrics.logger, self.callbacks, self.progress)
+            self.logger = CallbackLogger(self.logger, self.callbacks, self.progress)
         self.is_built = True
 
     def _on_process_group(self) -> None:
@@ -484,7 +483,7 @@ class Rank(titan.Adapter):
             # TorchTitan recognizes its first step by the number, so it would miss that step after healing.
             self.use_training_timeouts()
             for method, successor in self.unused_methods().items():
-                self.checks.warn(method, f"is never called by TorchTitan 0.4: override {successor} instead")
+                self.checks.warn(method, f"is never called by {installed.release()}: override {successor} instead")
 
     def _inner_step(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
         monarch = self.config.monarch
@@ -575,7 +574,7 @@ class Rank(titan.Adapter):
 
     def log(self, **values: float) -> None:
         """Log custom metrics at the current step."""
-        self.metrics_processor.logger.log(values, self.step)
+        self.logger.log(values, self.step)
 
     def state_fault(self, error: BaseException) -> StateFault | None:
         """Return the fault of the state that an error of ``train`` shows, if any."""

@@ -73,6 +73,7 @@ from monarch_titan.upstream.nccl import (
 )
 from monarch_titan.upstream.recomputation import keep_top_k
 from monarch_titan.upstream.rocm import ROCM_FAULTS, RocmFault, rocm_faults, rocm_version
+from monarch_titan.upstream.streams import install_stream_migration
 from monarch_titan.upstream.torchao import TorchaoKernels, float8_grouped_mm, scaled_grouped_mm
 from monarch_titan.upstream.torchft import (
     TORCHFT_ENVIRONMENT,
@@ -132,6 +133,7 @@ __all__ = [
     "hide_manager_server",
     "in_backward",
     "install_loaded_positions",
+    "install_stream_migration",
     "iterating_with",
     "keep_top_k",
     "key_compile_caches_by",

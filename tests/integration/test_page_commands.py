@@ -71,9 +71,9 @@ def run_block(block: Block, folder: Path, overrides: str = SHORT) -> None:
 
 def versions_of(page: str) -> set[int]:
     """Return the versions of TorchTitan on which a page's blocks run."""
-    if page == "docs/reference/planning.md":  # its Llama 70B fits an H100 only on 0.4
-        return {4}
-    return {3} if "/reference/" in page else {3, 4}
+    if page == "docs/reference/planning.md":  # its Llama 70B fits an H100 only since 0.4
+        return {4, 5}
+    return {3} if "/reference/" in page else {3, 4, 5}
 
 
 RUN_HERE = [

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan import versions
 from monarch_titan.cli import main
 from monarch_titan.control.events import CheckpointUploaded, OuterStep, Resumed, RunFinished, Step
+from monarch_titan.titan import installed
 from tests.support import RELEASED_RUNS, s3
 from tests.support.runs.harness import TrainingRun
 from tests.support.runs.released import assert_continues_with_its_losses, unpack
@@ -21,13 +21,14 @@ RELEASED = ["released_run.tar.xz", "released_run_2.tar.xz", "released_run_3.tar.
 """Written by commits 3c8985f, f89a996 and 84bb2be. The second exchanges FP8 between replicas, with error feedback. The
 third has two ranks per replica, copies in host memory and healing within a window."""
 
-ARCHIVES = RELEASED_RUNS[versions.torchtitan()]
+ARCHIVES = RELEASED_RUNS[installed.weights_layout()]
 JOBS = {
     "1baaa91d": ARCHIVES / "released_format_3_jobs.tar.xz",
     "11c887a7": ARCHIVES / "released_format_4_jobs.tar.xz",
     "5b9aeb1b": ARCHIVES / "released_0.5.0_jobs.tar.xz",
+    "267767a0": ARCHIVES / "released_0.6.0_jobs.tar.xz",
 }
-"""Commit -> the jobs that it wrote on the installed version of TorchTitan. The files' times keep their order."""
+"""Commit -> the jobs that it wrote on TorchTitan 0.3, or else on 0.4. The files' times keep their order."""
 
 
 @pytest.mark.parametrize("name", RELEASED)
@@ -77,7 +78,7 @@ def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
 @pytest.mark.parametrize("commit", JOBS)
 @pytest.mark.both_versions
 @pytest.mark.ci(4, case="1baaa91d")  # format 3
-@pytest.mark.ci(4, case="5b9aeb1b")  # format 4
+@pytest.mark.ci(4, case="267767a0")  # format 4
 def test_chats_are_reported_and_keep_their_losses(
     commit: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -127,3 +128,11 @@ def test_bucket_keeps_its_losses_and_its_step(
     run = assert_continues_with_its_losses(job, 24)
     assert run.events(CheckpointUploaded)[-1].step == 24
     assert server.files.cat(list(released)) == released != {}
+
+
+@pytest.mark.both_versions
+@pytest.mark.ci(5)
+def test_stream_whose_readers_do_not_divide_its_files_keeps_its_losses(tmp_path: Path, monkeypatch) -> None:
+    """Two replicas read three files of C4's layout. datasets 4 has saved their positions."""
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    assert_continues_with_its_losses(unpack(JOBS["267767a0"], tmp_path) / "streamed", 16, 24)

@@ -29,7 +29,8 @@ KILL = "monarch.faults.schedule=['SIGKILL replica 1 rank 1 at step 24']"
 
 
 class Project:
-    def __init__(self, family, folders):
+    def __init__(self, family, folders, ranks=4):
+        self._ranks = ranks
         self._folders = folders
         inputs = folders.mktemp("inputs")
         write_inputs(inputs)
@@ -43,12 +44,19 @@ class Project:
 
     def torchrun(self, folder, **variables):
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-        command += ["--nproc-per-node=4", "-m", "tests.support.parity.round_trip_rank"]
+        command += [f"--nproc-per-node={self._ranks}", "-m", "tests.support.parity.round_trip_rank"]
         variables |= os.environ | self._variables | {"PYTHONPATH": PATH, "OMP_NUM_THREADS": "1"}
         done = subprocess.run(
             command, cwd=folder, env=variables, capture_output=True, text=True, timeout=500, check=False
         )
         assert done.returncode == 0, done.stderr[-5000:]
+        return folder
+
+    def one_replica(self, folder):
+        (folder / "job.toml").write_text(JOB)
+        options = "monarch.num_replicas=1", "torchtitan.tokenization=torchtitan", SYNCHRONOUS
+        with TrainingRun(folder, *options, config=folder / "job.toml", environment=self._variables) as run:
+            assert run.finish(500) == 0, run.terminal()
         return folder
 
     def other_layout(self):
@@ -124,3 +132,10 @@ def test_replica_that_loses_its_first_window_of_diloco_loses_and_repeats_no_samp
     trained = [[batch for rows in processes for _, batch, _ in rows if batch in reader] for reader in readers]
     assert trained == [reader[: len(batches)] for reader, batches in zip(readers, trained, strict=True)]
     assert sum(map(len, trained)) == sum(map(len, processes)) >= 4 * 30
+
+
+@pytest.mark.parametrize("family", [*FAMILIES, "qwen3", "gpt_oss"])
+def test_one_replica_has_the_batches_and_losses_of_torchrun(family, tmp_path_factory, tmp_path):
+    project = Project(family, tmp_path_factory, ranks=2)
+    assert len(rows := sorted(rows_in(project.whole))) == 2 and len(rows[0]) == 60
+    assert sorted(rows_in(project.one_replica(tmp_path))) == rows

@@ -28,5 +28,5 @@ LAYERS = [
     ["checkpoints"],
     ["control"],
     ["runtime"],
-    ["upstream", "versions", "kernels", "errors", "released", "stock", "titan_flags", "plugin"],
+    ["upstream", "versions", "kernels", "errors", "released", "stock", "titan_flags", "titan_releases", "plugin"],
 ]

@@ -12,7 +12,7 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from monarch_titan import versions
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan import installed
+from monarch_titan.titan import installed, moves
 from monarch_titan.titan.compat import owner
 
 if TYPE_CHECKING:
@@ -55,12 +55,22 @@ class Table(BaseModel):
     class Config(BaseModel.Config):
         vocab_size: int = 300
         layers: int = 2
+        if moves.since(5):
+            max_context_length: int = 128
 
         def update_from_config(self, **_):
             pass
 
         def get_nparams_and_flops(self, model, seq_len):
             return 1, 1
+
+        # TorchTitan 0.5 has these in place of that method.
+
+        def get_parameter_counts(self, model):
+            return 1, 1
+
+        def build_flops_estimator(self, model, *, seq_len):
+            return lambda batch: 1
 
     def __init__(self, config):
         super().__init__()
@@ -169,7 +179,7 @@ def backend(flavor="full"):
         config.hf_model = "published"
     else:
         config = with_model(package.build_model_config(flavor, seq_len=128, hf_model="published"))
-        config.model.local_compile_regions = []
+        moves.write(config, "model.local_compile_regions", [])
     config.loss = CrossEntropyLoss.Config(global_vocab_size=300)
     return config
 

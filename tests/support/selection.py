@@ -6,10 +6,11 @@ import re
 import pytest
 
 from monarch_titan import versions
+from monarch_titan.titan_releases import BY_MINOR
 from tests.support import ROOT
 
 FOR_TITAN3 = [ROOT / "tests" / name for name in ("unit", "integration", "kernels", "installed")]
-"""Their tests run on TorchTitan 0.4 only if they have the mark ``both_versions`` or ``ci(4)``."""
+"""Their tests run on TorchTitan 0.4 and later only if they have the mark ``both_versions`` or ``ci(4)``."""
 
 EXPECTED_SKIPS = "MONARCH_TITAN_EXPECTED_SKIPS"
 """Variable with a regular expression for reasons of skips. If it is set, as in CI, any other skip fails."""
@@ -25,7 +26,7 @@ def pytest_addoption(parser):
 
 
 def _needs_mark(path):
-    return any(path.is_relative_to(folder) for folder in FOR_TITAN3) and versions.torchtitan() == 4
+    return any(path.is_relative_to(folder) for folder in FOR_TITAN3) and versions.torchtitan() >= 4
 
 
 def pytest_ignore_collect(collection_path):
@@ -74,7 +75,8 @@ def _works_on(item, version):
 
 def _is_wanted(item, version, runs):
     is_plain_unit_test = not (item.get_closest_marker("integration") or item.get_closest_marker("ci"))
-    in_ci = is_plain_unit_test or _is_in_ci(item, version)
+    shares_adapter = BY_MINOR[version].adapter != f"v{version}"  # CI has run those tests on its first release
+    in_ci = (is_plain_unit_test and not shares_adapter) or _is_in_ci(item, version)
     return {"all": True, "ci": in_ci, "rest": not in_ci}[runs]
 
 

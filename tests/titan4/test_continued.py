@@ -18,7 +18,9 @@ from monarch_titan.config.loader import load
 from monarch_titan.control.events import Resumed, Step
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.run import SavedRun
+from monarch_titan.titan import moves
 from monarch_titan.titan.checks.checkpoint_checks import recorded
+from monarch_titan.titan.model.rope import scaling_of
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from monarch_titan.titan.stepping.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
@@ -60,7 +62,7 @@ def test_released_run_continues_keeps_its_files_and_is_exported(released, warm_p
     assert {file: file.read_bytes() for file in before} == before
     assert {step.name for step in released.glob("replica_0/checkpoint/*")} == {"step-8", "step-16", "step-20"}
     last = released / "replica_0/checkpoint/step-20"
-    assert read_options(last)[VERSION] == 4
+    assert read_options(last)[VERSION] == moves.release().minor
     old, new = (tensors(dcp.FileSystemReader(step)) for step in (released / SAVED, last))
     assert new["optimizer.state.layers.0.feed_forward.w13.weight.step"] >= 20
 
@@ -101,13 +103,17 @@ def of_0_3(config):
     return {name: value for name, value in recorded(config).items() if name != VERSION}
 
 
-def test_position_in_a_stream_of_0_3_is_refused_until_it_is_excluded(tmp_path):
-    config = named(tmp_path, "llama3", "llama3_8b")
+@pytest.mark.parametrize(("workers", "shuffle"), [(2, "false"), (0, "true")])
+def test_position_in_a_stream_of_0_3_in_another_order_is_refused_until_it_is_excluded(tmp_path, workers, shuffle):
+    usual = named(tmp_path, "llama3", "llama3_8b")
+    titan.check_changes(of_0_3(usual), usual)
+    job = (tmp_path, "llama3", "llama3_8b", f"dataloader.shuffle={shuffle}")
+    config = named(*job)
     titan.check_changes(recorded(config), config)
+    previous = of_0_3(config) | {"dataloader.num_workers": workers}
     with pytest.raises(ConfigError, match=r"checkpointer\.exclude_from_loading must contain 'dataloader'"):
-        titan.check_changes(of_0_3(config), config)
-    remedy = "checkpointer.exclude_from_loading=['dataloader']"
-    titan.check_changes(of_0_3(config), named(tmp_path, "llama3", "llama3_8b", remedy))
+        titan.check_changes(previous, config)
+    titan.check_changes(previous, named(*job, "checkpointer.exclude_from_loading=['dataloader']"))
 
 
 @pytest.mark.parametrize("module", ["deepseek_v3", "torchtitan_recipes.tests.models.deepseek_v3"])
@@ -120,7 +126,7 @@ def test_model_with_the_constants_of_0_4_gets_a_note(tmp_path, module):
 def test_flavor_has_the_rope_and_the_initial_weights_of_0_3(tmp_path):
     (tmp_path / "run.toml").write_text('[torchtitan]\nmodule = "llama3"\nflavor = "1B"\n')
     layer = load(tmp_path / "run.toml").model.layers[7]
-    assert layer.attention.rope.scaling_factor == 8
+    assert scaling_of(layer.attention.rope)[1].scaling_factor == 8
     layer.feed_forward.w13.param_init["weight"](weight := torch.empty(2, 100, 100))
     assert weight.std((1, 2)).tolist() == pytest.approx([0.02, 0.005], rel=0.1)
 

@@ -14,8 +14,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torchtitan.config.transform import AsyncTensorParallelTransform
+from torchtitan.distributed import local_compile
 from torchtitan.distributed.activation_remat import DefaultActivationRematConfig
-from torchtitan.distributed.local_compile import apply_local_compile
 
 from monarch_titan import titan, upstream
 from monarch_titan.config.loader import load
@@ -23,11 +23,13 @@ from monarch_titan.control.events import OuterStep, Step
 from monarch_titan.errors import ConfigError
 from monarch_titan.float8 import fsdp
 from monarch_titan.options.sections import Float8Comm
+from monarch_titan.titan import moves
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.float8 import quantization
 from monarch_titan.titan.v4.float8.float8_layers import REGION
 from monarch_titan.titan.v4.float8_dispatch import float8_dispatch
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
+from monarch_titan.titan.v4.models import regions_of
 from tests.support import ROOT
 from tests.support.runs.dialects import SMALL, train
 from tests.support.titan4 import float8_numbers as numbers
@@ -156,17 +158,24 @@ def test_float8_dispatch_keeps_the_padding():
     assert (dispatcher.pad_multiple, dispatcher.element) == (16, "int8")
 
 
+def apply_local_compile(regions):
+    if moves.since(5):
+        local_compile.LocalCompileConfig(regions=regions).apply()
+    else:
+        local_compile.apply_local_compile(regions)
+
+
 def test_compiled_layers_compute_the_same_under_remat(request):
-    assert REGION not in converted("float8=on").local_compile_regions
+    assert REGION not in regions_of(converted("float8=on"))
     model = converted("float8=on", "compile.enable=true")
-    assert REGION in model.local_compile_regions
+    assert REGION in regions_of(model)
     module = model.layers[0].feed_forward.build()
     DefaultActivationRematConfig().apply(nn.ModuleDict({"layers": nn.ModuleList([module])}))
     request.addfinalizer(lambda: apply_local_compile([]))
     traced = functools.partial(torch.compile, backend="aot_eager")
     with gpu_kernels():
         eager = numbers.dense(model)
-        with mock.patch("torch.compile", lambda function, options, **rest: traced(function, **rest)):
+        with mock.patch("torch.compile", lambda function, options=None, **rest: traced(function, **rest)):
             apply_local_compile([REGION])
         assert_same_results(numbers.swiglu(module, module), eager)
 

@@ -14,6 +14,7 @@ from torchtitan.models.common.activation import Sigmoid
 
 from monarch_titan import titan
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import moves
 from monarch_titan.titan.hf.export import Export
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 from tests.support import ROOT
@@ -29,6 +30,8 @@ CASES = {
     "deepseek_v3": ("deepseek_v3", "debugmodel", 2, ["parallelism.expert_parallel_degree=2"]),
     "gpt_oss": ("gpt_oss", "debugmodel", 2, []),
 }
+LAST = "checkpoint/exports/step-6" if moves.since(5) else "checkpoint/step-6"
+"""The model alone, where TorchTitan saves it without a controller."""
 DENSE = ("llama3", "qwen3")
 SAVED = "checkpoint/step-3"
 
@@ -76,7 +79,7 @@ def test_next_steps_have_the_losses_and_gradient_norms_of_0_3(old, new, name):
 
 
 def test_keep_latest_k_deletes_only_checkpoints_of_0_4(new):
-    assert sorted(os.listdir(new / "llama3/checkpoint")) == ["step-3", "step-5", "step-6"]
+    assert sorted(step.name for step in new.glob("llama3/checkpoint/**/step-*")) == ["step-3", "step-5", "step-6"]
 
 
 def built(config):
@@ -88,7 +91,7 @@ def built(config):
 def test_export_gives_the_same_logits_and_serves_as_initial_weights(new, name, tmp_path):
     weights = tmp_path / "model"
     initial = (f"checkpoint.initial_load_path={weights}", "checkpoint.initial_load_in_hf=true")
-    config, checkpoint = configured(tmp_path, *CASES[name][:2], *initial), new / name / "checkpoint/step-6"
+    config, checkpoint = configured(tmp_path, *CASES[name][:2], *initial), new / name / LAST
     if name == "deepseek_v3":  # transformers has only the router of the large flavor
         config.model.first_moe.router.score_func = Sigmoid.Config()
     model = built(config)
@@ -117,7 +120,7 @@ def test_weights_of_0_3_serve_as_initial_weights_also_from_a_url(old, new, tmp_p
     titan.check_weights(config)
     migrated, native = built(config), built(config)
     dcp.load(migrated.state_dict(), storage_reader=MigratingReader(f"file://{old / last}", changes_of([migrated])))
-    dcp.load(native.state_dict(), checkpoint_id=new / last)
+    dcp.load(native.state_dict(), checkpoint_id=new / "llama3" / LAST)
     torch.testing.assert_close(migrated.state_dict(), native.state_dict())
 
 

@@ -22,10 +22,11 @@ from monarch_titan.config.convert import convert
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import CONTEXT, MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
+from monarch_titan.titan import installed, moves
+from monarch_titan.titan.configuration.names import MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
+from monarch_titan.titan.v4.models import CONTEXT
 from tests.support import RELEASED_RUNS
 
 TESTS = Path(__file__).parents[1]
@@ -209,8 +210,9 @@ def test_parameter_groups_mean_the_same_as_on_0_3(file):
             '[torchtitan]\nmodule = "torchtitan_recipes.tests.torchft.llama3"\nconfig = "llama3_torchft_debugmodel"',
             "training.seq_len=64",
         ),
+        (OLD, "metrics.enable_wandb=true profiler.enable_profiling=true profiler.enable_memory_snapshot=true"),
     ],
-    ids=range(9),
+    ids=range(10),
 )
 def test_a_written_file_loads_back(file, base, arguments):
     config = load(file(base), *arguments.split())
@@ -272,7 +274,7 @@ def test_convert_writes_the_names_of_0_4(file, name):
         "optim",
         "checkpointer",
     }
-    with pytest.raises(ConfigError, match=r"0\.4\.0's names already"):
+    with pytest.raises(ConfigError, match=f"{moves.release().version}'s names already"):
         convert(file(text))
 
 
@@ -296,7 +298,7 @@ def test_cuda_graphs_are_off_with_replicas_and_one_note_says_so(file, replicas):
     options = ["training.disable_cuda_graphs=false", f"fault_tolerance.enable={replicas}"]
     assert not any("CUDA graphs" in note for note in load_given(find(file(NEW), options)).notes), "not on a CPU"
     loaded = load_given(find(file(NEW), [*options, "monarch.scheduler=slurm"]))
-    assert loaded.config.training.disable_cuda_graphs == replicas
+    assert moves.read(loaded.config, "training.disable_cuda_graphs") == replicas
     assert sum("CUDA graphs" in note for note in loaded.notes) == replicas
 
 
@@ -313,7 +315,7 @@ def test_loading_logs_no_warning_about_a_default(file, caplog):
 
 def test_validate_refuses_every_wrong_key(file):
     result = validate_options(find(file(NEW), ["compile.backend=eager", "training.steps=5", "optim.max_nrom=1"]))
-    assert result.dialect == "TorchTitan 0.4"
+    assert result.dialect == "TorchTitan 0.4 to 0.5"
     assert [row.old for row in result.rows if row.status == "refused"] == ["compile.backend", "optim.max_nrom"]
 
 
@@ -337,7 +339,7 @@ def test_validate_refuses_every_wrong_key(file):
         ("training.global_batch_size=3", "num_tokens_per_train_step must"),
         ("steps=8", "did you mean training.steps"),
         ("model.dim=8", "model.dim is code"),
-        ("model.local_compile_regions=[all]", "local_compile_regions must name only"),
+        ("model.local_compile_regions=[all]", f"{models.REGIONS} must name only"),
         ("dataloader.dataset=pile", "must be one of local_text, c4"),
         ("optimizer.param_groups.0.optimizer_name=SGD", "optimizer_name must be Adam or AdamW"),
         (f"{OPTIMIZERS}.1.lr=1", "one of the 1 optimizer"),

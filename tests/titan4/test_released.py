@@ -1,16 +1,19 @@
-"""Run folders that commits 84bb2be and d2270ae wrote on TorchTitan 0.4 are reported and continue."""
+"""Run folders of released commits are reported and continue, also on another release of TorchTitan."""
 
 from __future__ import annotations
 
+import json
+import os
 from pathlib import Path
 
 import pytest
 
 from monarch_titan.cli import main
-from monarch_titan.control.events import Resumed, RunFinished, Step
+from monarch_titan.control.events import ReplicaFailed, Resumed, RunFinished, RunStarted, Step
+from monarch_titan.titan import moves
 from tests.support import RELEASED_RUNS
-from tests.support.runs.harness import TrainingRun
-from tests.support.runs.released import assert_continues_with_its_losses, unpack
+from tests.support.runs.harness import NO_COPIES, TrainingRun
+from tests.support.runs.released import assert_continues_with_its_losses, assert_has_its_losses, unpack
 
 
 @pytest.mark.usefixtures("warm_process")
@@ -39,3 +42,38 @@ def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
     assert main(["report", str(job / "run")]) == 0
     assert "step 8 of 8, loss " in capsys.readouterr().out
     assert_continues_with_its_losses(job, 24)
+
+
+@pytest.mark.usefixtures("warm_process")
+@pytest.mark.ci(5)
+@pytest.mark.skipif(not moves.since(5), reason="needs TorchTitan 0.5")
+def test_run_of_0_4_moves_on_and_back_with_its_losses(tmp_path: Path) -> None:
+    if not (python := os.environ.get("MONARCH_TITAN_PYTHON4")):
+        pytest.skip("MONARCH_TITAN_PYTHON4 must name a Python with TorchTitan 0.4")
+    job = unpack(RELEASED_RUNS[4] / "released_0.6.0_jobs.tar.xz", tmp_path) / "chats"
+    here = "dump_folder=run", "dataloader.dataset_path=data", "hf_assets_path=tokenizer"
+    with TrainingRun(job, *here, "training.steps=16", config=job / "run/config.toml") as run:
+        assert run.finish() == 0, run.terminal()
+    back = [python, "-m", "monarch_titan", "train", "run/config-0.4.toml", *here, "training.steps=24"]
+    with TrainingRun(job, command=back) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.versions["torchtitan"] for event in run.events(RunStarted)] == ["0.4.0", "0.5.0", "0.4.0"]
+    assert_has_its_losses(run, job)
+
+
+@pytest.mark.usefixtures("warm_process")
+@pytest.mark.ci(5)
+def test_stream_of_0_3_continues_with_its_next_documents_also_after_a_kill(tmp_path: Path) -> None:
+    """Each document begins with its number. The replicas take turns, and each has trained 8 steps of 64 tokens."""
+    job = unpack(RELEASED_RUNS[3] / "released_0.6.0_jobs.tar.xz", tmp_path) / "streamed"
+    files = sorted(job.glob("c4/en/*"))
+    texts = [json.loads(line)["text"] for file in files for line in file.read_text().splitlines()]
+    model = "torchtitan.module=tests.titan4.tiny", "torchtitan.config=noting_batches"
+    options = "training.steps=16", "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 10']", NO_COPIES
+    with TrainingRun(job, *model, *options, config=job / "run.toml", environment={"HF_HUB_OFFLINE": "1"}) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
+    for replica in (0, 1):
+        shard = "".join(f"^{text}" for text in texts[replica::2])
+        read = "".join(dict.fromkeys((job / f"run/replica_{replica}/batches").read_text().splitlines()))
+        assert len(read) >= 4 * 64 and shard[shard.index("^", 8 * 64) :].startswith(read)

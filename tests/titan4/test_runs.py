@@ -12,7 +12,10 @@ import zlib
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from monarch_titan.control.events import (
     Metrics,
@@ -27,6 +30,7 @@ from monarch_titan.control.events import (
     Step,
     Validation,
 )
+from monarch_titan.titan import moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.support import ROOT
 from tests.support.runs import entry_point
@@ -60,7 +64,7 @@ def saved_steps(run: TrainingRun, replica: int) -> set[int]:
     return {int(path.name.partition("-")[2]) for path in run.folder.glob(f"replica_{replica}/checkpoint/step-*")}
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci(4, 5)
 def test_replica_of_two_ranks_heals_with_its_callback(tmp_path):
     options = (
         *("monarch.procs_per_host=2", "monarch.min_replicas=2", "training.steps=1000", "metrics.log_freq=2"),
@@ -247,7 +251,7 @@ def test_torchrun_trains_a_file_until_its_data_ends(tmp_path):
     command += ["dataloader.dataset_path=text.txt", "dataloader.infinite=false"]
     with TrainingRun(tmp_path, command=command) as run:
         assert run.finish() == 0, run.terminal()
-    assert [path.name for path in run.folder.glob("checkpoint/*")] == ["step-3"]
+    assert [path.name for path in run.folder.glob("checkpoint/**/step-*")] == ["step-3"]
     assert run.events() == []
 
 
@@ -255,3 +259,22 @@ def test_torchrun_trains_a_file_until_its_data_ends(tmp_path):
 @pytest.mark.ci(4, case="file")
 def test_entry_point_of_torchtitan_trains_a_users_job(tmp_path, form, monkeypatch):
     entry_point.trains_through_a_kill(tmp_path, form, monkeypatch)
+
+
+@pytest.mark.ci(5)
+def test_lora_in_mixed_precision_heals_and_exports(tmp_path):
+    options = (
+        *("torchtitan.config=mixed_precision", "torchtitan.lora.rank=4", "checkpoint.last_save_in_hf=true"),
+        *("training.steps=15", "dataloader.shard=1", "dataloader.faults=['SIGKILL at batch 7']", NO_COPIES, PEER_WAITS),
+    )
+    with TrainingRun(tmp_path, *options, config=SMALL) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
+    (file,) = run.folder.glob("replica_*/model/step-15/*.safetensors")
+    exported = load_file(file)["model.layers.0.self_attn.o_proj.weight"]
+    for replica in (0, 1):
+        dcp_to_torch_save(run.folder / f"replica_{replica}/checkpoint/step-15", tmp_path / "step.pt")
+        saved = torch.load(tmp_path / "step.pt", weights_only=False)
+        frozen, down, up = (saved[f"layers.0.attention.wo.{part}weight"] for part in ("", "lora_a.", "lora_b."))
+        assert frozen.dtype == (torch.bfloat16 if moves.since(5) else torch.float32) and up.any()
+        torch.testing.assert_close(exported, frozen + 2 * up @ down, atol=1e-7, rtol=0)

@@ -14,9 +14,11 @@ from torchtitan.models.common.attention import FlexInnerAttention, SlidingWindow
 from monarch_titan import ConfigError, MonarchTrainer, titan
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
+from monarch_titan.titan import moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v4.cpu import grouped_product
+from monarch_titan.titan.v4.models import CONTEXT
 from monarch_titan.training.batches.data_position import Batches
 from monarch_titan.training.trainer import monarch_trainer
 from tests.support.titan4 import small
@@ -28,14 +30,24 @@ def assert_same_with_gradients(ours, expected, inputs, **tolerance):
     torch.testing.assert_close(*results, **tolerance)
 
 
+if moves.since(5):
+    from torchtitan.models.common.attention.attention import SlidingWindowVarlenInnerAttention
+
+    FLEX_OF_5 = SlidingWindowFlexInnerAttention.Config(sliding_window_size=5)
+    VARLEN_OF_5 = SlidingWindowVarlenInnerAttention.Config(sliding_window_size=5)
+else:
+    FLEX_OF_5 = SlidingWindowFlexInnerAttention.Config(window_size=5)
+    VARLEN_OF_5 = VarlenInnerAttention.Config(window_size=(4, 0))
+
+
 @pytest.mark.parametrize("sinks", [False, True])
 @pytest.mark.parametrize(
     ("config", "window"),
     [
         (FlexInnerAttention.Config(), 1000),
-        (SlidingWindowFlexInnerAttention.Config(window_size=5), 5),
+        (FLEX_OF_5, 5),
         (VarlenInnerAttention.Config(), 1000),
-        (VarlenInnerAttention.Config(window_size=(4, 0)), 5),
+        (VARLEN_OF_5, 5),
     ],
 )
 def test_attention_follows_its_definition(config, window, sinks):
@@ -109,7 +121,7 @@ def test_positions_are_exact_despite_prefetching(texts, kind):
 
 def test_local_text_refuses_partial_samples_and_another_split(texts):
     config = LocalTextDataLoader.Config(dataset_path=texts)
-    with pytest.raises(ConfigError, match=r"multiple of training.max_context_length \(16\) .* got 40"):
+    with pytest.raises(ConfigError, match=rf"multiple of {CONTEXT} \(16\) .* got 40"):
         build(config, tokens=40)
     with pytest.raises(ConfigError, match="checkpoint's 2 ranks, got 3"):
         build(config, ranks=3).load_state_dict(build(config).state_dict())

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from torchtitan.models.common.rope import ComplexRoPE
 from torchtitan.models.llama3.flavors import _build_llama3_layers
 
+from monarch_titan import MonarchTrainer
 from monarch_titan.config_registry import llama3_debug_diloco
 
 
@@ -25,3 +28,21 @@ def llama3(hidden_dim=16):
 def wider():
     """A model that the released runs do not fit."""
     return llama3(hidden_dim=24)
+
+
+class NotingBatches(MonarchTrainer):
+    """Writes the text of each batch to the replica's file ``batches``, with ``^`` for the start of a document."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(MonarchTrainer.Config):
+        pass
+
+    def microbatch_generator(self, data_iterable):
+        for batch in super().microbatch_generator(data_iterable):
+            with open(f"{self.config.dump_folder}/batches", "a", encoding="utf-8") as file:
+                print("".join(chr(token) if token < 256 else "^" for token in batch.input.tolist()), file=file)
+            yield batch
+
+
+def noting_batches():
+    return NotingBatches.Config.based_on(llama3())

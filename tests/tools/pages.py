@@ -1,6 +1,6 @@
 """Pages that say what docstrings say: ``python -m tests.tools.pages`` writes them, and a test compares them.
 
-They list all options, changed defaults, folders and failure messages.
+They list all options, changed defaults, releases of TorchTitan, folders and failure messages.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.titan.configuration.changed_defaults import CHANGED, THIRD
+from monarch_titan.titan_releases import RELEASES
 from tests.support import ROOT, messages
 from tests.support.layers import LAYERS
 
@@ -94,15 +95,17 @@ def folders() -> str:
     return "\n".join(lines)
 
 
-def _with_table(name: str, table: str) -> str:
-    """A page with another table between its marks."""
-    before, mark, rest = (ROOT / "docs" / name).read_text().partition("python -m tests.tools.pages -->\n")
-    return f"{before}{mark}{table}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
+def _with_tables(name: str, *tables: str) -> str:
+    """A page with other tables between its marks."""
+    mark = "python -m tests.tools.pages -->\n"
+    first, *parts = (ROOT / "docs" / name).read_text().split(mark)
+    ends = (part[part.index("<!-- end -->") :] for part in parts)
+    return first + "".join(f"{mark}{table}\n{end}" for table, end in zip(tables, ends, strict=True))
 
 
 def architecture() -> str:
     """``docs/contributing/architecture.md``, with the current folders."""
-    return _with_table("contributing/architecture.md", folders())
+    return _with_tables("contributing/architecture.md", folders())
 
 
 def upgrading() -> str:
@@ -122,7 +125,20 @@ def upgrading() -> str:
     for option in FOR_OLD_RUNS:
         section, name = option.split(".")
         lines.append(f"| `{option}` | {_documented(SECTIONS[section])[name]} |")
-    return _with_table("upgrading.md", "\n".join(lines))
+    return _with_tables("upgrading.md", "\n".join(lines))
+
+
+def torchtitan() -> str:
+    """``docs/reference/torchtitan.md``, with the table of releases."""
+    lines = ["| TorchTitan | needs torch | tested with torch | extra | layout of weights |", "|---|---|---|---|---|"]
+    for each in reversed(RELEASES):
+        torch = f"{each.oldest_torch} or newer | {each.tested_torch}"
+        lines.append(f"| {each.version} | {torch} | `titan{each.minor}` | that of 0.{each.weights} |")
+    moved = []
+    for each in (each for each in RELEASES if each.moved_options):
+        rows = (f"| `{old}` | `{new}` |" for old, new in each.moved_options.items())
+        moved.append("\n".join([f"| 0.{each.minor - 1} | 0.{each.minor} |", "|---|---|", *rows]))
+    return _with_tables("reference/torchtitan.md", "\n".join(lines), "\n\n".join(moved))
 
 
 def errors() -> str:
@@ -135,6 +151,7 @@ PAGES = {
     "reference/options.md": options,
     "contributing/architecture.md": architecture,
     "upgrading.md": upgrading,
+    "reference/torchtitan.md": torchtitan,
     "reference/troubleshooting.md": errors,
 }
 

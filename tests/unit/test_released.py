@@ -1,6 +1,6 @@
 """Programs, files and commands of the released commits keep working.
 
-These are 3c8985f, f89a996, 84bb2be, d2270ae, 1baaa91d, 11c887a7 and 5b9aeb1b.
+These are 3c8985f, f89a996, 84bb2be, d2270ae, 1baaa91d, 11c887a7, 5b9aeb1b and 267767a0.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ OPTIONS = {
     sections.FaultTolerance: """enable semi_sync_method sync_steps num_fragments fragment_update_alpha
         fragment_sync_delay outer_optimizer.lr outer_optimizer.momentum outer_optimizer.nesterov
         outer_optimizer.optimizer outer_optimizer.options process_group replicas_per_region process_group_timeout_ms
-        outer_optimizer.ramp_momentum align_windows weigh_by_tokens seed_per_replica sync_frozen_parameters""",
+        outer_optimizer.ramp_momentum align_windows weigh_by_tokens seed_per_replica sync_frozen_parameters
+        outer_state outer_optimizer.orthogonalize outer_optimizer.orthogonal_gain""",
     sections.Float8Comm: """all_gather reduce_scatter replicas dispatch format error_feedback min_numel skip
         between_replicas expert_dispatch""",
     sections.Monarch: """description scheduler address gpu num_replicas min_replicas global_batch share_validation
@@ -97,7 +98,7 @@ OPTIONS = {
 METHODS = {
     "Action": "START RESPAWN REALLOCATE GIVE_UP",
     "Callback": """on_begin on_step on_log on_validation on_outer_step on_heal on_end on_failure on_replicas state_dict
-        load_state_dict log end_all save_all set_lr_factor lr_factor""",
+        load_state_dict log end_all save_all set_lr_factor lr_factor on_setup""",
     "MonarchTrainer": """Config.based_on train train_step should_continue_training state_dict load_state_dict log
         batch_generator close has_user_code must_save_now end_here set_last_step state_fault membership
         end_was_forced callbacks context manager place replica_checkpoints reports_loss""",
@@ -108,13 +109,13 @@ SUMMARY = """all_failures data_ended elapsed failures finished lighthouse_failur
     mean_validation method notes outer_steps participants parts read remaining_seconds replicas resumed rows_left_out
     seconds_at spares started status step steps tokens_per_second training validation all_committed_tokens
     checkpoints committed_tokens copies_off is_back_at_once read_earlier_parts skipped_rows transport_limits outliers
-    readings all_hours fallbacks hosts hours losses outage skipped_validations sync_steps validations"""
+    readings all_hours fallbacks hosts hours losses outage skipped_validations sync_steps validations repeats"""
 EVENTS = {
     "RunStarted": """dump_folder num_replicas min_replicas ranks_per_replica steps method sync_steps device versions
         spares rank_tokens notes exportable run_id start_id warnings""",
     "LighthouseStarted": "address attempt pid host",
     "LighthouseFailed": "cause",
-    "Resumed": "step outer_step replicas ignored notes",
+    "Resumed": "step outer_step replicas ignored notes tokens",
     "Restarted": "source step outer_step replicas stopped",
     "ReplicaStarted": "replica attempt pids actor_pid spare hosts",
     "ReplicaBehind": "replica",
@@ -149,7 +150,7 @@ EVENTS = {
     "RdmaUnusable": "hosts reason",
     "Quorum": "replica quorum_id participants healing seconds",
     "OuterStep": """replica outer_step step participants committed contributed seconds bytes error first_batch
-        training_seconds seen_batches shard weight steps_cut waiting_seconds update_norm skipped_batches""",
+        training_seconds seen_batches shard weight steps_cut waiting_seconds update_norm skipped_batches merged""",
     "OutlierFound": "replica step shard values limits in_all action checkpoint",
     "BatchesCleared": "replica shard cause",
     "BatchesSkipped": "replica shard first_batch batches reason places",
@@ -159,7 +160,9 @@ EVENTS = {
     "ReplicaSlow": "replica outer_step seconds others cause",
     "ReplicaReplaced": "replica speed windows",
     "WriteFailed": "replica step error again",
-    "ReplicaFailed": "replica attempt rank step cause log action last_lines blame awaits_peer",
+    "ReplicaFailed": """replica attempt rank step cause log action last_lines blame awaits_peer place suspect
+        seconds_left""",
+    "RepeatEnded": "place outcome",
     "ReplicaLost": "replica failures cause",
     "ReplicaLeft": "replica attempt moves",
     "Scaled": "from_replicas to_replicas reason",

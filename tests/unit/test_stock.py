@@ -16,7 +16,7 @@ from monarch_titan import MonarchTrainer, titan, versions
 from monarch_titan.stock import is_stock, is_stock_module, releases, users_methods
 from monarch_titan.titan.user_code.patches import Patch, find_patches
 from tests.support import ROOT
-from tests.tools.stock import installed_release
+from tests.tools.titan_release.stock import installed_release
 
 pytestmark = pytest.mark.both_versions
 
@@ -39,7 +39,7 @@ def imported(tmp_path, monkeypatch):
 
 def test_record_has_the_installed_release():
     assert releases()[importlib.metadata.version("torchtitan")] == installed_release(), (
-        "run python -m tests.tools.stock"
+        "run python -m tests.tools.titan_release --record"
     )
     assert versions.torchtitan_clone() is versions.torchtitan_fork() is None
 
@@ -111,7 +111,7 @@ def test_clone_is_named_by_its_path(tmp_path, removed):
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False)
     if removed:
         (line,) = done.stderr.splitlines()
-        assert f"the TorchTitan in {clone} must be release 0.3.0 or 0.4.0, or a fork of one" in line
+        assert f"the TorchTitan in {clone} must be release 0.3.0 or 0.4.0 or 0.5.0, or a fork of one" in line
     else:
         assert f"runs on TorchTitan from {clone}" in done.stdout
     assert done.returncode == (2 if removed else 0)

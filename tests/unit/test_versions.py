@@ -11,8 +11,10 @@ from email.message import Message
 
 import pytest
 
-from monarch_titan import cli, released, versions
+from monarch_titan import cli, released, stock, versions
 from monarch_titan.config import loader
+from monarch_titan.titan import moves
+from monarch_titan.titan_releases import RELEASES
 
 REQUIRED = [
     "torch<2.17,>=2.13",
@@ -96,21 +98,63 @@ def test_command_switches_to_utf8_in_an_ascii_locale():
 
 
 @pytest.mark.parametrize(
-    ("titan", "torch", "chosen"), [("0.3.0", "2.13.0+cpu", 3), ("0.3.0", "2.16.0", 3), ("0.4.0", "2.15.0a0+git1", 4)]
+    ("titan", "torch", "chosen", "is_tested"),
+    [
+        ("0.3.0", "2.12.0+rocm7.2", 3, True),
+        ("0.3.0", "2.16.0", 3, True),
+        ("0.4.0", "2.15.0a0+git1", 4, True),
+        ("0.4.1", "2.16.0", 4, False),
+        ("0.5.0+cu130", "2.16.0", 5, True),
+        ("0.5.2", "2.17.0", 5, False),
+    ],
 )
-def test_port_follows_the_installed_torchtitan(installed, titan, torch, chosen):
+def test_port_follows_the_installed_torchtitan(installed, titan, torch, chosen, is_tested):
     installed.update(torchtitan=titan, torch=torch)
     assert versions.torchtitan() == chosen
+    starts = [note.partition(". ")[0] for note in versions.torchtitan_notes()]
+    assert starts == ([] if is_tested else [f"TorchTitan {titan} is untested, and runs as 0.{chosen}.0"])
 
 
-def test_torchtitan_that_cannot_run_on_this_torch_is_one_line(installed, monkeypatch, capsys):
-    installed["torchtitan"] = "0.4.0"
-    monkeypatch.setattr(cli.installed, "version", cli.installed.version.__wrapped__)
+@pytest.mark.parametrize(
+    ("titan", "torch", "problem", "advised"),
+    [
+        ("0.4.0", "2.14.1+rocm7.2", "needs torch 2.15 or newer, got 2.14.1+rocm7.2. To keep this torch", "0.3.0"),
+        ("0.5.0", "2.15.1", "needs torch 2.16 or newer, got 2.15.1. To keep this torch", "0.4.0"),
+        ("0.99.0", "2.15.1", "got 0.99.0. Update monarch-titan, or", "0.4.0"),
+        ("1.0.0rc1", "2.16.0", "got 1.0.0rc1. Update monarch-titan, or", "0.5.0"),
+    ],
+)
+def test_torchtitan_that_cannot_run_here_is_one_line(installed, monkeypatch, capsys, titan, torch, problem, advised):
+    installed.update(torchtitan=titan, torch=torch)
+    monkeypatch.setattr(moves, "release", moves.release.__wrapped__)
     assert cli.main(["train", "llama3_debug"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.endswith(
-        "needs torch 2.15 or newer, got 2.14.1+rocm7.2. To keep this torch: pip install 'torchtitan==0.3.*'"
-    )
+    assert line.endswith(f"{problem}: pip install 'torchtitan=={advised}'")
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
+def test_source_tree_runs_as_its_nearest_release_whatever_is_installed(installed, monkeypatch, tmp_path, release):
+    installed.update(torchtitan="0.99.0", torch="2.16.0")
+    for module in [*list(stock.releases()[release.version].stock)[3:], "torchtitan.models.mine"]:
+        (folder := tmp_path.joinpath(*module.split("."))).mkdir(parents=True, exist_ok=True)
+        (folder / "__init__.py").touch()
+    monkeypatch.setattr(versions, "torchtitan_folder", lambda: tmp_path / "torchtitan")
+    assert versions.torchtitan_release() == release
+    assert versions.torchtitan_notes()[0].endswith(f"nearest tested release, {release.version}")
+
+
+def test_nightly_is_judged_by_its_files(installed):
+    installed.update(torchtitan="0.99.0.dev20270101", torch="2.16.0")
+    assert versions.torchtitan_release().version == importlib.metadata.distribution("torchtitan").version
+
+
+@pytest.mark.parametrize(
+    ("torch", "fits"), [("2.12.1", False), ("2.13.0a0", True), ("2.17.0a0", True), ("2.17.0", False)]
+)
+def test_range_of_torch_comes_from_the_table(installed, torch, fits):
+    importlib.metadata.metadata(versions.NAME).replace_header("Requires-Dist", "torch")
+    installed["torch"] = torch
+    assert (versions.untried() == []) == fits
 
 
 def test_nightly_of_torchft_is_uninstalled_before_its_release_is_installed(installed):

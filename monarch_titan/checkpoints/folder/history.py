@@ -40,6 +40,7 @@ class Start:
     keep: int
     """Its ``keep_latest_k``."""
     torchtitan: int
+    """The layout of its weights. The steps of another layout are the only way back to an older TorchTitan."""
     folder: str = ""
     """Its absolute ``dump_folder``; empty in layout 1."""
     changed: bool = False

@@ -17,18 +17,19 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan import titan, versions
+from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import SKIP_DATA, write_options
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import lookup
+from monarch_titan.options.given import lookup, with_source
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
-from monarch_titan.titan import installed
+from monarch_titan.titan import installed, moves
 from monarch_titan.titan.configuration.changed_defaults import RunDefaults, last_start
+from monarch_titan.titan.configuration.names import oldest_release_for
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.installed import option_name
-from monarch_titan.titan.saving.checkpoint_reader import CONFIG_OF_0_3, require_version
+from monarch_titan.titan.saving.checkpoint_reader import kept_config, require_version
 from monarch_titan.titan.text.local_text import keep_document_order
 
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ def checkpoint_options(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
     Older checkpoints do not record them. They are then copied to the checkpoint from the run's ``config.toml``, which
     this restart is about to replace.
     """
-    _keep_config_of_0_3(run)
+    _keep_older_config(run)
     if previous.options or not (config := previous.config()):
         return previous.options
     options = recorded(config) | last_start(previous).record()
@@ -113,13 +114,15 @@ def checkpoint_options(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
     return options
 
 
-def _keep_config_of_0_3(run: RunFolder) -> None:
-    """Back up a ``config.toml`` of TorchTitan 0.3 before a newer version replaces it, to allow a downgrade."""
-    if versions.torchtitan() > 3:
-        text = shared_files.read_file(run.config) or b""
-        with contextlib.suppress(OSError, ValueError):
-            if "checkpoint" in tomllib.loads(text.decode("utf-8-sig")):  # later versions have no such section
-                write_atomically(run.path / CONFIG_OF_0_3, text)
+def _keep_older_config(run: RunFolder) -> None:
+    """Back up the ``config.toml`` of an older TorchTitan, which could not read the one that will replace it."""
+    text = shared_files.read_file(run.config) or b""
+    with contextlib.suppress(OSError, ValueError):
+        stored = tomllib.loads(text.decode("utf-8-sig"))
+        # On 0.3, a user's own class may have an option with a later name, such as dataloader.repeat.
+        minor = 3 if "checkpoint" in stored else oldest_release_for(with_source(stored, "")).minor
+        if stored and minor < moves.release().minor:
+            write_atomically(run.path / kept_config(minor), text)
 
 
 def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:

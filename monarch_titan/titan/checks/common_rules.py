@@ -7,6 +7,7 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from operator import methodcaller
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -103,11 +104,13 @@ def check_optimizer_arguments(path: str, name: str, arguments: Mapping[str, Any]
             ) from error
 
 
-def check_buildable(converters: Callable[[], Iterable[Any]]) -> None:
+def check_buildable(
+    converters: Callable[[], Iterable[Any]], build: Callable[[Any], object] = methodcaller("build")
+) -> None:
     """Check that this host can build the converters."""
     try:
         for converter in converters():
-            converter.build()
+            build(converter)
     except (ImportError, ValueError, NotImplementedError) as error:
         raise ConfigError.about(
             "torchtitan.converters", f"this host cannot convert the model: {message_of(error)}"

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import versions
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.errors import ConfigError, one_line
@@ -22,7 +21,7 @@ from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.model.routing import check_routing
 from monarch_titan.titan.model.trained_model import RECORD, changed_fields, model_record
-from monarch_titan.titan.saving.checkpoint_reader import Reader, written_by
+from monarch_titan.titan.saving.checkpoint_reader import Reader, has_installed_layout, written_by
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 
 FLOATS = ("F16", "BF16", "F32", "F64")
@@ -129,7 +128,7 @@ def _require_same_changes(config: TrainerConfig, options: Mapping[str, Any], ste
         return
     rule = f"be that of the checkpoint to resume, {str(step)!r}"
     remedy = "resume with the program or the options that began the run, or use another dump_folder"
-    if before["change"] and not now["change"] and written_by(options) == versions.torchtitan():
+    if before["change"] and not now["change"] and has_installed_layout(options):
         raise ConfigError(f"the model must {rule}, where {before['change']}, got the stock model: {remedy}.")
     if before["adapters"].keys() != now["adapters"].keys():
         counts = f"which has {len(before['adapters'])} LoRA adapters, got {len(now['adapters'])} on other layers"

@@ -1,23 +1,22 @@
-"""The members of ``TitanOptions`` whose options have the same names in every version of TorchTitan."""
+"""The members of ``TitanOptions`` that both adapters read in the same way."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from operator import attrgetter
 from typing import Any
 
 from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.fsdp import get_fsdp_reshard_after_forward_policy
 
+from monarch_titan.titan import moves
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER, LOCAL_TEXT
 from monarch_titan.titan.contract import Dataset, TitanOptions
 
 
 def option(path: str) -> Any:
-    """Return a property that reads and sets the option at a dotted path."""
-    section, _, name = f"config.{path}".rpartition(".")
-    return property(attrgetter(f"config.{path}"), lambda self, value: setattr(attrgetter(section)(self), name, value))
+    """Return a property that reads and sets the option at a dotted path, or wherever it has moved."""
+    return property(lambda self: moves.read(self.config, path), lambda self, new: moves.write(self.config, path, new))
 
 
 def derived(read: Callable[[Any], Any]) -> Any:
@@ -36,6 +35,14 @@ def dataset_of(section: str, loader: Any, name: object, path: Any, *, infinite: 
         infinite=infinite,
         sources=getattr(loader, "sources", []) if name == LOCAL_TEXT else [],
     )
+
+
+def _bytes_of(dtype_option: str) -> Any:
+    return derived(lambda config: TORCH_DTYPE_MAP[moves.read(config, dtype_option)].itemsize)
+
+
+def _cuda_graphs(config: Any) -> bool:
+    return not (moves.read(config, "training.disable_cuda_graphs") or config.fault_tolerance.enable)
 
 
 def _reshards(config: Any) -> bool:
@@ -62,12 +69,12 @@ class CommonOptions(TitanOptions):
     tp = option("parallelism.tensor_parallel_degree")
     pp = option("parallelism.pipeline_parallel_degree")
     ep = option("parallelism.expert_parallel_degree")
-    param_bytes = derived(lambda config: TORCH_DTYPE_MAP[config.training.mixed_precision_param].itemsize)
-    reduce_bytes = derived(lambda config: TORCH_DTYPE_MAP[config.training.mixed_precision_reduce].itemsize)
+    param_bytes = _bytes_of("training.mixed_precision_param")
+    reduce_bytes = _bytes_of("training.mixed_precision_reduce")
     reshard_policy = option("parallelism.fsdp_reshard_after_forward")
     reshards = derived(_reshards)
     offloads = option("training.enable_cpu_offload")
-    cuda_graphs = derived(lambda config: not (config.training.disable_cuda_graphs or config.fault_tolerance.enable))
+    cuda_graphs = derived(_cuda_graphs)
     float8_experts = derived(_float8_experts)
     log_interval = option("metrics.log_freq")
     tensorboard = option("metrics.enable_tensorboard")

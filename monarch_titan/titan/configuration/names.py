@@ -1,12 +1,17 @@
-"""The options of TorchTitan 0.3 that have another name in 0.4, or none. This module does not load TorchTitan."""
+"""The options of TorchTitan 0.3 that have another name in 0.4, or none. This module does not load TorchTitan.
+
+``titan_releases.py`` has the moves of later releases.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, is_within, leaves, lookup
 from monarch_titan.released import new_path
+from monarch_titan.titan import moves
+from monarch_titan.titan_releases import BY_MINOR, RELEASES, Release
 
 CONTEXT = "training.max_context_length"
 MICROBATCH = "training.num_tokens_per_microbatch_per_dp_rank"
@@ -84,35 +89,67 @@ IGNORED: dict[str, tuple[Any, str]] = {
 }
 """Options without a successor that are reported as not applied: 0.3's default, and the reason."""
 
-OLD_NAMES = (*RENAMED, *COMPUTED, *REMOVED, *IGNORED, ASYNC_TP, BALANCED)
+
+def old_names() -> tuple[str, ...]:
+    """Return the options and tables of earlier releases that a file may have in place of the installed one's."""
+    return (*RENAMED, *COMPUTED, *REMOVED, *IGNORED, ASYNC_TP, BALANCED, *moves.former_paths())
 
 
 def name_in_0_4(path: str) -> str:
-    """Return the new path of an option that moved, and any other path unchanged."""
+    """Return 0.4's path of an option that has another one in 0.3, and any other path unchanged."""
     if is_within(path, "optimizer.param_groups"):
         path = path.replace(".optimizer_kwargs", "").replace(".optimizer_name", ".name")
     return new_path(path, RENAMED)
 
 
-def _predecessor(path: str) -> tuple[str, str] | None:
-    """Return 0.3's and 0.4's name of the option or table that a path belongs to, if the path is new in 0.4."""
-    return next(((old, new) for old, new in (RENAMED | COMPUTED).items() if is_within(path, new)), None)
+def current_name(path: str) -> str:
+    """Return one path for all names of an option: that of the installed release or, on 0.3, that of 0.4."""
+    return moves.path(name_in_0_4(path))
+
+
+class _Move(NamedTuple):
+    release: Release
+    old: str
+    new: str
+
+
+def _move_to(path: str) -> _Move | None:
+    """Return the last move of the option or table that a path belongs to, if 0.3 has no such path."""
+    for release in reversed(RELEASES):
+        for old, new in (RENAMED | COMPUTED if release.minor == 4 else release.moved_options).items():
+            if is_within(path, new):
+                return _Move(release, old, new)
+    return None
+
+
+def oldest_release_for(given: SourcedValue) -> Release:
+    """Return the first release that has the names of a file with a ``[torchtitan]`` table."""
+    options = dict(leaves(given))
+    minors = [move.release.minor for move in map(_move_to, options) if move is not None]
+    module = options.get("torchtitan.module")
+    if module is not None and is_within(str(module.value), "torchtitan_recipes"):
+        minors.append(4)
+    return BY_MINOR[max(minors)] if minors else RELEASES[0]
 
 
 def dialect_of(given: SourcedValue) -> str:
-    """Return the version of TorchTitan that a file with a ``[torchtitan]`` table is written for."""
-    options = dict(leaves(given))
-    module = options.get("torchtitan.module")
-    recipe = module is not None and is_within(str(module.value), "torchtitan_recipes")
-    return "TorchTitan 0.4" if recipe or any(map(_predecessor, options)) else "TorchTitan 0.3 and 0.4"
+    """Return the releases that such a file is written for."""
+    oldest = oldest_release_for(given)
+    return oldest.name if oldest is RELEASES[-1] else f"{oldest.name} to 0.{RELEASES[-1].minor}"
 
 
-def refuse_names_of_0_4(config: Any, given: SourcedValue) -> None:
-    """Raise ConfigError for an option of TorchTitan 0.4, unless a user's class in ``config`` has such a field."""
+def refuse_later_names(config: Any, given: SourcedValue) -> None:
+    """Raise ConfigError for an option of a later TorchTitan, unless a user's class in ``config`` has such a field."""
     for path, item in leaves(given):
-        if (names := _predecessor(path)) is not None and lookup(config, names[1], ...) is ...:
+        move = _move_to(path)
+        if move is None or moves.since(move.release.minor):
+            continue
+        if is_within(path, "model") or lookup(config, move.new, ...) is ...:  # no file sets the fields of a model
+            oldest = move
+            while (earlier := _move_to(oldest.old)) is not None and not moves.since(earlier.release.minor):
+                oldest = earlier
             raise ConfigError(
-                f"{path} is an option of TorchTitan 0.4, but 0.3 is installed; install 0.4, or use "
-                f"{names[0]}, which works on both.",
+                f"{path} is an option of {move.release.name}, but 0.{moves.release().minor} is installed; install "
+                f"0.{move.release.minor}, or use {oldest.old}, which works on both.",
                 where=item.where,
             )

@@ -1,4 +1,4 @@
-"""Reads TorchTitan's options in a run's ``config.toml``, of either version. This module does not load TorchTitan."""
+"""Reads TorchTitan's options in a run's ``config.toml``, of any release. This module does not load TorchTitan."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ from typing import Any
 
 from monarch_titan.checkpoints.folder.run_folder import CHECKPOINTS
 from monarch_titan.options.given import lookup
+from monarch_titan.titan.configuration.names import REGIONS
+from monarch_titan.titan_releases import RELEASES
 
 
 def overrides_to_resume(stored: dict[str, Any], *, saved: int, steps: int, resumed: int) -> list[str]:
     """Return ``key=value`` for each option that would skip the newest checkpoint, end before it or save none.
 
-    The keys are those of 0.3, which work on both versions.
+    The keys are those of 0.3, which work on every release.
 
     Args:
         stored: the parsed ``config.toml``, with all options of the last start.
@@ -80,7 +82,11 @@ def saved_checkpoints(stored: dict[str, Any]) -> bool:
 
 def compiled_its_model(stored: Any) -> bool:
     """Return whether the run compiled more than its loss. ``stored`` may also be a configuration."""
-    regions = lookup(stored, "model.local_compile_regions")
+    path = REGIONS
+    regions = None
+    for release in RELEASES:  # any of them may have written the file
+        path = release.moved_options.get(path, path)
+        regions = regions or lookup(stored, path)
     components = lookup(stored, "compile.components")
     return bool(set(regions or ()) - {"loss"} or (lookup(stored, "compile.enable") and "model" in (components or ())))
 

@@ -25,7 +25,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
 
-from monarch_titan import upstream, versions
+from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.assets import TOKENIZER, saved_assets
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import PARTIAL, read_options
@@ -33,7 +33,7 @@ from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.stock import is_stock
-from monarch_titan.titan import installed
+from monarch_titan.titan import installed, moves
 from monarch_titan.titan.compat import transformers_unpatched
 from monarch_titan.titan.configuration.changed_defaults import ROUTING
 from monarch_titan.titan.contract import blocks_of
@@ -53,7 +53,13 @@ from monarch_titan.titan.model.trained_model import (
     model_record,
     own_parts,
 )
-from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone, written_by
+from monarch_titan.titan.saving.checkpoint_reader import (
+    Reader,
+    has_installed_layout,
+    has_newer_layout,
+    load_alone,
+    written_by,
+)
 from monarch_titan.titan.text.local_text import SPECIAL_INPUTS
 from monarch_titan.titan.text.tokenizer import tokenizer_config
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
@@ -174,12 +180,8 @@ class Export:
             return self.record["change"]
         if is_backend(self.model) and self.model.is_moe:
             return REPLACED_EXPERTS
-        if (
-            saved
-            and self.record["adapters"]
-            and (then := written_by(read_options(self.checkpoint))) != versions.torchtitan()
-        ):
-            return f"only TorchTitan 0.{then} can merge its LoRA adapters"
+        if saved and self.record["adapters"] and not has_installed_layout(options := read_options(self.checkpoint)):
+            return f"only TorchTitan 0.{written_by(options)} can merge its LoRA adapters"
         if changed := changed_fields(self.record["config"], try_describe(self.model)):
             key, trained, derived = changed[0]
             return f"it was trained with {key} = {trained}, and its config.toml gives {derived}"
@@ -266,11 +268,11 @@ class Export:
 
     def _reader(self) -> Reader:
         """Return a reader of the checkpoint, which an older TorchTitan may have written."""
-        then = written_by(read_options(self.checkpoint))
-        now = versions.torchtitan()
-        if then > now:
-            raise ConfigError(f"torchtitan must be 0.{then} to export {str(self.checkpoint)!r}, got 0.{now}.")
-        if then == now:
+        options = read_options(self.checkpoint)
+        if has_newer_layout(options):
+            rule = f"be 0.{written_by(options)} to export {str(self.checkpoint)!r}"
+            raise ConfigError(f"torchtitan must {rule}, got 0.{moves.release().minor}.")
+        if has_installed_layout(options):
             return Reader(self.checkpoint)
         return installed.checkpoint_reader(self.checkpoint, [self._on_meta()])
 

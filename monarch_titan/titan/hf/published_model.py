@@ -12,9 +12,11 @@ from typing import Any
 from torchtitan.models.common.config_utils import make_gqa_config
 from torchtitan.models.common.param_init import skip_param_init
 
+from monarch_titan.titan import moves
 from monarch_titan.titan.compat import FlavorParts
 from monarch_titan.titan.hf.architecture import Architecture
-from monarch_titan.titan.hf.transformers_config import moe_of, swiglu_of
+from monarch_titan.titan.hf.transformers_config import SWIGLU_LIMIT, moe_of, swiglu_of
+from monarch_titan.titan.model.rope import rope_arguments
 
 LATENT_EPS = 1e-6
 """Epsilon of the norms inside DeepSeek's attention, to which ``transformers`` does not apply ``rms_norm_eps``."""
@@ -38,7 +40,7 @@ class Builder:
 
 def resized(template: Any, file: Architecture, builder: Builder) -> Any:
     """Return a model with the shape in ``file``. ``template`` is any flavor of the same module. Raises ConfigError."""
-    rope = type(template.layers[0].attention.rope)(**file.rope(), **builder.length)
+    rope = type(template.layers[0].attention.rope)(**rope_arguments(**file.rope()), **builder.length)
     shared = {"dim": file.dim, "rope": rope, "attn_backend": builder.attn_backend} | builder.layer
     build = {"llama": _llama, "qwen3": _qwen, "qwen3_moe": _qwen_moe, "deepseek_v3": _deepseek, "gpt_oss": _gpt_oss}
     layers = build[file.kind](file, builder, shared)
@@ -152,5 +154,5 @@ def _gpt_oss(file: Architecture, builder: Builder, shared: dict[str, Any]) -> li
     for index, (layer, window) in enumerate(zip(layers, file.windows, strict=True)):
         attention = {"layer_id": index, "sliding_window_size": window} | file.heads() | shared
         layer.attention = builder.parts.gpt_oss_attention(**attention)
-        swiglu_of(moe_of(layer)).swiglu_limit = file.number("swiglu_limit", 7)
+        setattr(swiglu_of(moe_of(layer)), moves.attribute(SWIGLU_LIMIT), file.number("swiglu_limit", 7))
     return layers

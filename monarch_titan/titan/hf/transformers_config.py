@@ -6,11 +6,15 @@ import logging
 from typing import Any
 
 from monarch_titan.stock import is_experiment
+from monarch_titan.titan import moves
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.hf.architecture import FIXED, FULL, SLIDING
 from monarch_titan.titan.hf.backend import describe_backend, is_backend
+from monarch_titan.titan.model.rope import scaling_of
 
 logger = logging.getLogger(__name__)
+
+SWIGLU_LIMIT = "models.common.activation.ClampedSwiGLU.swiglu_limit"
 
 LLAMA_POSITIONS = 131_072
 """Context length of all published models with Llama's RoPE scaling (from 8,192; factor 8 in Llama 3.1, 32 in 3.2)."""
@@ -65,18 +69,17 @@ def _common(model: Any, kind: str, architecture: str) -> dict[str, Any]:
 
 def _context_length(rope: Any) -> int:
     """Return the model's context length. TorchTitan's own only covers the training sequences."""
-    scaled = {
-        "llama": LLAMA_POSITIONS,
-        "yarn": rope.rope_factor * rope.original_seq_len,
-    }
     trained = rope.max_seq_len if hasattr(rope, "max_seq_len") else rope.max_context_length
-    return max(trained, int(scaled.get(rope.scaling, 0)))
+    kind, options = scaling_of(rope)
+    if kind == "yarn":
+        return max(trained, int(options.rope_factor * options.original_seq_len))
+    return max(trained, LLAMA_POSITIONS) if kind == "llama" else trained
 
 
 def _rope(attention: Any) -> dict[str, Any]:
-    rope = attention.rope
+    kind, rope = scaling_of(attention.rope)
     scaling: dict[str, Any] | None = None
-    if rope.scaling == "llama":
+    if kind == "llama":
         scaling = {
             "rope_type": "llama3",
             "factor": rope.scaling_factor,
@@ -84,7 +87,7 @@ def _rope(attention: Any) -> dict[str, Any]:
             "high_freq_factor": rope.high_freq_factor,
             "original_max_position_embeddings": rope.original_max_position_embeddings,
         }
-    elif rope.scaling == "yarn":
+    elif kind == "yarn":
         scaling = {
             "rope_type": "yarn",
             "factor": rope.rope_factor,
@@ -95,7 +98,7 @@ def _rope(attention: Any) -> dict[str, Any]:
         }
         if hasattr(attention, "mscale"):  # without these, transformers scales only the rotary part of DeepSeek's heads
             scaling |= {"mscale": attention.mscale, "mscale_all_dim": attention.mscale}
-    return {"rope_theta": float(rope.theta), "rope_scaling": scaling}
+    return {"rope_theta": float(attention.rope.theta), "rope_scaling": scaling}
 
 
 def _grouped_attention(model: Any) -> dict[str, Any]:
@@ -119,7 +122,7 @@ def has_sigmoid(router: Any) -> bool:
 
 
 def swiglu_of(moe: Any) -> Any:
-    """Return the module of gpt-oss's experts that has ``swiglu_limit``."""
+    """Return the module of gpt-oss's experts that has the attribute ``SWIGLU_LIMIT``."""
     return getattr(moe.routed_experts, "inner_experts", None) or moe.routed_experts.activation_fn
 
 
@@ -196,7 +199,7 @@ def _gpt_oss(model: Any) -> dict[str, Any]:
         "intermediate_size": _expert_width(moe),
         "num_local_experts": moe.router.num_experts,
         "num_experts_per_tok": moe.router.top_k,
-        "swiglu_limit": swiglu_of(moe).swiglu_limit,
+        "swiglu_limit": getattr(swiglu_of(moe), moves.attribute(SWIGLU_LIMIT)),
         "sliding_window": next(filter(None, windows), 128),
         "layer_types": [SLIDING if window else FULL for window in windows],
     }

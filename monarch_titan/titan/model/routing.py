@@ -9,10 +9,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import titan, versions
+from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import read_options, write_options
 from monarch_titan.options.given import lookup, require
-from monarch_titan.titan import installed
+from monarch_titan.titan import installed, moves
 from monarch_titan.titan.configuration.changed_defaults import ROUTING
 from monarch_titan.titan.contract import TrainerConfig, blocks_of
 from monarch_titan.titan.hf.hugging_face import read_json
@@ -67,7 +67,7 @@ def _routing_of(weights: Path) -> str | None:
 def record_routing(checkpoint: Path, folder: Path) -> None:
     """Record in a weights-only ``folder`` that it needs the routers of ``transformers``, if its checkpoint does."""
     if _recorded(checkpoint) == ROUTING.new:
-        write_options(folder, {"torchtitan": {"routing": ROUTING.new}, VERSION: versions.torchtitan()})
+        write_options(folder, {"torchtitan": {"routing": ROUTING.new}, VERSION: moves.release().minor})
 
 
 def first_routing(config: TrainerConfig) -> str:

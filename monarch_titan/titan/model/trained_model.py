@@ -18,12 +18,12 @@ from torchtitan.config import Configurable
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
 from monarch_titan.stock import has_released_name, is_stock_module
-from monarch_titan.titan import installed
+from monarch_titan.titan import installed, moves
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.hf.backend import is_backend
 from monarch_titan.titan.hf.hugging_face import write_json
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
-from monarch_titan.titan.hf.transformers_config import try_describe
+from monarch_titan.titan.hf.transformers_config import SWIGLU_LIMIT, try_describe
 
 RECORD = "trained_model"
 """The key among a checkpoint's options."""
@@ -36,7 +36,7 @@ Other classes, such as attention kernels, are only different ways to compute the
 """
 
 CONSTANTS = (
-    *("eps", "elementwise_affine", "theta", "scaling", "sliding_window_size", "swiglu_limit"),
+    *("eps", "elementwise_affine", "theta", "scaling", "sliding_window_size", moves.attribute(SWIGLU_LIMIT)),
     *("score_func", "route_norm", "route_scale", "top_k"),
 )
 """Options of modules that change what the same weights compute."""
@@ -110,7 +110,8 @@ def _differences(modules: Mapping[str, tuple[Any, type]], config: Mapping[str, A
             # transformers fixes the eps of DeepSeek's latent norms at 1e-6, and TorchTitan's flavors have 1e-5.
             latent = option == "eps" and "kv_lora_rank" in config and name.endswith(("q_norm", "kv_norm"))
             negligible = latent and all(isinstance(eps, float) and eps <= 1e-5 for eps in (value, stock_value))
-            if value != stock_value and not (negligible or dataclasses.is_dataclass(value)):
+            is_module = isinstance(value, Configurable.Config)  # it is compared under its own name
+            if value != stock_value and not (negligible or is_module):
                 yield f"{name}.{option} is {value}, where transformers has {stock_value}"
     yield from _uneven_layers(modules, expected)
 
@@ -152,7 +153,8 @@ def merge_adapters(
     for name in [name.removesuffix(DOWN) for name in tensors if name.endswith(DOWN)]:
         down = merged.pop(name + DOWN).float()
         up = merged.pop(name + UP).float()
-        update = scales[name] * up.reshape(*down.shape[:-2], -1, down.shape[-2]) @ down
+        experts = down.shape[:-2] if up.ndim > 2 else ()  # with "shared_outer", all experts have one up projection
+        update = scales[name] * up.reshape(*experts, -1, down.shape[-2]) @ down
         for stored, delta in _as_stored(model, name, update).items():
             merged[stored] = merged[stored].float() + delta
     return merged

@@ -12,15 +12,13 @@ import torch
 from torch.distributed.checkpoint import FileSystemReader, LoadPlanner, StorageReader, load
 from torch.distributed.checkpoint.metadata import Metadata
 
-from monarch_titan import versions
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime import shared_files
+from monarch_titan.titan import moves
+from monarch_titan.titan_releases import BY_MINOR
 
 VERSION = "torchtitan_version"
 """The key, recorded with the options, of TorchTitan's minor version. Checkpoints of 0.3 do not have it."""
-
-CONFIG_OF_0_3 = "config-0.3.toml"
-"""The last ``config.toml`` that TorchTitan 0.3 ran with, in the folder of a migrated run."""
 
 
 class Reader(FileSystemReader):
@@ -56,9 +54,30 @@ def written_by(options: Mapping[str, Any]) -> int:
     return options.get(VERSION, 3)
 
 
+def is_of_installed_release(options: Mapping[str, Any]) -> bool:
+    return written_by(options) == moves.release().minor
+
+
+def has_installed_layout(options: Mapping[str, Any]) -> bool:
+    """Return whether the weights in such a checkpoint have the installed TorchTitan's names and shapes."""
+    writer = BY_MINOR.get(written_by(options))
+    return writer is not None and writer.weights == moves.release().weights
+
+
+def has_newer_layout(options: Mapping[str, Any]) -> bool:
+    return written_by(options) > moves.release().minor and not has_installed_layout(options)
+
+
+def kept_config(minor: int) -> str:
+    """Return the name of the last ``config.toml`` that a release of TorchTitan ran with, in a run that has left it."""
+    return f"config-0.{minor}.toml"
+
+
 def require_version(options: Mapping[str, Any]) -> None:
-    """Raise ConfigError if a newer TorchTitan wrote the checkpoint with these recorded options."""
-    if (then := written_by(options)) > (now := versions.torchtitan()):
+    """Raise ConfigError if only a newer TorchTitan can load the checkpoint with these recorded options."""
+    if has_newer_layout(options):
+        then = written_by(options)
+        now = moves.release().minor
         raise ConfigError(
             f"torchtitan must be 0.{then}, as when the checkpoint was written, got 0.{now}: install 0.{then}, or set "
             f"checkpoint.load_step to a step that 0.{now} wrote."

@@ -18,12 +18,12 @@ from torchtitan.components.checkpointer.utils import canonical_fqn
 from torchtitan.distributed.flex_shard import BucketConfig, ComputeLayout, Owned
 from torchtitan.distributed.flex_shard.dist_muon import DistMuon
 
-from monarch_titan import titan, upstream, versions
+from monarch_titan import titan, upstream
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import require
+from monarch_titan.options.given import lookup, require
 from monarch_titan.options.overlay import derive
 from monarch_titan.options.sections import Base
-from monarch_titan.titan import compat, installed
+from monarch_titan.titan import compat, installed, moves
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model.matrices import BLOCK, block_matrices, is_matrix, orthogonal_flops, orthogonal_in_float32
 from monarch_titan.titan.model.model_parts import axis_size, sharded_dim
@@ -110,10 +110,10 @@ def _layout(name: str, parameter: Any) -> ComputeLayout:
     """
     axes = [axis for axis in parameter.device_mesh.mesh_dim_names if sharded_dim(parameter, axis) is not None]
     axes = [axis for axis in axes if axis_size(parameter, axis) > 1] or axes[:1]
-    in_bfloat16: dict[str, Any] = {"compute_dtype": torch.bfloat16} if versions.torchtitan() > 3 else {}
+    in_bfloat16: dict[str, Any] = {"compute_dtype": torch.bfloat16} if moves.since(4) else {}
     if parameter.ndim > 2 and all(sharded_dim(parameter, axis) == 0 for axis in axes):
         return ComputeLayout(shardings_by_mesh_axis={axes[-1]: Shard(0)}, **in_bfloat16)
-    if len(axes) > 1 or (parameter.ndim > 2 and versions.torchtitan() == 3):
+    if len(axes) > 1 or (parameter.ndim > 2 and not moves.since(4)):
         ranks = parameter.device_mesh.size()
         rule = f"shard {name} over at most its {len(parameter)} experts {WITH_MUON}"
         raise ConfigError.must("parallelism.data_parallel_shard_degree", rule, f"{ranks} ranks")
@@ -169,9 +169,9 @@ def check_muon(config: TrainerConfig) -> None:
     options = installed.titan_options(config)
     groups = installed.muon_config().optimizer_groups(config)
     require(options.tp == 1, "parallelism.tensor_parallel_degree", f"be 1 {WITH_MUON}", options.tp)
-    require(not options.offloads, "training.enable_cpu_offload", f"be false {WITH_MUON}", True)
-    captured = options.cuda_graphs and getattr(getattr(config, "optim", None), "enable_cuda_graph", False)
-    require(not captured, "optim.enable_cuda_graph", f"be false {WITH_MUON}", True)
+    require(not options.offloads, moves.path("training.enable_cpu_offload"), f"be false {WITH_MUON}", True)
+    captured = moves.path("optim.enable_cuda_graph")
+    require(not (options.cuda_graphs and lookup(config, captured)), captured, f"be false {WITH_MUON}", True)
     names = [group["optimizer_name"] for group in titan.recorded(config)["optimizer"]["param_groups"]]
     rule = 'be "adamw" for a configuration that has its own DistMuon'
     require("DistMuon" not in names, "torchtitan.optimizer", rule, "muon")

@@ -13,7 +13,7 @@ from typing import Any
 from torchtitan.observability.structured_logger import jsonl_handler
 
 from monarch_titan.runtime.rotation import OLDER
-from monarch_titan.titan.compat import owner
+from monarch_titan.titan.compat import advance_profiler, owner
 from monarch_titan.titan.contract import TrainerConfig
 
 
@@ -65,10 +65,7 @@ def number_traces_by(last_step: Callable[[], int], config: TrainerConfig) -> Non
 
     @functools.wraps(step)
     def catch_up_and_step(profiler: Any, *arguments: Any, **keywords: Any) -> Any:
-        for name in ("torch_profiler", "memory_profiler"):
-            counter: Any = getattr(profiler, name, None)
-            if hasattr(counter, "step_num"):
-                counter.step_num = max(counter.step_num, last_step() - 1)
+        advance_profiler(profiler, last_step() - 1)
         return step(profiler, *arguments, **keywords)
 
     kind.step = catch_up_and_step

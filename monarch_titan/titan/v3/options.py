@@ -18,15 +18,10 @@ from monarch_titan.options.overlay import apply, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.released import STALE_OVERRIDES
 from monarch_titan.titan.configuration import one_optimizer
-from monarch_titan.titan.configuration.names import SHORT_NAMES, refuse_names_of_0_4
+from monarch_titan.titan.configuration.names import SHORT_NAMES, refuse_later_names
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER, LOCAL_TEXT, has_replicas
 from monarch_titan.titan.v3.base_config import base_config
 from monarch_titan.titan.v3.quantization import check_converters
-
-
-def release() -> str:
-    """Return the release whose names ``convert`` writes."""
-    return "TorchTitan 0.3.0"
 
 
 def apply_options(config: Any, given: SourcedValue) -> Any:
@@ -35,7 +30,7 @@ def apply_options(config: Any, given: SourcedValue) -> Any:
     if has_replicas(config, given):
         config = copy.copy(config)
         config.training = dataclasses.replace(config.training, disable_cuda_graphs=True)
-    refuse_names_of_0_4(config, given)
+    refuse_later_names(config, given)
     content = given.plain()
     modes = checkpointing_modes()
     if (mode := lookup(content, "activation_checkpoint.mode")) not in (None, *modes):

@@ -70,8 +70,12 @@ class Checkpointer(CheckpointManager):
     def loads_data_position(self) -> bool:
         return DATALOADER not in self.exclude_from_loading
 
+    def load_older_position(self, reader: Any) -> bool:
+        """Load the dataloader's position if an older TorchTitan has saved it in another form. None has."""
+        return False
+
     def keeps(self, step: int) -> bool:
-        """Return whether a step is exempt from ``keep_latest_k``. Only TorchTitan 0.4 has an option for that."""
+        """Return whether a step is exempt from ``keep_latest_k``. TorchTitan 0.3 has no option for that."""
         return False
 
 

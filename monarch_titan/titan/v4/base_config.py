@@ -14,7 +14,7 @@ import importlib
 import importlib.util
 import inspect
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
@@ -25,7 +25,10 @@ from torchtitan.models.common.activation import Sigmoid
 from torchtitan.trainer import Trainer
 
 from monarch_titan.errors import ConfigError, message_of
+from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base
+from monarch_titan.options.settings import Settings
+from monarch_titan.titan import moves
 from monarch_titan.titan.compat import FlavorParts
 from monarch_titan.titan.configuration import torchft_trainer
 from monarch_titan.titan.configuration.registry import (
@@ -41,10 +44,11 @@ from monarch_titan.titan.configuration.registry import (
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.hub import model_folder
 from monarch_titan.titan.hf.published_model import Builder, resized
-from monarch_titan.titan.v4 import compat, datasets, models
+from monarch_titan.titan.v4 import compat, datasets, loggers, models, profilers
 from monarch_titan.titan.v4.components import BALANCERS, REMAT
 from monarch_titan.titan.v4.from_v3.migration import as_in_0_3
 from monarch_titan.titan.v4.from_v3.presets import PRESETS, Preset, preset_of, short_name
+from monarch_titan.titan.v4.from_v3.translation import GRAPHS_OFF
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
 
@@ -78,7 +82,7 @@ def base_config(base: Base, **choices: Any) -> Any:
         for name, section in _without_torchft(config).items():
             setattr(config, name, section)
     if base.flavor:
-        own = {"seq_len": config.training.max_context_length, "parallelism": config.parallelism}
+        own = {"seq_len": moves.read(config, models.CONTEXT), "parallelism": config.parallelism}
         config.model = _model(models.package_of(config.model), base.flavor, own | choices)
     config.loss = loss_for(config.loss, config.model)
     disable_cuda_graphs(config)
@@ -103,9 +107,11 @@ def extend_config(config: Any, extend: Callable[[type, type], Any]) -> Any:
 def disable_cuda_graphs(config: Any) -> None:
     """Switch CUDA graphs off in place. They are off by default, and always with replicas."""
     config.training = copy.copy(config.training)
-    config.training.disable_cuda_graphs = True
-    config.training.cuda_graph_per_microbatch_group = False
-    config.optim = dataclasses.replace(config.optim, enable_cuda_graph=False)
+    config.optim = copy.copy(config.optim)
+    for path, off in GRAPHS_OFF.items():
+        moves.write(config, path, off)
+    if getattr(config.profiler, "kernel_spans", None) is not None:
+        raise ConfigError.must("profiler.kernel_spans", "be None, because it needs CUDA graphs", "a recorder")
 
 
 def _without_torchft(config: Any) -> dict[str, Any]:
@@ -125,7 +131,7 @@ def _refuse_short_name(module: str) -> None:
         if searched and name != "multimodal" and importlib.util.find_spec(f"{package}.{name}"):
             raise ConfigError(
                 f'torchtitan.module must be "{package}.{name}", with one of its functions as torchtitan.config, got '
-                f'"{module}": on TorchTitan 0.4 only files for {", ".join(PRESETS)} keep their meaning.',
+                f'"{module}": on {moves.release().name} only files for {", ".join(PRESETS)} keep their meaning.',
                 option="torchtitan.module",
                 related=["torchtitan.config"],
             )
@@ -156,7 +162,7 @@ def _as_in_0_3(module: str, preset: Preset, choices: dict[str, Any]) -> Any:
     }
     model = _model(f"torchtitan.models.{module}", preset.flavor, own | choices)
     as_in_0_3(model, module, preset.flavor)
-    model.local_compile_regions = models.compile_regions(model, preset.compiled)
+    models.set_regions(model, models.compile_regions(model, preset.compiled))
     return _from_preset(preset, model)
 
 
@@ -172,7 +178,7 @@ def _published_model(template: Any, file: Architecture, *, seq_len: int, paralle
     )
     model = resized(template, file, builder)
     model.max_context_length = seq_len
-    model.local_compile_regions = []
+    models.set_regions(model, [])
     return model
 
 
@@ -197,22 +203,31 @@ def _published_config(base: Base, choices: dict[str, Any]) -> Any:
 def _from_preset(preset: Preset, model: Any) -> Any:
     length = getattr(model, "max_context_length", preset.seq_len)
     config = Trainer.Config(
-        model=model,
-        training=TrainingConfig(
-            num_tokens_per_microbatch_per_dp_rank=preset.batch * length,
-            max_context_length=length,
-            steps=preset.steps,
-            disable_cuda_graphs=True,
-        ),
+        model=cast("Any", None),  # or TorchTitan would check it against options that are not set yet
+        training=TrainingConfig(num_tokens_per_microbatch_per_dp_rank=preset.batch * length, steps=preset.steps),
         dataloader=datasets.in_stored_order(preset.dataset),
         activation_remat=REMAT[preset.remat](),
         loss=loss_for(ChunkedLossWrapper.Config() if preset.chunked_loss else CrossEntropyLoss.Config(), model),
     )
+    config.model = model
+    moves.write(config, models.CONTEXT, length)
+    disable_cuda_graphs(config)
     config.parallelism = ParallelismConfig(context_parallel_load_balancer=BALANCERS["headtail"](), **preset.parallelism)
     config.optim.optimizer.optimizers = [AdamW.Config(pattern=".*", lr=preset.lr)]
     config.optim.lr_scheduler = dataclasses.replace(config.optim.lr_scheduler, **preset.schedule)
-    config.metrics = dataclasses.replace(config.metrics, **preset.metrics)
-    config.profiler = dataclasses.replace(config.profiler, **preset.profiler)
+    _apply_tables(config, {"metrics": preset.metrics, "profiler": preset.profiler})
     if preset.assets:
         config.hf_assets_path = f"./assets/hf/{preset.assets}"
     return config
+
+
+def _apply_tables(config: Any, tables: dict[str, dict[str, Any]]) -> None:
+    """Apply a preset's options in place, like those of a file."""
+    settings = Settings("preset")
+    for section, table in tables.items():
+        for name, value in table.items():
+            settings.default(moves.path(f"{section}.{name}"), value)
+    loggers.take_switches(config, settings)
+    profilers.take_profilers(config, settings)
+    for section in tables:
+        setattr(config, section, apply(getattr(config, section), settings.table(section), section))

@@ -12,10 +12,12 @@ from torchtitan.components.data import GrainDataLoader
 from torchtitan.components.optim import LRSchedulersContainer
 
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import moves
 from monarch_titan.titan.hf.safetensors_folder import for_loading
-from monarch_titan.titan.saving.checkpoint_reader import CONFIG_OF_0_3, VERSION, written_by
+from monarch_titan.titan.saving.checkpoint_reader import VERSION, has_installed_layout, kept_config, written_by
 from monarch_titan.titan.v4 import compat
-from monarch_titan.titan.v4.from_v3.migration import LOST_POSITION, new_in_0_4
+from monarch_titan.titan.v4.from_v3 import positions
+from monarch_titan.titan.v4.from_v3.migration import new_in_0_4
 from monarch_titan.titan.v4.titan_options import titan_options
 
 
@@ -71,13 +73,17 @@ class CheckpointFormat:
         }
 
     def extra_records(self) -> dict[str, Any]:
-        return {VERSION: 4, EMA: self._config.optim.ema is not None}
+        return {VERSION: moves.release().minor, EMA: self._config.optim.ema is not None}
+
+    @property
+    def _loads_into_grain(self) -> bool:
+        is_grain = isinstance(self._config.dataloader, GrainDataLoader.Config)
+        return is_grain and DATALOADER not in self.options.exclude_from_loading
 
     def check_changes(self, previous: Mapping[str, Any]) -> None:
         excluded = self.options.exclude_from_loading
-        grain = isinstance(self._config.dataloader, GrainDataLoader.Config)
-        if written_by(previous) == 3 and grain and DATALOADER not in excluded:
-            raise ConfigError(LOST_POSITION, option="checkpointer.exclude_from_loading")
+        if written_by(previous) == 3 and self._loads_into_grain:
+            positions.require_position(previous, self._config.dataloader)
         if self._config.optim.ema is not None and not previous.get(EMA) and EMA not in excluded:
             raise ConfigError(
                 "optim.ema must be unset, as when the checkpoint was written: to start the average from the "
@@ -86,15 +92,21 @@ class CheckpointFormat:
             )
 
     def change_notes(self, previous: Mapping[str, Any]) -> list[str]:
-        if written_by(previous) != 3:
+        then = written_by(previous)
+        now = f"0.{moves.release().minor}"
+        if then >= moves.release().minor:
             return []
+        if has_installed_layout(previous):
+            return [f"the run moves from TorchTitan 0.{then} to {now}; docs/upgrading.md says how to go back"]
         notes = [
-            f"the checkpoint is migrated from TorchTitan 0.3 to 0.4. The checkpoints of 0.3 and {CONFIG_OF_0_3} stay "
-            "until you delete them, regardless of checkpointer.keep_latest_k"
+            f"the checkpoint is migrated from TorchTitan 0.3 to {now}. The checkpoints of 0.3 and {kept_config(3)} "
+            "stay until you delete them, regardless of checkpointer.keep_latest_k"
         ]
+        if self._loads_into_grain:
+            notes.append(positions.NOTE)
         if self._config.fault_tolerance.num_fragments > 1:
             notes.append(
-                "a weight at the border of two fragments may change its fragment, because 0.4 fuses w1 and w3: its "
+                f"a weight at the border of two fragments may change its fragment, because {now} fuses w1 and w3: its "
                 "state is kept, but the losses differ slightly from those of 0.3"
             )
         if feature := new_in_0_4(self.model):

@@ -13,9 +13,9 @@ from torchtitan.components.checkpointer import DATALOADER, MODEL, CheckpointMana
 from torchtitan.components.data import GrainDataLoader
 
 from monarch_titan.checkpoints.folder.files import read_options
-from monarch_titan.errors import ConfigError
 from monarch_titan.titan.saving.checkpoint_reader import written_by
-from monarch_titan.titan.v4.from_v3.migration import LOST_POSITION, MigratingReader, changes_of
+from monarch_titan.titan.v4.from_v3 import positions
+from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class Checkpointer(CheckpointManager):
             super()._load_checkpoint(states, checkpoint_id, from_hf=from_hf, from_quantized=from_quantized)
             return
         if isinstance(states.get(DATALOADER), GrainDataLoader):
-            raise ConfigError(LOST_POSITION, option="checkpointer.exclude_from_loading")
+            raise positions.lost_position("under torchrun or from initial_load_path")
         logger.info("Migrating %s from TorchTitan 0.3. Its files are not changed.", checkpoint_id)
         state = {name: part for name, part in states.items() if name != MODEL} | states[MODEL].state_dict()
         dcp.load(state, storage_reader=reader)
@@ -70,6 +70,10 @@ class Checkpointer(CheckpointManager):
             return reader if options or reader.migrates() else None
         except (OSError, EOFError, pickle.UnpicklingError):  # safetensors, or a fault that loading reports
             return None
+
+    def load_older_position(self, reader: Any) -> bool:
+        """Load the dataloader's position if an older TorchTitan has saved it in another form. Return whether it has."""
+        return positions.load_position(self.states[DATALOADER], reader)
 
     def keeps(self, step: int) -> bool:
         """Return whether a step is exempt from ``keep_latest_k``."""

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import sys
 from collections.abc import Callable, Generator
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
+from monarch_titan.titan import moves
 from monarch_titan.titan.compat import (
     fake_ranks,
     owner,
@@ -69,18 +71,22 @@ def prepare_passes(engine: Any) -> None:
     engine._initialize_forward_backward()
 
 
-@contextlib.contextmanager
-def without_device_assertions() -> Generator[None]:
+def without_device_assertions() -> contextlib.AbstractContextManager[None]:
     """Skip the assertion with which ``Optim.step`` checks the loss and the gradient norm. It has no option for that."""
     import torch
 
-    module: Any = torch
-    original = module._assert_async
-    module._assert_async = lambda *_: None
+    return _skipping(torch, "_assert_async")
+
+
+@contextlib.contextmanager
+def _skipping(module: object, check: str) -> Generator[None]:
+    """Replace a module's function by one that does nothing, for a block."""
+    original = getattr(module, check)
+    setattr(module, check, lambda *_: None)
     try:
         yield
     finally:
-        module._assert_async = original
+        setattr(module, check, original)
 
 
 @contextlib.contextmanager
@@ -145,10 +151,16 @@ def flavors_built_with(choices: dict[str, Any]) -> Generator[None]:
     for table, name, (flavor, *rest) in entries:
         table[name] = (functools.partial(build, flavor), *rest)
     try:
-        yield
+        with _without_check_of_axes() if moves.since(5) else contextlib.nullcontext():
+            yield
     finally:
         for table, name, entry in entries:
             table[name] = entry
+
+
+def _without_check_of_axes() -> contextlib.AbstractContextManager[None]:
+    """Let a function with one expert-parallel degree return a model for another. Our last check has the file's."""
+    return _skipping(importlib.import_module("torchtitan.config.validation"), "_validate_declared_parallel_axes")
 
 
 def compile_region_names() -> list[str]:

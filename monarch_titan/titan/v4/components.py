@@ -24,7 +24,7 @@ from monarch_titan.options.overlay import apply
 from monarch_titan.options.settings import Settings
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER, LOCAL_TEXT
-from monarch_titan.titan.v4 import datasets
+from monarch_titan.titan.v4 import datasets, loggers, profilers
 from monarch_titan.titan.v4.from_v3.presets import defaults_of_0_3
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
@@ -62,6 +62,8 @@ def take_components(config: Any, settings: Settings) -> None:
         config.checkpointer = _checkpointer(config, settings)
     if settings.below("validator"):
         config.validator = _validator(config, settings)
+    loggers.take_switches(config, settings)
+    profilers.take_profilers(config, settings)
     select_tokenizer(config, settings.value("hf_assets_path"))
 
 
@@ -162,6 +164,7 @@ def _remat(present: Any, settings: Settings) -> Any:
     present = present or DefaultActivationRematConfig()
     regions = {name: getattr(present, name) for name in ("save_regions", "recompute_regions")}
     custom = any(settings.value(f"activation_remat.{name}", value) != value for name, value in regions.items())
+    custom |= bool(settings.value("activation_remat.block_overrides"))
     if custom and type(present) in REMAT.values():
         present = derive(present, ActivationRematConfig)  # type: ignore[arg-type]  # it takes any dataclass
     return apply(present, settings.take_table("activation_remat"), "activation_remat")
@@ -182,7 +185,7 @@ def selecting_keys(config: Any) -> dict[str, Any]:
     for name, kind in BALANCERS.items():
         if type(config.parallelism.context_parallel_load_balancer) is kind:
             keys["parallelism"] = {"context_parallel_load_balancer": name}
-    return keys
+    return keys | loggers.selecting_keys(config) | profilers.selecting_keys(config)
 
 
 def _dataset_keys(loader: Any) -> dict[str, str]:

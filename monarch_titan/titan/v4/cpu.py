@@ -13,6 +13,7 @@ import torch
 from torch.nn.attention.flex_attention import AuxOutput, AuxRequest, BlockMask
 
 from monarch_titan import upstream
+from monarch_titan.titan import moves
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.stepping.cpu import OutTransform, attend, block_mask, dense_mask
 from monarch_titan.titan.v4 import compat
@@ -86,7 +87,7 @@ def varlen_attention(
     """Compute ``VarlenInnerAttention.forward`` on tensors of shape (tokens, heads, head size), in their own dtype."""
     sizes = [size for size in attention_metadata.cu_seq_q.diff().tolist() if size]  # unused slots are empty
     window = torch.ones(max(sizes), max(sizes), dtype=torch.bool, device=q_THK.device)
-    left, right = self.window_size  # -1: no limit
+    left, right = (attention_metadata if moves.since(5) else self).window_size  # -1: no limit
     if left >= 0:
         window.triu_(-left)
     if right >= 0:
@@ -123,7 +124,7 @@ def adapt_to_device(config: TrainerConfig) -> None:
     if device != "cuda" or (hasattr(config, "fault_tolerance") and config.fault_tolerance.enable):
         disable_cuda_graphs(config)
     if device is None:
-        config.training.mixed_precision_param = "float32"
+        moves.write(config, "training.mixed_precision_param", "float32")
         upstream.draw_whole_tensors()
     if device != "cuda":  # which includes ROCm
         compat.replace_kernels(

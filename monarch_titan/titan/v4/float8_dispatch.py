@@ -14,9 +14,13 @@ from torchtitan.models.common.moe.token_dispatcher import AllToAllTokenDispatche
 
 from monarch_titan.float8.token_exchange import exchange
 from monarch_titan.options.given import require
+from monarch_titan.titan import moves
 
 OVERRIDE = f"{__name__}.float8_dispatch"
 """The entry for ``override.imports``. It takes the argument ``element``."""
+
+GETS_GROUP = moves.since(5)
+"""Whether the exchange gets its process group. It is a constant, because the exchange may be compiled."""
 
 
 def _with_float8_exchange(base: Any) -> Any:
@@ -30,9 +34,10 @@ def _with_float8_exchange(base: Any) -> Any:
             self.element = config.element
 
         def _dispatch_token_exchange(
-            self, rows: torch.Tensor, axis: str, output_sizes: list[int], input_sizes: list[int]
+            self, rows: torch.Tensor, axis_or_group: Any, output_sizes: list[int], input_sizes: list[int]
         ) -> torch.Tensor:
-            return exchange(rows, self.ep_mesh.get_group(), output_sizes, input_sizes, element=self.element)
+            group = axis_or_group if GETS_GROUP else self.ep_mesh.get_group()
+            return exchange(rows, group, output_sizes, input_sizes, element=self.element)
 
     Float8TokenDispatcher.Config.__qualname__ = f"Float8{base.__name__}.Config"  # for TorchTitan's log of overrides
     return Float8TokenDispatcher

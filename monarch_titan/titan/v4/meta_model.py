@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Generator
 from typing import Any
 
@@ -11,10 +12,11 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.parallelism_context import DistributedTopology, ParallelismContext
 from torchtitan.tools.utils import set_default_dtype
 
+from monarch_titan.titan import moves
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel, as_config_errors, import_overrides
-from monarch_titan.titan.v4 import compat
+from monarch_titan.titan.v4 import compat, models
 
 AXES = {axis: axis for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")} | {"efsdp": "edp_shard", "ep": "ep"}
 """The axes of ``RankModel.coordinates``, and TorchTitan's names for them."""
@@ -50,24 +52,31 @@ class MetaModel(BaseMetaModel):
         return ParallelismContext.from_config(self.config.parallelism, topology, dump_folder=self.config.dump_folder)
 
     def _build(self) -> Any:
-        dtype = TORCH_DTYPE_MAP[self.config.training.dtype]
+        dtype = TORCH_DTYPE_MAP[moves.read(self.config, "training.dtype")]
         with compat.uncounted_aux_losses(), torch.device("meta"), set_default_dtype(dtype):
-            return self.config.model.build()
+            model = self.config.model.build()
+        if moves.since(5):
+            moves.imported("distributed.fsdp.maybe_store_frozen_params_in_param_dtype_")(model, self.config.precision)
+        return model
 
     def _split(self, model: Any, context: Any) -> tuple[list[Any], Any]:
         config = self.config
         arguments = {
             "parallelism_context": context,
             "parallelism": config.parallelism,
-            "training": config.training,
-            "local_compile_regions": [],
             "activation_remat": None,
             "dump_folder": config.dump_folder,
         }
+        if moves.since(5):
+            uncompiled = dataclasses.replace(config.model.local_compile, regions=[])
+            arguments |= {"precision": config.precision, "local_compile": uncompiled}
+        else:
+            arguments |= {"training": config.training, "local_compile_regions": []}
         if not context.pp_enabled:
             return [model.parallelize(**arguments)], None
-        if not model.supports_pipeline_parallel:
+        if not models.may_have_stages(type(model)):
             raise ValueError(f"parallelism.pipeline_parallel_degree must be 1 for this model, got {context.pp}.")
+        arguments["training"] = config.training
         meta = torch.device("meta")
         schedule, modules, _, _ = model.pipeline(**arguments, device=meta, model_config=config.model, loss_fn=None)
         return modules, schedule

@@ -6,14 +6,14 @@ import functools
 import re
 
 import torch
-from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model.matrices import is_matrix
 from monarch_titan.titan.model.model_parts import RankModel, local
 from monarch_titan.titan.model.model_size import OPTIMIZER_STATES, loss_bytes, peak_elements
-from monarch_titan.titan.v4 import compat
+from monarch_titan.titan.v4 import compat, models
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
+from monarch_titan.titan.v4.titan_options import titan_options
 
 
 def activation_bytes(config: TrainerConfig, rank_model: RankModel) -> tuple[int, int]:
@@ -22,10 +22,10 @@ def activation_bytes(config: TrainerConfig, rank_model: RankModel) -> tuple[int,
     parallelism = config.parallelism
     sharded = parallelism.enable_sequence_parallel
     kept = None if policy is None else functools.partial(saved_elements, policy=policy, sequence_parallel=sharded)
-    fused = "fused_binary_activation" in config.model.local_compile_regions
+    fused = "fused_binary_activation" in models.regions_of(config.model)
     everything = functools.partial(all_elements, sequence_parallel=sharded, fused=fused)
     saved, recomputed = peak_elements(rank_model, everything, kept, parallelism.num_pp_microbatches)
-    size = _tokens(config) * TORCH_DTYPE_MAP[config.training.mixed_precision_param].itemsize
+    size = _tokens(config) * titan_options(config).param_bytes
     return int(saved * size), int(recomputed * size)
 
 

@@ -7,6 +7,7 @@ import functools
 import importlib
 import sys
 from collections.abc import Collection
+from types import SimpleNamespace
 from typing import Any
 
 from torchtitan.config.configurable import Configurable
@@ -19,9 +20,14 @@ from torchtitan.models.common.moe import token_dispatcher
 from torchtitan.models.common.moe.moe import MoE, RoundRobinTokenChoiceTopKRouter
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import require
+from monarch_titan.options.given import is_within, require
+from monarch_titan.titan import moves
+from monarch_titan.titan.configuration import names
 from monarch_titan.titan.configuration.names import ASYNC_TP, BALANCED
 from monarch_titan.titan.contract import blocks_of
+
+CONTEXT = moves.path(names.CONTEXT)
+REGIONS = moves.path(names.REGIONS)
 
 DISPATCHERS = {
     "standard": token_dispatcher.AllToAllTokenDispatcher,
@@ -76,10 +82,20 @@ def _flavor_size(package: str, flavor: str) -> tuple[int, int, int, bool] | None
         return None  # this host cannot build the flavor, so the model at hand is another one
 
 
+def regions_of(model: Any) -> list[str]:
+    """Return the regions of a model that are compiled."""
+    return moves.read(SimpleNamespace(model=model), REGIONS)
+
+
+def set_regions(model: Any, regions: list[str]) -> None:
+    moves.write(SimpleNamespace(model=model), REGIONS, regions)
+
+
 def compile_regions(model: Any, components: Collection[str]) -> list[str]:
     """Return the model's default regions that belong to 0.3's ``compile.components``."""
-    field: Any = next(each for each in dataclasses.fields(model) if each.name == "local_compile_regions")
-    return [region for region in field.default_factory() if ("loss" if region == "loss" else "model") in components]
+    field: Any = next(each for each in dataclasses.fields(model) if is_within(REGIONS, f"model.{each.name}"))
+    defaults = regions_of(SimpleNamespace(**{field.name: field.default_factory()}))
+    return [region for region in defaults if ("loss" if region == "loss" else "model") in components]
 
 
 def set_context_length(model: Any, length: int) -> None:
@@ -103,6 +119,10 @@ def use_context_parallelism(model: Any, degree: int) -> None:
         attention.VarlenInnerAttention: cp_attention.UlyssesVarlenInnerAttention,
         mla.MLAAttention: cp_mla.UlyssesMLAAttention if varlen else cp_mla.AllGatherKVMLAFlexAttention,
     }
+    if moves.since(5):  # before, the window was an option of VarlenInnerAttention
+        windowed = moves.imported("models.common.attention.attention.SlidingWindowVarlenInnerAttention")
+        divided = moves.imported("models.common.attention.cp_attention.UlyssesSlidingWindowVarlenInnerAttention")
+        replacements[windowed] = divided
     try:
         ContextParallelTransform(inner_attention_map=replacements).transform(model)
     except ValueError as error:
@@ -113,6 +133,11 @@ def use_context_parallelism(model: Any, degree: int) -> None:
         ) from error
 
 
+def may_have_stages(kind: Any) -> bool:
+    """Return whether a model's class admits a pipeline. Since TorchTitan 0.5, its configuration refuses one instead."""
+    return moves.since(5) or kind.supports_pipeline_parallel
+
+
 def tokens_per_rank(config: Any) -> int:
     """Return the tokens of a micro-batch that one rank sends to experts."""
     ranks = config.parallelism.context_parallel_degree * config.parallelism.tensor_parallel_degree
@@ -121,7 +146,7 @@ def tokens_per_rank(config: Any) -> int:
 
 def dispatcher(backend: str) -> Any:
     """Return the class that ``torchtitan.moe_comm_backend`` names. Raises ConfigError."""
-    rule = f"be one of {', '.join(DISPATCHERS)} on TorchTitan 0.4"
+    rule = f"be one of {', '.join(DISPATCHERS)} on {moves.release().name}"
     require(backend in DISPATCHERS, "torchtitan.moe_comm_backend", rule, backend)
     return DISPATCHERS[backend]
 

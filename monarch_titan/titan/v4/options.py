@@ -31,20 +31,17 @@ from monarch_titan.options.overlay import apply, changed_fields, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.options.settings import Settings
 from monarch_titan.released import STALE_OVERRIDES
+from monarch_titan.titan import moves
 from monarch_titan.titan.configuration import names, one_optimizer
-from monarch_titan.titan.configuration.names import ASYNC_TP, BALANCED, CONTEXT, MICROBATCH, OPTIMIZERS, REGIONS
+from monarch_titan.titan.configuration.names import ASYNC_TP, BALANCED, MICROBATCH, OPTIMIZERS
 from monarch_titan.titan.user_code.tree import deep_copy
 from monarch_titan.titan.v4 import components, datasets, models
 from monarch_titan.titan.v4.base_config import base_config, disable_cuda_graphs
 from monarch_titan.titan.v4.float8.quantization import check_converters
 from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.presets import Preset, preset_of
-from monarch_titan.titan.v4.from_v3.translation import translate
-
-
-def release() -> str:
-    """Return the release whose names ``convert`` writes."""
-    return "TorchTitan 0.4.0"
+from monarch_titan.titan.v4.from_v3.translation import MODEL_OPTIONS, translate
+from monarch_titan.titan.v4.models import CONTEXT
 
 
 def apply_options(base: Any, given: SourcedValue) -> Any:
@@ -55,8 +52,9 @@ def apply_options(base: Any, given: SourcedValue) -> Any:
     places = applied_rows(given)
     parallelism = components.take_parallelism(base.parallelism, settings)
     with located(places, given.source):
-        config = _built_for(base, settings.value(CONTEXT, base.training.max_context_length), parallelism)
-    config.model.local_compile_regions = settings.take(REGIONS, config.model.local_compile_regions)
+        config = _built_for(base, settings.value(CONTEXT, moves.read(base, CONTEXT)), parallelism)
+    for path in MODEL_OPTIONS:
+        moves.write(config, path, settings.take(path, moves.read(config, path)))
     switches = {path: settings.take(path) for path in (ASYNC_TP, BALANCED)}
     capacity = models.tokens_per_rank(config)
     config.parallelism = parallelism
@@ -77,7 +75,7 @@ def _suggesting_all_names(given: SourcedValue) -> Generator[None]:
         unknown = error.option
         if unknown.partition(".")[0] in SECTIONS:
             raise
-        key = next((key for key, _ in leaves(given) if is_within(names.name_in_0_4(key), unknown)), unknown)
+        key = next((key for key, _ in leaves(given) if is_within(names.current_name(key), unknown)), unknown)
         table = ""
         for name in key.split("."):
             known = {path.removeprefix(table).partition(".")[0] for path in native_paths() if path.startswith(table)}
@@ -86,7 +84,7 @@ def _suggesting_all_names(given: SourcedValue) -> Generator[None]:
             table += f"{name}."
         else:
             raise  # an option of another class, such as the other kind of loader
-        path = names.name_in_0_4(table + name)
+        path = names.current_name(table + name)
         where = lookup(given, table + name, error).where
         if path == unknown and error.suggestion:  # it may be a field of a user's class
             known.add(error.suggestion.removeprefix(unknown.removesuffix(name)))
@@ -102,7 +100,7 @@ def _built_for(base: Any, length: int, parallelism: Any) -> Any:
     """Return a copy of ``base`` with its own model, built for a context length and a parallelism."""
     config = copy.copy(base)
     choices = {}
-    if length != base.training.max_context_length:
+    if length != moves.read(base, CONTEXT):
         choices["seq_len"] = length
     # A function validates its result, so it gets only the options that shape a model and that these depend on.
     shaping = ("enable_sequence_parallel", "expert_parallel_degree", "tensor_parallel_degree")
@@ -135,7 +133,8 @@ def _apply_sections(config: Any, settings: Settings, given: SourcedValue) -> Non
         setattr(config, name, value)
     imports = [entry for entry in config.override.imports if not str(entry).startswith(STALE_OVERRIDES)]
     config.override = dataclasses.replace(config.override, imports=imports)
-    if config.training.enable_cpu_offload and "dp_shard" not in (axes := config.debug.distinct_seed_mesh_axes):
+    axes = config.debug.distinct_seed_mesh_axes
+    if moves.read(config, "training.enable_cpu_offload") and "dp_shard" not in axes:
         config.debug = dataclasses.replace(config.debug, distinct_seed_mesh_axes=[*axes, "dp_shard"])
 
 
@@ -192,7 +191,7 @@ def _outcome(settings: Settings, path: str) -> tuple[str, Any]:
 
 @functools.cache
 def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozenset[str]:
-    """Return the dotted paths of the options of a language model, in the names of both versions."""
+    """Return the dotted paths of the options of a language model, in the names of all releases up to this one."""
     config = base_config(Base(module="llama3", flavor="debugmodel"))
     config.checkpointer = components.CheckpointManager.Config()
     config.validator = components.Validator.Config()
@@ -203,13 +202,16 @@ def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozense
     new = {*paths(config), *paths(keys), *paths(sections | loaders | {"validator": loaders})}
     old = {old + path.removeprefix(to) for old, to in names.RENAMED.items() for path in new if is_within(path, to)}
     group = [f"optimizer.param_groups.0.{name}" for name in ("optimizer_name", "optimizer_kwargs")]
-    return frozenset([*new, *old, *group, *names.OLD_NAMES])
+    return frozenset([*new, *old, *group, *names.old_names(), *map(moves.path, moves.former_paths())])
 
 
 def extra_keys(config: Any) -> dict[str, Any]:
     """Return the tables of keys that a file needs besides the configuration's fields, or in their place."""
     keys = components.selecting_keys(config)
-    keys["model"] = {"local_compile_regions": config.model.local_compile_regions}
+    of_model = Settings("configuration")
+    for path in MODEL_OPTIONS:
+        of_model.default(path, moves.read(config, path))
+    keys |= of_model.table().plain()
     keys["optim"] = {"optimizer": {"optimizers": list(map(param_groups.as_table, config.optim.optimizer.optimizers))}}
     for path, is_on in ((ASYNC_TP, models.has_async_tp), (BALANCED, models.is_balanced)):
         if is_on(config.model):

@@ -13,6 +13,7 @@ from torchtitan.models.common.moe.sharding import routed_expert_weight_placement
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError, message_of, options_in
 from monarch_titan.options.given import at_least, lookup, require
+from monarch_titan.titan import moves
 from monarch_titan.titan.checks import common_parallelism as common
 from monarch_titan.titan.configuration.names import ASYNC_TP, MICROBATCH, MICROBATCHES, STEP_BATCH
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
@@ -69,7 +70,9 @@ def _check_batch(view: TitanOptions) -> None:
 def _check_experts(view: TitanOptions) -> None:
     if view.ep > 1:
         common.check_expert_count(view, models.MoE)
-    rule = f"be at least parallelism.tensor_parallel_degree ({view.tp}) for a model with experts on TorchTitan 0.4"
+    rule = (
+        f"be at least parallelism.tensor_parallel_degree ({view.tp}) for a model with experts on {moves.release().name}"
+    )
     require(view.ep >= view.tp or not models.parts(view.model, models.MoE), EXPERTS, rule, view.ep)
 
 
@@ -107,7 +110,7 @@ def _check_pipeline_parallel(view: TitanOptions) -> None:
     schedule = degrees.pipeline_parallel_schedule
     count = degrees.num_pp_microbatches
     rule = f"be 1 for {view.model_name}, which TorchTitan cannot cut into stages"
-    supported = compat.owner(type(view.model)).supports_pipeline_parallel
+    supported = models.may_have_stages(compat.owner(type(view.model)))
     require(supported, "parallelism.pipeline_parallel_degree", rule, view.pp)
     if not view.has_known_model:
         return
@@ -130,4 +133,7 @@ def _check_pipeline_parallel(view: TitanOptions) -> None:
 def check_without_accelerator(config: TrainerConfig) -> None:
     """Raise ConfigError for an option or a part of the model that needs a GPU."""
     require(not models.has_async_tp(config.model), ASYNC_TP, "be false without a GPU", True)
+    if getattr(config.activation_remat, "offloads_activations", False):
+        rule = "offload nothing without a GPU"
+        raise ConfigError.must("activation_remat", rule, "offload_block_input or offload_regions")
     common.check_on_cpu(titan_options(config), config.checkpointer, list(models.BUFFERED))

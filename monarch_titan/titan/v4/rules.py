@@ -2,27 +2,38 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable
 
 from torchtitan.models.common.moe import token_dispatcher
 
-from monarch_titan.options.given import at_least, require
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import at_least, lookup, require
+from monarch_titan.titan import moves
 from monarch_titan.titan.checks import common_rules
-from monarch_titan.titan.configuration.names import MICROBATCHES, OPTIMIZERS, REGIONS
+from monarch_titan.titan.configuration.names import MICROBATCHES, OPTIMIZERS
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.user_code.inspection import builds_stock, has_own_overrides
-from monarch_titan.titan.v4 import compat, datasets
-from monarch_titan.titan.v4.float8.quantization import check_convertible, enabled_converters, unmatched_filter_notes
+from monarch_titan.titan.v4 import compat, datasets, loggers
+from monarch_titan.titan.v4.float8.quantization import (
+    check_convertible,
+    check_host,
+    enabled_converters,
+    unmatched_filter_notes,
+)
 from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.translation import PIPELINE_BATCH
+from monarch_titan.titan.v4.models import CONTEXT, REGIONS
 from monarch_titan.titan.v4.text_loader import samples_per_microbatch
 from monarch_titan.titan.v4.titan_options import titan_options
 
 
 def check_training(config: TrainerConfig) -> None:
     """Raise ConfigError for an option of training, schedule, checkpoints or optimizer that is out of range."""
-    at_least(1, config.training, "training", "steps", "max_context_length", "num_tokens_per_microbatch_per_dp_rank")
+    at_least(1, config.training, "training", "steps", "num_tokens_per_microbatch_per_dp_rank")
+    length = moves.read(config, CONTEXT)
+    require(length >= 1, CONTEXT, "be at least 1", length)
     at_least(1, config.garbage_collector, "garbage_collector", "gc_freq")
     if builds_stock(config.optim) and builds_stock(config.optim.gradient_clipper):
         common_rules.check_max_norm(config, "optim")
@@ -33,14 +44,17 @@ def check_training(config: TrainerConfig) -> None:
     if builds_stock(config.optim.optimizer):
         _check_optimizers(config)
     _check_data(config)
+    if moves.since(5):
+        _check_state_is_whole(config)
+        _check_balancers(config)
     check_convertible(config)
     known = compat.compile_region_names()
-    regions = config.model.local_compile_regions
+    regions = moves.read(config, REGIONS)
     # An override is imported only in the trainers, and may add regions.
     valid = set(regions) <= set(known) or has_own_overrides(config)
     require(valid, REGIONS, f"name only {', '.join(known)}", regions)
     for entry in config.override.imports:
-        rule = "name TorchTitan 0.4's overrides, which are in torchtitan_recipes.overrides"
+        rule = f"name {moves.release().name}'s overrides, which are in torchtitan_recipes.overrides"
         require(not str(entry).startswith("torchtitan.overrides."), "override.imports", rule, entry)
 
 
@@ -60,7 +74,9 @@ def _check_data(config: TrainerConfig) -> None:
     tokens = config.training.num_tokens_per_microbatch_per_dp_rank
     if any(each is not None and each.name == LOCAL_TEXT for each in (view.data, view.validation_data)):
         samples_per_microbatch(tokens, view.seq_len)
-    reason = "with several data-parallel ranks, which TorchTitan 0.4 does not let read to the end of its datasets"
+    reason = (
+        f"with several data-parallel ranks, which {moves.release().name} does not let read to the end of its datasets"
+    )
     if isinstance(config.dataloader, datasets.GrainDataLoader.Config):
         readers = view.dp_ranks * config.monarch.data_shards
         require(view.data.infinite or readers == 1, "dataloader.repeat", f"be true {reason}", False)
@@ -69,9 +85,34 @@ def _check_data(config: TrainerConfig) -> None:
         require(view.validation_steps > 0 or readers == 1, "validator.steps", f"be at least 1 {reason}", -1)
 
 
+def _check_state_is_whole(config: TrainerConfig) -> None:
+    """Refuse the options that keep a part of the state where healing, checkpoints or the export would miss it."""
+    option = "checkpointer.model_param_checkpoint_type_map"
+    if lookup(config, option) is not None:
+        raise ConfigError.must(option, "be None, because a resume and the export need all weights", "a function")
+    for index, optimizer in enumerate(lookup(config, OPTIMIZERS, ())):
+        # Healing gives the optimizer new tensors, while TorchTitan goes on saving those that it has offloaded.
+        fraction = getattr(optimizer, "moment_cpu_offload_fraction", 0)
+        rule = "be 0, because a replica cannot restore offloaded moments"
+        require(not fraction, f"{OPTIMIZERS}.{index}.moment_cpu_offload_fraction", rule, fraction)
+
+
+def _check_balancers(config: TrainerConfig) -> None:
+    across_ranks = moves.imported("components.data.balancing.GlobalBalancer")
+    for option in ("dataloader.balancer", "validator.dataloader.balancer"):
+        if (kind := compat.owner(type(lookup(config, option)))) is None:
+            continue
+        if inspect.isabstract(kind):
+            raise ConfigError.must(option, "get its class in the configuration function", "only a table of options")
+        # Its collectives run in the thread that reads ahead, which each rank interrupts at another batch.
+        if issubclass(kind, across_ranks) and config.fault_tolerance.enable:
+            rule = "be a LocalBalancer or None with replicas, which rewind their data and take over each other's"
+            raise ConfigError.must(option, rule, kind.__name__)
+
+
 def check_converters_here(config: TrainerConfig) -> None:
     """Raise ConfigError if this host cannot run the converters."""
-    common_rules.check_buildable(lambda: enabled_converters(config))
+    common_rules.check_buildable(lambda: enabled_converters(config), check_host)
 
 
 def check_float8_comm(config: TrainerConfig, paths: Iterable[str]) -> None:
@@ -104,8 +145,15 @@ def notes(config: TrainerConfig) -> list[str]:
         )
     return (
         lines
+        + loggers.notes(config)
+        + _unestimated_notes(config)
         + unmatched_filter_notes(config)
         + common_rules.schedule_notes(view)
         + common_rules.attention_notes(view)
         + common_rules.tokenizer_notes(config)
     )
+
+
+def _unestimated_notes(config: TrainerConfig) -> list[str]:
+    options = (f"activation_remat.{name}" for name in ("offload_block_input", "offload_regions", "block_overrides"))
+    return [f"the estimates of memory and speed ignore {option}" for option in options if lookup(config, option)]

@@ -13,15 +13,18 @@ from typing import Any
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchtitan.components.data.loader import BaseDataLoader
 from torchtitan.components.data.types import TokenizedTrainingMicrobatch
-from torchtitan.models.deepseek_v3.mtp import get_mtp_token_counts
 
 from monarch_titan.data.chat.chats import IGNORED
 from monarch_titan.data.formats.content import UTF_8
 from monarch_titan.data.reading.packing import Sample, Tokenizer, padding_of
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import DType, Source
+from monarch_titan.titan import moves
+from monarch_titan.titan.configuration.names import CONTEXT, MICROBATCH
 from monarch_titan.titan.saving.reader_keys import require_readers
 from monarch_titan.titan.text.local_text import WithManifest, open_texts, reopened
+
+get_mtp_token_counts = moves.imported("models.deepseek_v3.mtp.get_mtp_token_counts")
 
 
 class LocalTextDataLoader(BaseDataLoader):
@@ -124,9 +127,9 @@ def samples_per_microbatch(tokens: int, context_length: int) -> int:
     """Return the number of samples in a micro-batch. Raises ConfigError if it is not a whole number."""
     if tokens % context_length:
         raise ConfigError(
-            "training.num_tokens_per_microbatch_per_dp_rank must be a multiple of training.max_context_length "
+            f"{MICROBATCH} must be a multiple of {moves.path(CONTEXT)} "
             f"({context_length}) for the dataset local_text, got {tokens}.",
-            option="training.num_tokens_per_microbatch_per_dp_rank",
-            related=["training.max_context_length"],
+            option=MICROBATCH,
+            related=[moves.path(CONTEXT)],
         )
     return tokens // context_length

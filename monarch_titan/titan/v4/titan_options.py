@@ -5,10 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.titan import moves
 from monarch_titan.titan.configuration.common_options import CommonOptions, dataset_of, derived, option
 from monarch_titan.titan.contract import Dataset, TitanOptions
 from monarch_titan.titan.user_code.inspection import builds_stock
-from monarch_titan.titan.v4 import datasets, models
+from monarch_titan.titan.v4 import datasets, loggers, models
 from monarch_titan.titan.v4.float8.quantization import compiles_model, enabled_converters
 from monarch_titan.titan.v4.remat import recomputed_share
 
@@ -17,6 +18,13 @@ def _optional(path: str, default: Any) -> Any:
     """Return a property for an option of a section that is None while it is off."""
     section, name = path.split(".")
     return option(path).getter(lambda self: getattr(getattr(self.config, section), name, default))
+
+
+def _tracker(switch: str) -> Any:
+    return property(
+        lambda self: loggers.is_on(self.config.metrics, switch),
+        lambda self, enable: loggers.set_switch(self.config.metrics, switch, enable),
+    )
 
 
 def _dataset(section: str, loader: Any) -> Dataset:
@@ -31,7 +39,7 @@ def _validation_data(config: Any) -> Dataset | None:
 
 def _microbatch(config: Any) -> int:
     """Return the sequences of a micro-batch. TorchTitan 0.4 counts tokens; a partial sequence counts as one."""
-    return -(-config.training.num_tokens_per_microbatch_per_dp_rank // config.training.max_context_length)
+    return -(-config.training.num_tokens_per_microbatch_per_dp_rank // moves.read(config, models.CONTEXT))
 
 
 def _local_batch(config: Any) -> int:
@@ -65,6 +73,8 @@ class _Options(CommonOptions):
     has_known_model = derived(lambda config: builds_stock(config.model))
     model_option = "model"
     model_name = derived(_model_name)
+    tensorboard = _tracker("enable_tensorboard")
+    wandb = _tracker("enable_wandb")
     schedule = option("optim.lr_scheduler")
     schedule_steps = option("optim.lr_scheduler.total_steps")
 
@@ -74,7 +84,7 @@ class _Options(CommonOptions):
     validation_interval = _optional("validator.freq", 10)
     validation_steps = _optional("validator.steps", -1)
 
-    seq_len = option("training.max_context_length")
+    seq_len = option(models.CONTEXT)
     microbatch = derived(_microbatch)
     batch_option = "training.num_tokens_per_microbatch_per_dp_rank"
     pipeline_batch_option = "parallelism.num_pp_microbatches"

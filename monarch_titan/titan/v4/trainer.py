@@ -30,9 +30,11 @@ from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.models.common.moe import MoE
 from torchtitan.observability.sdc_replayer import SDCReplayMismatch
 
+from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import derive
 from monarch_titan.stock import users_methods
+from monarch_titan.titan import moves
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.compat import read_whole_mxfp4_tensors
 from monarch_titan.titan.contract import BuildShard
@@ -54,11 +56,12 @@ from monarch_titan.titan.trainer import (
     loss_divisor,
     sharded_loader,
 )
-from monarch_titan.titan.v4 import compat, cpu
+from monarch_titan.titan.v4 import compat, cpu, loggers
 from monarch_titan.titan.v4.checkpointer import Checkpointer
 from monarch_titan.titan.v4.finite import FiniteClipper
 from monarch_titan.titan.v4.float8.quantization import convert_model, enabled_converters
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
+from monarch_titan.titan.v4.from_v3.positions import accept_positions_of_0_3
 from monarch_titan.titan.v4.muon_config import use_muon
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
@@ -155,6 +158,7 @@ class Adapter(BaseAdapter):
         self._watch_old_methods()
         self._validates_all = False
         yield
+        loggers.log_within_step(self.metrics_processor)
         self.recorded_options |= model_record(config.model)
         for_loading(getattr(self.checkpointer, "sd_adapter", None))
         if self._validates_all:
@@ -191,7 +195,7 @@ class Adapter(BaseAdapter):
         engine = self.engine
         for model in self.model_parts:
             install_collectives(model, config, aliases=names_in_0_3)
-        if not config.optim.enable_cuda_graph:  # a captured update runs no Python
+        if not moves.read(config, "optim.enable_cuda_graph"):  # a captured update runs no Python
             self._finite_clipper = FiniteClipper(engine.optim.gradient_clipper, lambda: (engine.loss, self.step))
             engine.optim.gradient_clipper = self._finite_clipper  # type: ignore[assignment]
         if self.replica_checkpointer is not None:
@@ -216,6 +220,15 @@ class Adapter(BaseAdapter):
     def checkpointer(self) -> Any:
         """The engine's checkpointer, or None if checkpoints are off."""
         return getattr(self.engine, "checkpointer", None)
+
+    @property
+    def logger(self) -> Any:
+        """The logger that gets the metrics."""
+        return loggers.logger_of(self.metrics_processor)
+
+    @logger.setter
+    def logger(self, logger: Any) -> None:
+        loggers.set_logger(self.metrics_processor, logger)
 
     @property
     def step(self) -> int:
@@ -279,13 +292,14 @@ class Adapter(BaseAdapter):
 
     def start_trackers(self) -> None:
         self.config.metrics = self.tracked_metrics
-        self.metrics_processor.logger = self.tracked_metrics.build(
+        processor = self.tracked_metrics.build(
             parallelism_context=self.parallel_dims,
             device_memory_monitor=self.engine.device_memory_monitor,
             dump_folder=self.config.dump_folder,
             pp_schedule=self.config.parallelism.pipeline_parallel_schedule,
             config_dict=self.config.to_dict(),
-        ).logger
+        )
+        self.logger = loggers.logger_of(processor)
 
     def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
         # The times in ``metrics`` omit an outer step or a checkpoint that follows a logged step.
@@ -390,11 +404,13 @@ def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
     for base in bases:
         for name, successor in MOVED_METHODS.items():
             if name in vars(base):
-                raise ConfigError(f"TorchTitan 0.4 never calls {base.__name__}.{name}: override {successor} instead.")
+                raise ConfigError(
+                    f"{moves.release().name} never calls {base.__name__}.{name}: override {successor} instead."
+                )
     for each in fields(trainer.Config):
         if successor := MOVED_SECTIONS.get(each.name):
             raise ConfigError(
-                f"TorchTitan 0.4 never reads {trainer.__name__}.Config.{each.name}: set {successor} instead."
+                f"{moves.release().name} never reads {trainer.__name__}.Config.{each.name}: set {successor} instead."
             )
 
 
@@ -410,6 +426,8 @@ def prepare(config: Any) -> None:
     use_published_weights(config)
     config.tokenizer = tokenizer_config(config)
     read_whole_mxfp4_tensors()
+    upstream.install_stream_migration()
+    accept_positions_of_0_3()
     cpu.adapt_to_device(config)
     adapt_float8_comm(config)
     convert_model(config)

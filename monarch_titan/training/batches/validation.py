@@ -28,9 +28,6 @@ from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import from_all_ranks, rank_count
 
-THROUGHPUT = ("ntokens_since_last_log", "time_last_log")
-"""The metrics processor's throughput counters. A validation uses them too, and resets them only if it finishes."""
-
 AROUND_LOOP = "_monarch_titan"
 """The attribute of a validator with the function that runs TorchTitan's loop."""
 
@@ -118,7 +115,7 @@ class Validations:
         """Call the validator's method. If it gets no result, ``report`` the step and the error, and keep training."""
         adapter = self._adapter
         metrics = adapter.metrics_processor
-        window = {name: value for name, value in vars(metrics).items() if name in THROUGHPUT}
+        window = adapter.throughput_counters()  # a validation uses them too, and resets them only if it finishes
         modes = {module: module.training for model in adapter.trainer.model_parts for module in model.modules()}
         config = adapter.validator.dl_config
         agreed = _AgreedConfig(config.config if isinstance(config, LockstepConfig) else config, self)

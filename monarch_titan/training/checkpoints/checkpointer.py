@@ -206,6 +206,10 @@ class ReplicaCheckpoints(titan.Checkpointer):
     def __planner(self, folder: Path) -> RankValues:
         return RankValues(dist.get_rank(), self.__layout, RankLayout.recorded(read_options(folder)))
 
+    @staticmethod
+    def _validate_hf_export(*_: Any, **__: Any) -> None:
+        """Accept frozen parameters. TorchTitan 0.5's export would drop LoRA's adapters, but a replica's merges them."""
+
     def _find_load_step(self, folder: str = "", max_step: int | None = None) -> int:
         """Ignore the folder's contents: unless the controller chose a step, training starts from scratch."""
         return -1
@@ -269,6 +273,8 @@ class ReplicaCheckpoints(titan.Checkpointer):
         finally:
             self.states = states
         self.__reader = installed.checkpoint_reader(folder, states["model"].model)
+        if DATALOADER in by_rank and self.load_older_position(self.__reader):
+            by_rank.remove(DATALOADER)
         self.__load_by_rank(by_rank, folder, self.__reader)
         return loaded
 

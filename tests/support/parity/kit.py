@@ -11,6 +11,7 @@ from torchtitan.config import Configurable
 from torchtitan.trainer import Trainer
 
 TITAN4 = hasattr(Trainer, "engine_cls")
+TITAN5 = hasattr(Trainer.Config, "precision")
 if TITAN4:
     from torchtitan.components.data.loader import BaseDataLoader, DataloaderExhaustedError
     from torchtitan.components.data.types import TokenizedTrainingMicrobatch
@@ -25,6 +26,8 @@ __all__ = ["DataloaderExhaustedError", "MetricsProcessor"]
 
 LENGTH = 16
 STEPS = 12
+LOG = "log_async" if TITAN5 else "log"
+"""The method of the metrics processor that gets a step's loss."""
 GENERATOR = "microbatch_generator" if TITAN4 else "batch_generator"
 
 
@@ -85,13 +88,17 @@ class NoTokenizer(Configurable):
         pass
 
 
+def compile_nothing(model):
+    (model.local_compile.regions if TITAN5 else model.local_compile_regions).clear()
+
+
 def stock():
     from torchtitan.components.checkpointer import CheckpointManager
     from torchtitan.components.loss import CrossEntropyLoss
 
     if TITAN4:
         config = llama3_debugmodel(seq_len=LENGTH, attn_backend="flex")
-        config.model.local_compile_regions = []
+        compile_nothing(config.model)
         config.training.num_tokens_per_microbatch_per_dp_rank = LENGTH
         config.checkpointer = CheckpointManager.Config(interval=4, last_save_model_only=False)
     else:
@@ -155,4 +162,5 @@ def update(trainer, loss):
     if TITAN4:
         trainer.engine.num_completed_steps += 1
     if trainer.metrics_processor.should_log(finished_steps(trainer)):
-        trainer.metrics_processor.log(finished_steps(trainer), loss.item(), loss.item(), 0.0)
+        more = {"num_flops": 0} if TITAN5 else {}
+        getattr(trainer.metrics_processor, LOG)(finished_steps(trainer), loss.item(), loss.item(), 0.0, **more)

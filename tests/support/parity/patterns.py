@@ -272,6 +272,12 @@ def own_metrics(config):
             self.logger.log({"sample": "a text"}, step)
             super().log(step, *arguments, **keywords)
 
+        def log_async(self, step, *arguments, **keywords):  # its place on TorchTitan 0.5
+            note("own_metrics", step)
+            for logger in self.loggers:
+                logger.log({"sample": "a text"}, step)
+            super().log_async(step, *arguments, **keywords)
+
     config.metrics = extended(config.metrics, Chatty)
     return config
 

@@ -17,7 +17,7 @@ from tests.support.parity import kit, patterns
 
 _passes = itertools.count(1)
 _thread = threading.current_thread()
-_log = kit.MetricsProcessor.log
+_log = getattr(kit.MetricsProcessor, kit.LOG)
 
 
 def _note_batch(module, inputs):
@@ -35,7 +35,7 @@ def _require_training_thread(*_):
 
 
 def _note_loss(self, step, loss, *arguments, **keywords):
-    kit.note("loss", [step, loss])
+    kit.note("loss", [step, float(loss)])
     _log(self, step, loss, *arguments, **keywords)
 
 
@@ -47,7 +47,7 @@ def _note_weights(optimizer, *_):
 
 torch.nn.modules.module.register_module_forward_pre_hook(_note_batch)
 register_optimizer_step_post_hook(_note_weights)
-kit.MetricsProcessor.log = _note_loss
+setattr(kit.MetricsProcessor, kit.LOG, _note_loss)
 
 
 def project():

@@ -19,6 +19,7 @@ from tests.support.parity import kit
 LENGTH = 32
 STEPS = 60
 LAST = {}
+STOCK_LOG = getattr(kit.MetricsProcessor, kit.LOG)
 
 
 def write_inputs(folder):
@@ -43,10 +44,10 @@ def _note_batch(module, inputs):
         LAST["batch"] = zlib.crc32(repr(inputs[0].tolist()).encode())
 
 
-def _log(self, step, loss, *arguments, log=kit.MetricsProcessor.log, **keywords):
+def _log(self, step, loss, *arguments, **keywords):
     with open(f"steps-{os.getpid()}", "a", encoding="utf-8") as file:
-        print(json.dumps([step, LAST["batch"], loss]), file=file)
-    log(self, step, loss, *arguments, **keywords)
+        print(json.dumps([step, LAST["batch"], float(loss)]), file=file)
+    STOCK_LOG(self, step, loss, *arguments, **keywords)
 
 
 def job():
@@ -56,8 +57,8 @@ def job():
     home = f"torchtitan_recipes.tests.models.{family}" if kit.TITAN4 else f"torchtitan.models.{family}.config_registry"
     make = getattr(importlib.import_module(home), f"{family}_debugmodel")
     if kit.TITAN4:
-        config = make(seq_len=LENGTH, attn_backend="flex")
-        config.model.local_compile_regions = []
+        config = make(seq_len=LENGTH, **({"attn_backend": "flex"} if family in ("llama3", "deepseek_v3") else {}))
+        kit.compile_nothing(config.model)
         config.training.num_tokens_per_microbatch_per_dp_rank = LENGTH
         config.checkpointer = CheckpointManager.Config(**saving)
         texts = config.dataloader.dataset.dataset
@@ -69,11 +70,14 @@ def job():
         config.checkpoint = CheckpointManager.Config(enable=True, **saving)
         config.dataloader.dataset_path = str(inputs / "texts")
     model = config.model if kit.TITAN4 else config.model_spec.model
-    model.layers = model.layers[: 2 if family == "deepseek_v3" else 1]
+    model.layers = model.layers[: 2 if family in ("deepseek_v3", "gpt_oss") else 1]
     config.hf_assets_path, config.dump_folder = str(inputs / "assets"), "run"
     config.training.steps = kit.optim(config).lr_scheduler.total_steps = STEPS
-    config.training.mixed_precision_param = "float32"
+    if kit.TITAN5:
+        config.precision.param_dtype = "float32"
+    else:
+        config.training.mixed_precision_param = "float32"
     config.metrics.log_freq, config.debug.seed = 1, 0
     torch.nn.modules.module.register_module_forward_pre_hook(_note_batch)
-    kit.MetricsProcessor.log = _log
+    setattr(kit.MetricsProcessor, kit.LOG, _log)
     return config

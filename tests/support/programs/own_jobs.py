@@ -3,6 +3,7 @@
 import monarch_titan as mt
 from monarch_titan.config.loader import base_config
 from monarch_titan.options.sections import Base
+from monarch_titan.titan import moves
 
 
 def stock():
@@ -13,7 +14,8 @@ def change(config):
     config.hf_assets_path, config.parallelism.data_parallel_shard_degree = "byte_tokenizer", 2
     config.monarch.scheduler, config.monarch.num_replicas = "slurm", 2
     config.monarch.recovery.hang_timeout_seconds, config.monarch.recovery.max_failures = 700.0, 2
-    config.fault_tolerance.num_fragments, config.training.disable_cuda_graphs = 3, True
+    config.fault_tolerance.num_fragments = 3
+    moves.write(config, "training.disable_cuda_graphs", True)
     return config
 
 

@@ -115,6 +115,7 @@ def _run_rank(config: Any, folder: Path, rank: int, seed: bool) -> None:
             trainer.checkpointer.save(0, last_step=True)
         else:
             notes = trainer.metrics_processor.logger = Notes()
+            trainer.metrics_processor.loggers = [notes]  # its name since TorchTitan 0.5
             trainer.train()
             if not trainer.parallel_dims.pp_enabled or trainer.pp_has_last_stage:
                 (folder / f"steps_{rank}.json").write_text(json.dumps(notes.steps))

@@ -27,8 +27,12 @@ def assert_continues_with_its_losses(job: Path, *starts: int) -> TrainingRun:
     for steps in starts:
         with TrainingRun(job, f"training.steps={steps}", config=job / "run.toml") as run:
             assert run.finish() == 0, run.terminal()
+    assert_has_its_losses(run, job)
+    return run
+
+
+def assert_has_its_losses(run: TrainingRun, job: Path) -> None:
     assert [(event.step, event.replicas) for event in run.events(Resumed)][:1] == [(8, [0, 1])]
     for replica, expected in enumerate(json.loads((job / "losses.json").read_text())):
         losses = [event.loss for event in run.events(Step) if event.replica == replica and event.step > 8]
         assert losses == pytest.approx(expected, abs=2e-4)  # other processors round differently
-    return run

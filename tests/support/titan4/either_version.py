@@ -87,6 +87,7 @@ def _train(config: Any, rank: int, ranks: int, port: int) -> None:
         titan.start_logging()
         trainer = config.build()
         notes = trainer.metrics_processor.logger = Notes()
+        trainer.metrics_processor.loggers = [notes]  # its name since TorchTitan 0.5
         trainer.train()
         if trainer.reports_loss():
             (folder / "steps.json").write_text(json.dumps(notes.steps))

@@ -17,6 +17,7 @@ from torchtitan_recipes.tests.models.gpt_oss import gpt_oss_debugmodel
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 from monarch_titan import MonarchTrainer
+from monarch_titan.titan import moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.tensors import local
@@ -99,6 +100,25 @@ class OwnTrainer(MonarchTrainer):
         self.total = state_dict["total"]
 
 
+class MixedPrecision(MonarchTrainer):
+    """Computes in bfloat16 on a CPU too, so that TorchTitan 0.5 stores frozen weights in it."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(MonarchTrainer.Config):
+        pass
+
+    class Engine(TrainingEngine):
+        def __init__(self, config, **arguments):
+            moves.write(config, "training.mixed_precision_param", "bfloat16")
+            super().__init__(config, **arguments)
+
+    engine_cls = Engine
+
+
+def mixed_precision():
+    return MixedPrecision.Config.based_on(llama3())
+
+
 def grain_loader(file="texts.jsonl"):
     """TorchTitan's own pipeline over a local file: streamed, shuffled, packed and prefetched."""
     source = HuggingFaceStreamingSource.Config(path="json", split="train", load_dataset_kwargs={"data_files": file})
@@ -127,8 +147,9 @@ def _llama3(layers, attention):
 
 
 def _offline(config, layers):
-    config.model.layers, config.model.local_compile_regions = config.model.layers[:layers], []
-    config.training.num_tokens_per_microbatch_per_dp_rank = config.training.max_context_length
+    config.model.layers = config.model.layers[:layers]
+    moves.write(config, "model.local_compile_regions", [])
+    config.training.num_tokens_per_microbatch_per_dp_rank = config.model.max_context_length
     config.dataloader, config.validator = LocalTextDataLoader.Config(), None
     config.tokenizer, config.hf_assets_path = ByteTokenizer.Config(), "byte_tokenizer"
     config.checkpointer = CheckpointManager.Config()

@@ -309,7 +309,7 @@ def test_trainer_logs_numbers_of_its_own():
 
     told = []
     logger = SimpleNamespace(log=lambda values, step: told.append((values, step)))
-    Rank.log(SimpleNamespace(metrics_processor=SimpleNamespace(logger=logger), step=3), hours=0.5)
+    Rank.log(SimpleNamespace(logger=logger, step=3), hours=0.5)
     assert told == [({"hours": 0.5}, 3)]
 
 

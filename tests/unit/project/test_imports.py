@@ -199,7 +199,14 @@ def torchtitan_keys(module: Module) -> list[str]:
     return reads
 
 
-@pytest.mark.parametrize("uses", [torchtitan_imports, torchtitan_options, torchtitan_keys])
+def questions_about_the_release(module: Module) -> list[str]:
+    """Uses of the functions that tell which release is installed. ``versions.py`` defines them."""
+    attributes = (ast.unparse(node) for node in module.nodes if isinstance(node, ast.Attribute))
+    asks = r"(versions\.torchtitan|titan\.moves|(titan|installed)\.version$)"
+    return [name for name in (*attributes, *module.imports()) if re.search(asks, name)]
+
+
+@pytest.mark.parametrize("uses", [questions_about_the_release, torchtitan_imports, torchtitan_options, torchtitan_keys])
 def test_only_one_folder_knows_torchtitan(uses):
     outside = [module for module in modules() if module.folder != "titan"]
     assert [(module.name, use) for module in outside for use in uses(module)] == []
@@ -208,6 +215,8 @@ def test_only_one_folder_knows_torchtitan(uses):
 @pytest.mark.parametrize(
     ("uses", "code"),
     [
+        (questions_about_the_release, "versions.torchtitan() > 3"),
+        (questions_about_the_release, "from monarch_titan.titan import moves"),
         (torchtitan_imports, "import torchtitan"),
         (torchtitan_imports, "def f():\n from torchtitan.trainer import Trainer"),
         (torchtitan_imports, "if TYPE_CHECKING:\n from torchtitan import trainer"),

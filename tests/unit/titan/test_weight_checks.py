@@ -16,10 +16,11 @@ from monarch_titan.checkpoints.folder.files import write_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import REPLACED, to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import compat, installed
+from monarch_titan.titan import compat, installed, moves
 from monarch_titan.titan.hf.export import Export, is_exportable
 from monarch_titan.titan.hf.transformers_config import moe_of
 from monarch_titan.titan.model.precision import keep_precision
+from monarch_titan.titan.model.rope import set_llama_factor
 from monarch_titan.titan.model.trained_model import model_record
 from tests.support.initial_weights import configured
 from tests.support.published import edit_config, reference_logits, save_model, titan_logits, titan_model
@@ -256,6 +257,11 @@ def with_layer_norm(config):
     installed.titan_options(config).model.norm = LayerNorm.Config(normalized_shape=64, eps=1e-3)
 
 
+def with_other_scaling(config):
+    with_option(layer(config).attention, "rope")  # layers may share it
+    set_llama_factor(layer(config).attention.rope, 1.0)
+
+
 def with_option(part, name, **options):
     setattr(part, name, replace(getattr(part, name), **options))
 
@@ -265,7 +271,7 @@ def with_option(part, name, **options):
     [
         ("llama_tied", lambda config: with_option(layer(config), "ffn_norm", eps=0.5), "layers.1.ffn_norm.eps is 0.5"),
         ("llama_tied", lambda config: with_option(layer(config).attention, "rope", theta=7.0), "rope.theta is 7.0"),
-        ("llama_scaled", lambda c: with_option(layer(c).attention, "rope", scaling_factor=1.0), "factor is 1.0 and"),
+        ("llama_scaled", with_other_scaling, "(factor=1.0," if moves.since(5) else "factor is 1.0 and"),
         ("llama_tied", with_layer_norm, "norm is LayerNorm, where transformers has RMSNorm"),
         ("qwen3", lambda config: with_option(layer(config), "attention", qk_norm=None), "qk_norm is missing"),
         ("qwen3_moe", lambda config: with_option(moe_of(layer(config)), "router", route_scale=3.0), "scale is 3.0"),

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from torchtitan.config.override import derive
-from torchtitan.config.transform import quantization as titan
+from torchtitan.models.base.module import Module
 from torchtitan.models.common.linear import GroupedLinear, Linear
 from torchtitan.models.common.linear.hi_mid_lo_linear import HiMidLoLinear
 from torchtitan.models.common.moe import RoutedExperts
@@ -25,22 +25,25 @@ from torchtitan.tools.utils import has_cuda_capability, has_rocm_capability
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, require
+from monarch_titan.titan import moves
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
-from monarch_titan.titan.v4 import compat
+from monarch_titan.titan.v4 import compat, models
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 
 logger = logging.getLogger(__name__)
+
+Converter = moves.imported("config.transform.QuantizationConverter")
 
 ALIGNMENT = 16
 """FP8 kernels need matrices whose sizes are multiples of this."""
 
 
-class Float8LinearConverter(titan.QuantizationConverter):
-    """Converter of linear layers to FP8. It also works in ``build_model_config(converters=...)``."""
+class Float8LinearConverter(Converter):
+    """Converter of linear layers to FP8. On TorchTitan 0.4, it also works in ``build_model_config(converters=...)``."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(titan.QuantizationConverter.Config):
+    class Config(Converter.Config):
         recipe_name: Literal["rowwise", "rowwise_with_gw_hp"] = "rowwise"
         """The scaling recipe of torchao. The second computes the gradients of weights without FP8."""
         filter_fqns: list[str] = field(default_factory=list)
@@ -79,18 +82,18 @@ class Float8LinearConverter(titan.QuantizationConverter):
                 setattr(parent, key, new)
             count += 1
         if count and _compiles(model_config) and not config.emulate:
-            model_config.local_compile_regions = [*model_config.local_compile_regions, REGION]
+            models.set_regions(model_config, [*models.regions_of(model_config), REGION])
         logger.info(
             "%d linear layers compute in FP8 (%s).", count, "emulated" if config.emulate else config.recipe_name
         )
         return model_config
 
 
-class Float8GroupedExpertsConverter(titan.QuantizationConverter):
+class Float8GroupedExpertsConverter(Converter):
     """Converter of routed experts to FP8 with rowwise scales."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(titan.QuantizationConverter.Config):
+    class Config(Converter.Config):
         emulate: bool = False
         """Round to FP8 as the kernels do and multiply in float32, on any device."""
 
@@ -135,7 +138,7 @@ def _is_float8(layer: Any) -> bool:
 
 
 def _compiles(model: Any) -> bool:
-    return any(region != "loss" for region in model.local_compile_regions)
+    return any(region != "loss" for region in models.regions_of(model))
 
 
 # The tables -----------------------------------------------------------------------------------------------------------
@@ -143,10 +146,10 @@ def _compiles(model: Any) -> bool:
 CONVERTERS: dict[str, Any] = {
     "float8_linear": Float8LinearConverter,
     "float8_grouped_experts": Float8GroupedExpertsConverter,
-    "mxfp8_linear": titan.MXFP8LinearConverter,
-    "mxfp8_grouped_experts": titan.MXFP8GroupedLinearConverter,
-    "nvfp4_linear": titan.NVFP4LinearConverter,
-    "nvfp4_grouped_experts": titan.NVFP4GroupedLinearConverter,
+    "mxfp8_linear": moves.imported("config.transform.MXFP8LinearConverter"),
+    "mxfp8_grouped_experts": moves.imported("config.transform.MXFP8GroupedLinearConverter"),
+    "nvfp4_linear": moves.imported("config.transform.NVFP4LinearConverter"),
+    "nvfp4_grouped_experts": moves.imported("config.transform.NVFP4GroupedLinearConverter"),
 }
 """The tables' names and classes, in the order in which they are applied."""
 
@@ -155,7 +158,21 @@ SELECTORS = {"float8_linear": "filter_fqns", "mxfp8_linear": "fqns", "nvfp4_line
 
 
 def _defaults(name: str) -> Any:
-    return CONVERTERS[name].Config()
+    kind = CONVERTERS[name]
+    return kind() if _is_transform(kind) else kind.Config()
+
+
+def _is_transform(converter: Any) -> bool:
+    """Return whether a converter is a transform of TorchTitan 0.5, which is its own configuration."""
+    return hasattr(converter, "transform")
+
+
+def check_host(converter: Any) -> None:
+    """Raise the error with which a converter refuses this host. A transform looks at it only when it is applied."""
+    if _is_transform(converter):
+        converter.transform(Module.Config())
+    else:
+        converter.build()
 
 
 def check_converters(given: SourcedValue) -> None:
@@ -179,7 +196,8 @@ def convert_model(config: TrainerConfig) -> None:
     Raises ImportError without torchao and ValueError on a device that cannot compute in the format.
     """
     for converter in enabled_converters(config):
-        config.model = converter.build().convert(config.model)
+        convert = converter.transform if _is_transform(converter) else converter.build().convert
+        config.model = convert(config.model)
 
 
 def _enabled(config: TrainerConfig) -> dict[str, Any]:
@@ -237,7 +255,7 @@ def _require_plain(fqn: str, layer: Any, option: str) -> None:
         kind = compat.owner(type(layer)).__name__
         cause = " (asynchronous tensor parallelism)" if kind.startswith("Async") else ""
         raise ConfigError(
-            f"{OPTION}.{option} must exclude {fqn}: TorchTitan 0.4 cannot quantize {kind}{cause}.",
+            f"{OPTION}.{option} must exclude {fqn}: {moves.release().name} cannot quantize {kind}{cause}.",
             option=f"{OPTION}.{option}",
         )
 
@@ -273,5 +291,5 @@ def _remarks(config: TrainerConfig, pattern: str, patterns: list[str]) -> Iterat
         yield "matches no layer of this model"
     for fqn in layers:
         if len({any(each in name for each in patterns) for name in _old_names(fqn)}) > 1:
-            yield f"applies to both w1 and w3, which are one layer in TorchTitan 0.4, such as {fqn}"
+            yield f"applies to both w1 and w3, which are one layer in {moves.release().name}, such as {fqn}"
             return

@@ -35,13 +35,8 @@ from torchtitan.models.common.feed_forward import DenseFeedForward
 from torchtitan.models.common.moe import MoE, RoutedExperts
 from torchtitan.models.common.rope import RoPE
 
+from monarch_titan.titan.model.rope import scaling_of, set_llama_factor
 from monarch_titan.titan.saving.checkpoint_reader import Reader
-
-LOST_POSITION = (
-    "checkpointer.exclude_from_loading must contain 'dataloader' to resume this checkpoint of TorchTitan 0.3, "
-    "because 0.4 cannot read its position in a Hugging Face dataset: set it to ['dataloader'] for one start, which "
-    "reads the data from its beginning, or finish the run on 0.3."
-)
 
 # The models ----------------------------------------------------------------------------------------------------------
 
@@ -54,7 +49,9 @@ def as_in_0_3(model_config: Any, module: str, flavor: str) -> None:
     if module not in ("llama3", "qwen3", "deepseek_v3", "gpt_oss"):
         return
     for rope in _module_configs(model_config, RoPE.Config):
-        rope.scaling_factor = ROPE_SCALING
+        set_llama_factor(rope, ROPE_SCALING)
+        if (module, flavor) == ("qwen3", "235B-A22B"):
+            rope.theta = 5e6
     for moe in _module_configs(model_config, MoE.Config):
         moe.router.aux_loss = None
         moe.load_balance_coeff = 1e-3
@@ -83,7 +80,8 @@ def new_in_0_4(model_config: Any) -> str:
     """Name a property of the model that no flavor of TorchTitan 0.3 has; empty if there is none."""
     if any(moe.router.aux_loss is not None for moe in _module_configs(model_config, MoE.Config)):
         return "routers with an auxiliary loss"
-    factors = {rope.scaling_factor for rope in _module_configs(model_config, RoPE.Config) if rope.scaling == "llama"}
+    scalings = map(scaling_of, _module_configs(model_config, RoPE.Config))
+    factors = {options.scaling_factor for kind, options in scalings if kind == "llama"}
     return f"a RoPE scaling factor of {max(factors):g}" if factors - {ROPE_SCALING} else ""
 
 

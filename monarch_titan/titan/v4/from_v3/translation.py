@@ -1,4 +1,4 @@
-"""Translate options with the names of TorchTitan 0.3, of 0.4, or of both, to those of 0.4."""
+"""Translate options with the names of any release up to the installed one to those of the installed one."""
 
 from __future__ import annotations
 
@@ -11,37 +11,44 @@ from monarch_titan.errors import ConfigError, UnknownOption, closest
 from monarch_titan.options.given import NO_EFFECT, SourcedValue, is_within, leaves, lookup
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.options.settings import Settings, with_value
+from monarch_titan.titan import moves
 from monarch_titan.titan.checks.common_rules import NO_GRAPHS
 from monarch_titan.titan.configuration import names
 from monarch_titan.titan.configuration.names import (
     ASYNC_TP,
     BALANCED,
-    CONTEXT,
     MICROBATCH,
     MICROBATCHES,
     OPTIMIZERS,
-    REGIONS,
     STEP_BATCH,
 )
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT, has_replicas
-from monarch_titan.titan.v4 import datasets, models
+from monarch_titan.titan.v4 import datasets, models, profilers
 from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.presets import defaults_of_0_3, preset_of
+from monarch_titan.titan.v4.models import CONTEXT, REGIONS
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
 LOCAL_BATCH = "training.local_batch_size"
 GLOBAL_BATCH = "training.global_batch_size"
 PIPELINE_BATCH = "parallelism.pipeline_parallel_microbatch_size"
 
+OPTIONAL = ("checkpointer", "validator", *profilers.SECTIONS)
+"""The sections that are None while they are off."""
+
+MODEL_OPTIONS = [path for path in (CONTEXT, REGIONS) if is_within(path, "model")]
+"""The only fields of a model that a file can set."""
+
 GRAPHS_OFF = {
-    "training.disable_cuda_graphs": True,
-    "training.cuda_graph_per_microbatch_group": False,
-    "optim.enable_cuda_graph": False,
+    moves.path("training.disable_cuda_graphs"): True,
+    moves.path("training.cuda_graph_per_microbatch_group"): False,
+    moves.path("optim.enable_cuda_graph"): False,
 }
 
 
 def translate(base: Any, given: SourcedValue) -> Settings:
     """Return the user's options outside this package's sections. ``base`` supplies the values that they depend on."""
+    names.refuse_later_names(base, given)
     settings = Settings(given.source)
     for key, item in _keys(given):
         _rename(base, settings, key, item)
@@ -49,8 +56,9 @@ def translate(base: Any, given: SourcedValue) -> Settings:
     _compile(base, settings)
     _remat(settings)
     param_groups.translate(base, settings)
-    for section in ("checkpointer", "validator"):
+    for section in OPTIONAL:
         _switch(base, settings, section)
+    profilers.translate(base, settings)
     _loader(base.dataloader, settings, "dataloader")
     _loader(getattr(base.validator, "dataloader", None), settings, "validator.dataloader")
     for path, off in GRAPHS_OFF.items():
@@ -65,17 +73,17 @@ def _keys(given: SourcedValue) -> Iterator[tuple[str, SourcedValue]]:
         if key.partition(".")[0] in SECTIONS:
             continue
         yield key, item
-        if names.name_in_0_4(key) == OPTIMIZERS and isinstance(item.value, list):
+        if names.current_name(key) == OPTIMIZERS and isinstance(item.value, list):
             indexed = {str(index): each for index, each in enumerate(item.value)}
             yield from leaves(dataclasses.replace(item, value=indexed), f"{key}.")
 
 
 def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None:
     value = item.plain()
-    path = names.name_in_0_4(key)
+    path = names.current_name(key)
     if key in ("dataloader.infinite", *names.SHORT_NAMES) and lookup(base, key, ...) is not ...:
         path = key  # a field of a user's class
-    if value is None and path in ("checkpointer", "validator"):
+    if value is None and path in OPTIONAL:
         path = f"{path}.enable"
         item = with_value(item, False)
     elif value is None and path == "activation_remat":
@@ -91,30 +99,31 @@ def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None
         return
     if key in names.IGNORED:
         default, reason = names.IGNORED[key]
-        settings.reasons[key] = NO_EFFECT if value in (default, False) else f"TorchTitan 0.4 {reason}"
+        settings.reasons[key] = NO_EFFECT if value in (default, False) else f"{moves.release().name} {reason}"
         return
     if (values := names.VALUES.get(key)) is not None:
         if value not in list(values):
             choices = " or ".join(map(json.dumps, values))
-            raise ConfigError.must(key, f"be {choices} on TorchTitan 0.4", repr(value), where=item.where)
+            raise ConfigError.must(key, f"be {choices} on {moves.release().name}", repr(value), where=item.where)
         item = with_value(item, values[value])
     _refuse_unknown(base, key, item)
     settings.put(key, path, item)
     if key in names.REMOVED:
         only, reason = names.REMOVED[key]
-        settings.require(value == only, path, f"be {json.dumps(only)} on TorchTitan 0.4, which {reason}")
+        settings.require(value == only, path, f"be {json.dumps(only)} on {moves.release().name}, which {reason}")
         settings.drop(path, NO_EFFECT)
 
 
 def _refuse_unknown(base: Any, key: str, item: SourcedValue) -> None:
     """Refuse a misspelled name of 0.3, for which the fields of 0.4 would give a misleading suggestion."""
     section, _, name = key.partition(".")
-    if section == "model" and key != REGIONS:
-        raise ConfigError(f"{key} is code and cannot be set here; of [model], only {REGIONS} can.", where=item.where)
+    if section == "model" and moves.path(key) not in MODEL_OPTIONS:
+        allowed = " and ".join(MODEL_OPTIONS)
+        raise ConfigError(f"{key} is code and cannot be set here; of [model], only {allowed} can.", where=item.where)
     known = hasattr(getattr(base, section, None), name.partition(".")[0])
-    if known or any(is_within(key, old) for old in names.OLD_NAMES):
+    if known or any(is_within(key, old) for old in names.old_names()):
         return
-    old = [path.partition(".")[2] for path in names.OLD_NAMES if path.startswith(f"{section}.")]
+    old = [path.partition(".")[2] for path in names.old_names() if path.startswith(f"{section}.")]
     fields = (
         [each.name for each in dataclasses.fields(getattr(base, section))]
         if old and getattr(base, section, None)
@@ -142,9 +151,10 @@ def _batch(base: Any, settings: Settings, given: SourcedValue) -> None:
     for path in (CONTEXT, MICROBATCH, MICROBATCHES, LOCAL_BATCH, PIPELINE_BATCH):
         settings.require(settings.value(path, 1, int) >= 1, path, "be at least 1")
     settings.require(settings.value(GLOBAL_BATCH, 1, int) != 0, GLOBAL_BATCH, "be -1 or at least 1")
-    before = base.training.max_context_length
+    before = moves.read(base, CONTEXT)
     length = settings.value(CONTEXT, before)
-    _follow_seq_len(settings, dict(leaves(given)).get(CONTEXT), length)
+    stated = [item for key, item in leaves(given) if moves.path(key) == CONTEXT]
+    _follow_seq_len(settings, max(stated, key=lambda item: item.layer, default=None), length)
     _compute(settings, GLOBAL_BATCH, STEP_BATCH, max(-1, settings.value(GLOBAL_BATCH, -1) * length))
     step = base.training.num_tokens_per_train_step
     settings.default(STEP_BATCH, step * length // before if step > 0 else -1)
@@ -200,7 +210,7 @@ def _compile(base: Any, settings: Settings) -> None:
         value = settings.value(path, [])
         valid = isinstance(value, list) and all(isinstance(each, str) for each in value)
         settings.require(valid, path, "be a list of strings")
-    regions = settings.value(REGIONS, base.model.local_compile_regions)
+    regions = settings.value(REGIONS, models.regions_of(base.model))
     enabled = settings.value(enable, bool(regions), bool)
     if listed in settings.items or not regions:
         regions = models.compile_regions(base.model, settings.value(listed, ["model", "loss"]))
@@ -208,7 +218,7 @@ def _compile(base: Any, settings: Settings) -> None:
     _compute(settings, last, REGIONS, regions if enabled else [])
     if enabled and settings.keys.get(REGIONS) == last:
         settings.paths[first].append(REGIONS)
-        settings.reasons[last] = "TorchTitan 0.4 compiles these functions, not whole layers"
+        settings.reasons[last] = f"{moves.release().name} compiles these functions, not whole layers"
     _retire(settings, enable, listed)
     preset = preset_of(base.torchtitan)
     tables = (preset.converters if preset else {}) | base.torchtitan.converters
@@ -217,7 +227,7 @@ def _compile(base: Any, settings: Settings) -> None:
             if not models.has_async_tp(base.model):
                 settings.drop(ASYNC_TP, "it has no effect with parallelism.tensor_parallel_degree = 1")
         elif any(name.endswith("_linear") and table.get("enable", True) for name, table in tables.items()):
-            settings.drop(ASYNC_TP, "the asynchronous layers of TorchTitan 0.4 have no low-precision version")
+            settings.drop(ASYNC_TP, f"the asynchronous layers of {moves.release().name} have no low-precision version")
     for path, is_on in ((ASYNC_TP, models.has_async_tp), (BALANCED, models.is_balanced)):
         if settings.value(path, None, bool) is False and not is_on(base.model):
             settings.drop(path, NO_EFFECT)
@@ -228,7 +238,7 @@ def _remat(settings: Settings) -> None:
     path = "activation_remat.mode"
     mode = settings.value(path, None, str)
     rule = 'be one of "selective", "full", "none"'
-    reason = " on TorchTitan 0.4, which has no memory budget" if mode == "memory_budget" else ""
+    reason = f" on {moves.release().name}, which has no memory budget" if mode == "memory_budget" else ""
     settings.require(mode in ("selective", "full", "none"), path, rule + reason)
     for other in settings.below("activation_remat"):
         if settings.layer(other) < settings.layer(path) and (mode == "none" or other.endswith("_regions")):
@@ -243,7 +253,7 @@ def _switch(base: Any, settings: Settings, section: str) -> None:
     if section == "validator":  # it has the same name in both versions, so the base decides
         new = new and defaults_of_0_3(base.torchtitan) is None
     if below:
-        settings.default(f"{section}.enable", new or getattr(base, section) is not None)
+        settings.default(f"{section}.enable", new or lookup(base, section) is not None)
 
 
 def _loader(loader: Any, settings: Settings, section: str) -> None:
@@ -262,5 +272,5 @@ def _loader(loader: Any, settings: Settings, section: str) -> None:
         if is_local and replaced and name in grain - local | {"max_num_documents"}:
             settings.drop(path, NO_EFFECT)
         elif not is_local and name in local - grain - {"dataset_path"}:
-            reason = f"only {LOCAL_TEXT} has this option on TorchTitan 0.4, whose loader reads in threads"
+            reason = f"only {LOCAL_TEXT} has this option on {moves.release().name}, whose loader reads in threads"
             settings.drop(path, reason if settings.value(path) and not replaced else NO_EFFECT)

@@ -1,7 +1,4 @@
-"""Writes the installed release of TorchTitan into the package's record of stock code.
-
-python -m tests.tools.stock
-"""
+"""Writes the installed release of TorchTitan into the package's record of stock code."""
 
 import ast
 import dataclasses
@@ -10,7 +7,7 @@ import json
 
 from packaging.requirements import Requirement
 
-from monarch_titan.stock import RECORD, Release, file_hash
+from monarch_titan.stock import RECORD, Release, file_hash, module_of
 
 
 def libraries():
@@ -29,13 +26,13 @@ def installed_release():
     release = Release(libraries=libraries(), stock={}, others={})
     for path in sorted(importlib.metadata.files("torchtitan")):
         if path.suffix == ".py":
-            module = ".".join(path.with_suffix("").parts).removesuffix(".__init__")
+            module = module_of(path)
             hashes = release.others if trains_in_its_own_way(module, path.locate()) else release.stock
             hashes[module] = file_hash(path.locate())
     return release
 
 
-if __name__ == "__main__":
+def write():
     record = json.loads(RECORD.read_bytes()) if RECORD.exists() else {}
     record[importlib.metadata.version("torchtitan")] = dataclasses.asdict(installed_release())
     RECORD.write_text(json.dumps(dict(sorted(record.items())), indent=0) + "\n", encoding="utf-8")

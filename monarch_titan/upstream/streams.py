@@ -1,0 +1,83 @@
+"""Positions that datasets 4 has saved in a stream, for datasets 5.
+
+A position is a chain of states, one for each stage of the stream. The innermost has a file and a row. datasets 5 has
+two more stages in the chain: one that cuts tables into rows, which datasets 4 has only if the columns' types are
+declared, and one that takes every n-th row, if the readers do not divide the files.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeAlias
+
+from monarch_titan.errors import ConfigError
+
+State: TypeAlias = dict[str, Any]
+
+INNER = "examples_iterable"
+ROW = "shard_example_idx"
+
+CUTTING = "RebatchedArrowExamplesIterable"
+STEPPING = "StepExamplesIterable"
+
+
+def install_stream_migration() -> None:
+    """Let a streaming dataset load a position of datasets 4. datasets 4 raises ConfigError for one that it cannot."""
+    import datasets
+
+    original = datasets.IterableDataset.load_state_dict
+    if original.__module__ == __name__:
+        return
+
+    def load_state_dict(self: Any, state_dict: State) -> None:
+        saved = _chain(state_dict)
+        own = _chain(self.state_dict())
+        if _is_plain(saved) and _is_plain(own) and _kinds(saved) != _kinds(own):
+            if STEPPING in _kinds(saved) or int(datasets.__version__.partition(".")[0]) < 5:
+                raise ConfigError(
+                    f"datasets {datasets.__version__} cannot read this position in a stream: resume with the version "
+                    "and the files that it was saved with, or add 'dataloader' to checkpointer.exclude_from_loading."
+                )
+            split = self._distributed if STEPPING in _kinds(own) else None
+            reader, readers = (split.rank, split.world_size) if split else (0, 1)
+            state_dict = state_dict | {INNER: _at_row(own, saved[-1], reader, readers)}
+        original(self, state_dict)
+
+    datasets.IterableDataset.load_state_dict = load_state_dict
+
+
+def _chain(state: State) -> list[State]:
+    """Return the states of the stages, from the outermost."""
+    inner = state.get(INNER)
+    return [inner, *_chain(inner)] if inner else []
+
+
+def _kinds(chain: list[State]) -> list[str]:
+    """Return the classes of the stages around the one that reads the files."""
+    return [stage.get("type", "") for stage in chain[:-1]]
+
+
+def _is_plain(chain: list[State]) -> bool:
+    """Return whether a stream is as it was loaded and split, without a user's further stages."""
+    return bool(chain) and ROW in chain[-1] and set(_kinds(chain)) <= {CUTTING, STEPPING}
+
+
+def _at_row(own: list[State], place: State, reader: int, readers: int) -> State:
+    """Return a chain like ``own`` that continues at a file's row. datasets 4 stops only after a row for each reader."""
+
+    def at(row: int) -> State:
+        state = place | {ROW: row}
+        if STEPPING not in _kinds(own):
+            return state
+        return {INNER: state, "stepped": (row - place[ROW]) % readers, "type": STEPPING}
+
+    if CUTTING not in _kinds(own):
+        return at(place[ROW])
+    # Without declared types, the stream is read by rows, from the inner state. With them it is read by tables, from
+    # previous_state: that is the file's beginning, after which this reader's rows are skipped.
+    first = (reader + place[ROW]) % readers
+    return own[0] | {
+        INNER: at(place[ROW]),
+        "previous_state": at(0),
+        "num_chunks_since_previous_state": len(range(first, place[ROW], readers)),
+        "cropped_chunk_length": 0,
+    }
