@@ -21,7 +21,7 @@ STEPPING = "StepExamplesIterable"
 
 
 def install_stream_migration() -> None:
-    """Let a streaming dataset load a position of datasets 4. datasets 4 raises ConfigError for one that it cannot."""
+    """Let a streaming dataset load a position of datasets 4. It raises ConfigError for one that cannot fit."""
     import datasets
 
     original = datasets.IterableDataset.load_state_dict
@@ -32,7 +32,10 @@ def install_stream_migration() -> None:
         saved = _chain(state_dict)
         own = _chain(self.state_dict())
         if _is_plain(saved) and _is_plain(own) and _kinds(saved) != _kinds(own):
-            if STEPPING in _kinds(saved) or int(datasets.__version__.partition(".")[0]) < 5:
+            # A position in whole files that were read by tables fits, unless their number has changed.
+            has_other_files = saved[0].get("previous_state") and CUTTING in _kinds(own)
+            is_upgrade = STEPPING not in _kinds(saved) and int(datasets.__version__.partition(".")[0]) >= 5
+            if has_other_files or not is_upgrade:
                 raise ConfigError(
                     f"datasets {datasets.__version__} cannot read this position in a stream: resume with the version "
                     "and the files that it was saved with, or add 'dataloader' to checkpointer.exclude_from_loading."

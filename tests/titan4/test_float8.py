@@ -100,7 +100,8 @@ def routed(model):
         parameter.detach().copy_(values(seed, *parameter.shape) / 16)
     x = values(8, 37, module.w13.in_features).requires_grad_()
     scores, chosen = values(9, 37, 6).topk(module.token_dispatcher.top_k)
-    output = module(x, scores, chosen, chosen.flatten().bincount(minlength=module.w13.group_size))
+    is_chosen = nn.functional.one_hot(chosen, module.w13.group_size).any(1)
+    output = module(x, scores, chosen, is_chosen if moves.since(5) else is_chosen.sum(0))
     output.backward(x.detach())
     return {"output": output.detach(), "input": x.grad} | {name: each.grad for name, each in module.named_parameters()}
 
