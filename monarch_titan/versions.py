@@ -18,7 +18,7 @@ from packaging.version import Version
 from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.released import VERSION
 from monarch_titan.stock import file_hash, is_experiment, module_of, package_of, releases
-from monarch_titan.titan_releases import BY_MINOR, RELEASES, Release, newest_for, torch_requirement
+from monarch_titan.titan_releases import BY_MINOR, RELEASES, Release, newest_for, titan_requirement, torch_requirement
 
 NAME = "monarch-titan"
 
@@ -173,7 +173,7 @@ def torchtitan_release() -> Release:
     if Version(titan).release[:2] > (0, RELEASES[-1].minor):
         raise ConfigError(
             f"torchtitan must be 0.{RELEASES[0].minor} to 0.{RELEASES[-1].minor} for {NAME} {VERSION}, got {titan}. "
-            f"Update {NAME}, or: {fitting.pip_line}"
+            f"Update {NAME}, or: pip install '{titan_requirement(torch)}'"
         )
     release = BY_MINOR.get(Version(titan).minor, RELEASES[0])
     if release.minor > fitting.minor:

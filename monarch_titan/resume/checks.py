@@ -16,6 +16,8 @@ from monarch_titan.resume.earlier_starts import keep_first_model, keep_special_i
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.way_in import borrow
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.stored_options import shared_options
+from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -73,6 +75,8 @@ def changed_options(point: ResumePoint, resolved: str) -> list[str]:
         return []
     before = _by_name(read_config(point.step_dir / CONFIG) or point.config())
     now = _by_name(tomllib.loads(resolved))
+    if not is_of_installed_release(point.options):
+        before, now = shared_options(before, now)
     changed = []
     for name in sorted(before | now):
         if name.rpartition(".")[2] in OF_ONE_START:

@@ -26,6 +26,7 @@ def functions_in(file):
         for node in ast.parse(file.read_bytes()).body
         if isinstance(node, ast.FunctionDef)
         and not node.name.startswith("_")
+        and node.name != "main"
         and len(node.args.args) == len(node.args.defaults)
         and all(node.args.kw_defaults)
     ]

@@ -5,11 +5,16 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.cli import main
+from monarch_titan.config.loader import load
+from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import ReplicaFailed, Resumed, RunFinished, RunStarted, Step
+from monarch_titan.resume.checks import changed_options
 from monarch_titan.titan import moves
 from tests.support import RELEASED_RUNS
 from tests.support.runs.harness import NO_COPIES, TrainingRun
@@ -77,3 +82,18 @@ def test_stream_of_0_3_continues_with_its_next_documents_also_after_a_kill(tmp_p
         shard = "".join(f"^{text}" for text in texts[replica::2])
         read = "".join(dict.fromkeys((job / f"run/replica_{replica}/batches").read_text().splitlines()))
         assert len(read) >= 4 * 64 and shard[shard.index("^", 8 * 64) :].startswith(read)
+
+
+@pytest.mark.ci(4, 5)
+@pytest.mark.parametrize("saved_on", [3, 4])
+@pytest.mark.parametrize("option", ["", "optimizer.lr=0.5", "training.mixed_precision_reduce=bfloat16"])
+def test_another_torchtitan_alone_does_not_make_a_start_an_experiment(
+    tmp_path: Path, saved_on: int, option: str
+) -> None:
+    """An experiment may not take over the bucket of its run."""
+    job = unpack(RELEASED_RUNS[saved_on] / "released_0.6.0_jobs.tar.xz", tmp_path) / "chats"
+    step = job / "run/replica_0/checkpoint/step-8"
+    (file := step / "config.toml").write_text(file.read_text().replace("tests.integration.tiny", "tests.titan4.tiny"))
+    point = SimpleNamespace(step_dir=step, options=read_options(step))
+    changed = changed_options(point, to_toml(load(file, *option.split())))
+    assert len(changed) == len(option.split()), changed

@@ -118,10 +118,10 @@ def test_port_follows_the_installed_torchtitan(installed, titan, torch, chosen, 
 @pytest.mark.parametrize(
     ("titan", "torch", "problem", "advised"),
     [
-        ("0.4.0", "2.14.1+rocm7.2", "needs torch 2.15 or newer, got 2.14.1+rocm7.2. To keep this torch", "0.3.0"),
-        ("0.5.0", "2.15.1", "needs torch 2.16 or newer, got 2.15.1. To keep this torch", "0.4.0"),
-        ("0.99.0", "2.15.1", "got 0.99.0. Update monarch-titan, or", "0.4.0"),
-        ("1.0.0rc1", "2.16.0", "got 1.0.0rc1. Update monarch-titan, or", "0.5.0"),
+        ("0.4.0", "2.14.1+rocm7.2", "needs torch 2.15 or newer, got 2.14.1+rocm7.2. To keep this torch", "==0.3.0"),
+        ("0.5.0", "2.15.1", "needs torch 2.16 or newer, got 2.15.1. To keep this torch", "==0.4.0"),
+        ("0.99.0", "2.15.1", "got 0.99.0. Update monarch-titan, or", ">=0.3.0,<=0.4.0"),
+        ("1.0.0rc1", "2.16.0", "got 1.0.0rc1. Update monarch-titan, or", ">=0.3.0,<=0.5.0"),
     ],
 )
 def test_torchtitan_that_cannot_run_here_is_one_line(installed, monkeypatch, capsys, titan, torch, problem, advised):
@@ -129,7 +129,7 @@ def test_torchtitan_that_cannot_run_here_is_one_line(installed, monkeypatch, cap
     monkeypatch.setattr(moves, "release", moves.release.__wrapped__)
     assert cli.main(["train", "llama3_debug"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.endswith(f"{problem}: pip install 'torchtitan=={advised}'")
+    assert line.endswith(f"{problem}: pip install 'torchtitan{advised}'")
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)

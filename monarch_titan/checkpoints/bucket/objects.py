@@ -84,7 +84,7 @@ class Bucket:
         self.option = option
         scheme, _, self._root = self.url.partition("://")
         if importlib.util.find_spec(PACKAGES[scheme]) is None:
-            raise self.refusal(f"have its client {PACKAGES[scheme]}", f"pip install 'monarch-titan[{scheme}]'")
+            raise self.refusal(f"have its client {PACKAGES[scheme]}", f"pip install '.[{scheme}]' in a clone")
         self._scheme = scheme
         self._on_block = on_block
         self._seconds = BUCKET_CALL_SECONDS

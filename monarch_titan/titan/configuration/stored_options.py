@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from monarch_titan.checkpoints.folder.run_folder import CHECKPOINTS
 from monarch_titan.options.given import lookup
-from monarch_titan.titan.configuration.names import REGIONS
+from monarch_titan.titan.configuration.names import IGNORED, REGIONS, name_in_0_4
 from monarch_titan.titan_releases import RELEASES
 
 
@@ -89,6 +90,35 @@ def compiled_its_model(stored: Any) -> bool:
         regions = regions or lookup(stored, path)
     components = lookup(stored, "compile.components")
     return bool(set(regions or ()) - {"loss"} or (lookup(stored, "compile.enable") and "model" in (components or ())))
+
+
+def shared_options(before: dict[str, Any], now: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Reduce the options that two releases of TorchTitan have stored, by dotted path, to those that both have.
+
+    Both results have the paths of ``now``. Nothing can be said of an option that only one release lists.
+    """
+    earlier = {_newest_name(path): value for path, value in _with_items(before) if path not in IGNORED}
+    shared = {path: value for path, value in _with_items(now) if _newest_name(path) in earlier}
+    return {path: earlier[_newest_name(path)] for path in shared}, shared
+
+
+def _newest_name(path: str) -> str:
+    path = name_in_0_4(path)
+    for release in RELEASES:
+        path = release.moved_options.get(path, path)
+    return path
+
+
+def _with_items(options: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield each path and value. A list of tables, as of optimizers, has a path for each of their keys."""
+    for name, value in options.items():
+        if isinstance(value, list) and value and isinstance(value[0], dict):
+            yield f"{prefix}{name}", len(value)
+            yield from _with_items(dict(enumerate(value)), f"{prefix}{name}.")
+        elif isinstance(value, dict):
+            yield from _with_items(value, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}", value
 
 
 def _checkpoint(stored: dict[str, Any]) -> dict[str, Any]:

@@ -35,7 +35,8 @@ def translate(base: Any, settings: Settings) -> None:
         known = {moves.path(old) for old in moves.former_paths()} - {switch}
         if not settings.value(switch, kind=bool):  # 0.5 would refuse values that 0.4 has ignored
             for path in known.intersection(settings.below(section)):
-                settings.drop(path, NO_EFFECT)
+                has_other_effect = len(settings.paths[settings.keys[path]]) > 1
+                settings.drop(path, "" if has_other_effect else NO_EFFECT)
 
 
 def _snapshots_follow_traces(base: Any, settings: Settings) -> None:
@@ -48,6 +49,8 @@ def _snapshots_follow_traces(base: Any, settings: Settings) -> None:
     has_own = path in settings.items or lookup(base, path) is not None
     if settings.paths[SNAPSHOTS] and frequency is not None and not has_own:
         settings.put(SNAPSHOTS, path, with_value(settings.items[moves.path(SNAPSHOTS)], frequency))
+        if of_traces in settings.items:
+            settings.paths[settings.keys[of_traces]].append(path)
 
 
 def take_profilers(config: Any, settings: Settings) -> None:

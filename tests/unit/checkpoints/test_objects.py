@@ -30,7 +30,7 @@ def configured(folder, url):
         ("s3:///a", "be a URL such as"),
         ("s3://runs/a/step-40.5d0c81f2", "be outside the folder of a run's step"),
         ("gs://runs/a*", "be a URL such as"),
-        ("gs://runs/a", "have its client gcsfs, got \"gs://runs/a\": pip install 'monarch-titan[gs]'"),
+        ("gs://runs/a", "have its client gcsfs, got \"gs://runs/a\": pip install '.[gs]' in a clone"),
     ],
 )
 def test_wrong_url_is_refused_before_anything_is_written(tmp_path, url, rule):
