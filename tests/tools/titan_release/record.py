@@ -97,11 +97,16 @@ def differences(before, now, adapter):
     lines["numbers"] = [f"{name} {text}" for name, text in numbers if name in now["numbers"]]
     places = names.used(adapter)
     for name, text in _changes(before["names"], now["names"]):
-        if place := places.get(name.rpartition(".")[2]):
+        if place := places.get(_spelled_in_code(name)):
             lines["names"].append(f"{name} {text} ({place})")
         elif name in before["defaults"] and name.startswith(unread):  # this is all that can be said of that default
             lines["defaults"].append(f"{name} {text}")
     return {TITLES[section]: found for section, found in lines.items() if found}
+
+
+def _spelled_in_code(dotted):
+    """Return the word by which code uses a name. For a constructor or another special method, that is its class."""
+    return next(part for part in reversed(dotted.split(".")) if part != "Config" and not part.endswith("__"))
 
 
 def _changes(before, now):
