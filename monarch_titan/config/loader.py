@@ -21,7 +21,7 @@ from monarch_titan.config.defaults import derive_defaults, has_replica_options, 
 from monarch_titan.config.notes import notes
 from monarch_titan.config.origins import CALLBACKS, REPLICA_SECTIONS, record_loading, sources_in, values_of
 from monarch_titan.config.sources import COMMAND_LINE, gather, with_new_names, with_overrides
-from monarch_titan.errors import ConfigError, WrongKey
+from monarch_titan.errors import ConfigError, WrongKey, message_of
 from monarch_titan.options.given import (
     NO_EFFECT,
     OptionStatus,
@@ -201,7 +201,12 @@ def base_config(base: Base) -> MonarchTrainer.Config:
     config = installed.base_configs().base_config(base)
     from monarch_titan.training.trainer import as_monarch
 
-    config = dataclasses.replace(as_monarch(config), torchtitan=base)
+    try:
+        config = dataclasses.replace(as_monarch(config), torchtitan=base)
+    except ConfigError:
+        raise
+    except (NotImplementedError, ValueError) as error:  # only now are the values checked that a function has assigned
+        raise ConfigError.about("torchtitan.config", f"TorchTitan refuses its options: {message_of(error)}") from error
     installed.options().complete_components(config)
     return config
 

@@ -227,12 +227,13 @@ def _remat(
     from monarch_titan.config.checks import check
     from monarch_titan.estimate.job import GIB, measure
 
-    float32 = [_row(("training.mixed_precision_param", "float32", ""))] if cpu else []
     try:
         if not (memory := _rank_memory(monarch, cpu=cpu)):
             return REMAT, "selective", "the GPU's memory is unknown without monarch.target_gpu"
         for mode in ("none", "selective", "full"):
-            config = build(with_settings(given, [_row((REMAT, mode, "")), *float32]))
+            config = build(with_settings(given, [_row((REMAT, mode, ""))]))
+            if cpu:  # as in a trainer; TorchTitan 0.5 would refuse it as an option beside weights in bfloat16
+                installed.titan_options(config).param_dtype = "float32"
             check(config, files=False)
             estimate = measure(config)
             needed = estimate.worst.memory.total

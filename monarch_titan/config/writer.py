@@ -24,6 +24,7 @@ from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
+from monarch_titan.titan.saving.checkpoint_reader import require_exportable_release
 
 NO_BASE = "Made in Python: to train this file, name the configuration function that it started from in [torchtitan]."
 
@@ -86,7 +87,12 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
     options["torchtitan.moe_comm_backend"] = ""  # it changes no weight, and may need a library
     for option, value in options.items():
         given = merge(given, nested(option, with_source(value, given.source)))
-    config = load_given(given).config
+    try:
+        config = load_given(given).config
+    except ConfigError:
+        if part is not None:
+            require_exportable_release(part)
+        raise
     if saved_assets(part, TOKENIZER) is not None:
         titan.use_own_folder(config, named_tokenizer(path))
     return config

@@ -85,6 +85,7 @@ class TitanOptions:
     steps: int
     schedule_steps: int | None  # length of the learning-rate schedule, if it is not ``steps``
     seed: int | None
+    param_dtype: str  # of the forward and backward passes
     validation_interval: int
     collective_timeout: int  # seconds, inside a replica
     first_collective_timeout: int  # until the end of the first step

@@ -164,3 +164,13 @@ def test_changed_options_of_the_optimizer_are_applied_and_the_others_loaded():
     assert (group["lr"], group["weight_decay"], group["eps"]) == (0.1, 0.5, 0.25)
     titan.scale_learning_rate(schedule, 0.5)
     assert group["lr"] == 0.05
+
+
+@pytest.mark.ci(4, 5)
+@pytest.mark.parametrize("tokenization", ["torchtitan", "transformers"])
+@pytest.mark.parametrize("saved_on", [4, 5])
+def test_move_that_changes_the_tokens_of_titans_tokenizer_gets_a_note(tmp_path, tokenization, saved_on):
+    config = named(tmp_path, "llama3", "llama3_debugmodel", f"torchtitan.tokenization={tokenization}")
+    notes = titan.change_notes(recorded(config) | {VERSION: saved_on}, config, ResumePoint(step=5))
+    is_changed = tokenization == "torchtitan" and (saved_on == 5) != moves.since(5)
+    assert any("BOS token" in note for note in notes) == is_changed

@@ -53,6 +53,13 @@ def two_layers():
     return config
 
 
+def late_mistake():
+    config = deepseek_v3_debugmodel()
+    config.debug.spmd_typechecking = True
+    config.parallelism.pipeline_parallel_degree = 2
+    return config
+
+
 @pytest.fixture
 def file(tmp_path):
     def write(text: str, name: str = "run.toml") -> Path:
@@ -370,3 +377,8 @@ def test_data_sources_select_local_text_and_are_written_back(file, base):
 
 def test_messages_about_checkpoints_name_the_key_that_a_file_has():
     assert installed.option_name("optimizer.param_groups.0.optimizer_name") == "optim.optimizer.optimizers.0.name"
+
+
+def test_value_that_a_function_assigns_after_titans_own_check_gets_one_line(file):
+    with pytest.raises(ConfigError, match=r"torchtitan\.config: TorchTitan refuses its options: SPMD"):
+        load(file(OWN.replace("two_layers", "late_mistake")))

@@ -9,13 +9,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from monarch_titan.checkpoints.folder.files import read_options
+from monarch_titan.checkpoints.folder.files import read_options, write_options
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
-from monarch_titan.config.writer import to_toml
+from monarch_titan.config.writer import load_for_export, to_toml
 from monarch_titan.control.events import ReplicaFailed, Resumed, RunFinished, RunStarted, Step
+from monarch_titan.errors import ConfigError
 from monarch_titan.resume.checks import changed_options
 from monarch_titan.titan import moves
+from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from tests.support import RELEASED_RUNS
 from tests.support.runs.harness import NO_COPIES, TrainingRun
 from tests.support.runs.released import assert_continues_with_its_losses, assert_has_its_losses, unpack
@@ -97,3 +99,12 @@ def test_another_torchtitan_alone_does_not_make_a_start_an_experiment(
     point = SimpleNamespace(step_dir=step, options=read_options(step))
     changed = changed_options(point, to_toml(load(file, *option.split())))
     assert len(changed) == len(option.split()), changed
+
+
+def test_export_of_a_later_releases_step_names_that_release(tmp_path: Path) -> None:
+    job = unpack(RELEASED_RUNS[4] / "released_0.6.0_jobs.tar.xz", tmp_path) / "chats"
+    step = job / "run/replica_0/checkpoint/step-8"
+    write_options(step, read_options(step) | {VERSION: 99})
+    (file := step / "config.toml").write_text(f"option_of_a_later_release = 1\n{file.read_text()}")
+    with pytest.raises(ConfigError, match=r"torchtitan must be 0\.99 to export"):
+        load_for_export(file, step)

@@ -97,6 +97,13 @@ def test_new_names_apply_and_are_stored(tmp_path):
     assert compiled_its_model(config)
 
 
+def test_context_length_beyond_rope_gets_a_note():
+    config = load("llama3_debug", "training.seq_len=32")
+    assert not any("RoPE" in note for note in notes(config))
+    config.model.max_context_length = 64
+    assert any("is 64, but RoPE has 32 positions" in note for note in notes(config))
+
+
 def test_policy_of_single_blocks_is_stored_and_gets_a_note(tmp_path):
     option = 'activation_remat.block_overrides=[{blocks:["layers.0"],save_regions:[]}]'
     config = reloaded(load("llama3_debug", "activation_remat.mode=selective", option), tmp_path)

@@ -69,6 +69,7 @@ class CommonOptions(TitanOptions):
     tp = option("parallelism.tensor_parallel_degree")
     pp = option("parallelism.pipeline_parallel_degree")
     ep = option("parallelism.expert_parallel_degree")
+    param_dtype = option("training.mixed_precision_param")
     param_bytes = _bytes_of("training.mixed_precision_param")
     reduce_bytes = _bytes_of("training.mixed_precision_reduce")
     reshard_policy = option("parallelism.fsdp_reshard_after_forward")

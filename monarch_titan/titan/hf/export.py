@@ -33,7 +33,7 @@ from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.stock import is_stock
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed
 from monarch_titan.titan.compat import transformers_unpatched
 from monarch_titan.titan.configuration.changed_defaults import ROUTING
 from monarch_titan.titan.contract import blocks_of
@@ -56,8 +56,8 @@ from monarch_titan.titan.model.trained_model import (
 from monarch_titan.titan.saving.checkpoint_reader import (
     Reader,
     has_installed_layout,
-    has_newer_layout,
     load_alone,
+    require_exportable_release,
     written_by,
 )
 from monarch_titan.titan.text.local_text import SPECIAL_INPUTS
@@ -268,12 +268,9 @@ class Export:
 
     def _reader(self) -> Reader:
         """Return a reader of the checkpoint, which an older TorchTitan may have written."""
-        options = read_options(self.checkpoint)
-        if has_newer_layout(options):
-            rule = f"be 0.{written_by(options)} to export {str(self.checkpoint)!r}"
-            raise ConfigError(f"torchtitan must {rule}, got 0.{moves.release().minor}.")
-        if has_installed_layout(options):
+        if has_installed_layout(read_options(self.checkpoint)):
             return Reader(self.checkpoint)
+        require_exportable_release(self.checkpoint)
         return installed.checkpoint_reader(self.checkpoint, [self._on_meta()])
 
     def _renamed(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -12,6 +12,7 @@ import torch
 from torch.distributed.checkpoint import FileSystemReader, LoadPlanner, StorageReader, load
 from torch.distributed.checkpoint.metadata import Metadata
 
+from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime import shared_files
 from monarch_titan.titan import moves
@@ -66,6 +67,14 @@ def has_installed_layout(options: Mapping[str, Any]) -> bool:
 
 def has_newer_layout(options: Mapping[str, Any]) -> bool:
     return written_by(options) > moves.release().minor and not has_installed_layout(options)
+
+
+def require_exportable_release(checkpoint: Path) -> None:
+    """Raise ConfigError if a later TorchTitan wrote a step, whose weights or ``config.toml`` this one cannot read."""
+    then = written_by(read_options(checkpoint))
+    now = moves.release().minor
+    if then > now:
+        raise ConfigError(f"torchtitan must be 0.{then} to export {str(checkpoint)!r}, got 0.{now}.")
 
 
 def kept_config(minor: int) -> str:

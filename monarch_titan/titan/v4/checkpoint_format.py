@@ -13,8 +13,10 @@ from torchtitan.components.optim import LRSchedulersContainer
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import moves
+from monarch_titan.titan.configuration.changed_defaults import tokenization_of
 from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.saving.checkpoint_reader import VERSION, has_installed_layout, kept_config, written_by
+from monarch_titan.titan.text import tokenizer
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.from_v3 import positions
 from monarch_titan.titan.v4.from_v3.migration import new_in_0_4
@@ -92,6 +94,18 @@ class CheckpointFormat:
             )
 
     def change_notes(self, previous: Mapping[str, Any]) -> list[str]:
+        return [*self._tokenizer_notes(previous), *self._move_notes(previous)]
+
+    def _tokenizer_notes(self, previous: Mapping[str, Any]) -> list[str]:
+        is_titans = tokenizer.is_stock(self._config) and tokenization_of(previous) == "torchtitan"
+        if not is_titans or (written_by(previous) >= 5) == moves.since(5):
+            return []
+        return [
+            f"with {tokenizer.TORCHTITAN}, a text that begins with the BOS token gets a second one only before "
+            "TorchTitan 0.5, so the tokens of such texts change"
+        ]
+
+    def _move_notes(self, previous: Mapping[str, Any]) -> list[str]:
         then = written_by(previous)
         now = f"0.{moves.release().minor}"
         if then >= moves.release().minor:

@@ -18,6 +18,7 @@ from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.stepping.cpu import OutTransform, attend, block_mask, dense_mask
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.base_config import disable_cuda_graphs
+from monarch_titan.titan.v4.titan_options import titan_options
 
 QUERIES = 128
 """Queries per piece of flex attention."""
@@ -124,7 +125,7 @@ def adapt_to_device(config: TrainerConfig) -> None:
     if device != "cuda" or (hasattr(config, "fault_tolerance") and config.fault_tolerance.enable):
         disable_cuda_graphs(config)
     if device is None:
-        moves.write(config, "training.mixed_precision_param", "float32")
+        titan_options(config).param_dtype = "float32"
         upstream.draw_whole_tensors()
     if device != "cuda":  # which includes ROCm
         compat.replace_kernels(

@@ -13,7 +13,7 @@ from monarch_titan.titan import moves
 from monarch_titan.titan.checks import common_rules
 from monarch_titan.titan.configuration.names import MICROBATCHES, OPTIMIZERS
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
-from monarch_titan.titan.contract import TrainerConfig
+from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
 from monarch_titan.titan.user_code.inspection import builds_stock, has_own_overrides
 from monarch_titan.titan.v4 import compat, datasets, loggers
 from monarch_titan.titan.v4.float8.quantization import (
@@ -147,6 +147,7 @@ def notes(config: TrainerConfig) -> list[str]:
         lines
         + loggers.notes(config)
         + _unestimated_notes(config)
+        + _rope_notes(view)
         + unmatched_filter_notes(config)
         + common_rules.schedule_notes(view)
         + common_rules.attention_notes(view)
@@ -157,3 +158,15 @@ def notes(config: TrainerConfig) -> list[str]:
 def _unestimated_notes(config: TrainerConfig) -> list[str]:
     options = (f"activation_remat.{name}" for name in ("offload_block_input", "offload_regions", "block_overrides"))
     return [f"the estimates of memory and speed ignore {option}" for option in options if lookup(config, option)]
+
+
+def _rope_notes(view: TitanOptions) -> list[str]:
+    """Return a note if the context length was raised after the model was built. Short documents still train."""
+    if not view.has_known_model:
+        return []
+    lengths = (lookup(block, "attention.rope.max_context_length") for block in blocks_of(view.model))
+    built_for = min(filter(None, lengths), default=view.seq_len)
+    if built_for >= view.seq_len:
+        return []
+    remedy = "set it in the file or pass it to load(), which build the model again"
+    return [f"{CONTEXT} is {view.seq_len}, but RoPE has {built_for} positions, so a longer document fails; {remedy}"]

@@ -160,6 +160,10 @@ def test_least_recomputation_that_fits_is_chosen(tiny, monkeypatch, mode):
     assert chosen(*options)[REMAT] == mode
 
 
+def test_memory_of_a_cpu_is_estimated_with_weights_in_bfloat16(tiny):
+    assert chosen("training.dtype=bfloat16")[REMAT] == "none"
+
+
 @pytest.mark.parametrize("recipe", [[], ["smollm2_135m"]])
 def test_copied_file_holds_all_settings(tiny, recipe):
     data = ["--data", "it's a=b, c.txt"]
