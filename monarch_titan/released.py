@@ -330,9 +330,9 @@ def meant_value(old_path: str, value: Any) -> Any:
     return FORMER_DEFAULTS.get((old_path, str(value)), value)
 
 
-def renamed_keys(section: str) -> dict[str, str]:
+def renamed_keys(section: str, renamed: dict[str, str] = RENAMED) -> dict[str, str]:
     """Return the old and new names of the keys directly in a section."""
-    pairs = [(old, new) for old, new in RENAMED.items() if old.rpartition(".")[0] == section]
+    pairs = [(old, new) for old, new in renamed.items() if old.rpartition(".")[0] == section]
     return {old.rpartition(".")[2]: new.rpartition(".")[2] for old, new in pairs}
 
 
@@ -344,10 +344,12 @@ class OldNames(ABCMeta):
 
     SECTION: str
     """Dotted path of the section, set by the dataclass."""
+    RENAMED_OPTIONS = RENAMED
+    """The table with its old names. A section of TorchTitan's sets another one."""
 
     def __init__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **keywords: Any) -> None:
         super().__init__(name, bases, namespace, **keywords)
-        keys = renamed_keys(cls.SECTION)
+        keys = renamed_keys(cls.SECTION, cls.RENAMED_OPTIONS)
         cls.__annotations__ = {keys.get(key, key): hint for key, hint in inspect.get_annotations(cls).items()}
         for old, new in keys.items():
             if old in namespace and not isinstance(namespace[old], _Alias):
@@ -359,7 +361,7 @@ class OldNames(ABCMeta):
 
     def __setattr__(cls, name: str, value: Any) -> None:
         # @dataclass assigns the __init__ that it generates.
-        super().__setattr__(name, _with_old_keywords(value, cls.SECTION) if name == "__init__" else value)
+        super().__setattr__(name, _with_old_keywords(value, cls) if name == "__init__" else value)
 
 
 class _Alias:
@@ -383,8 +385,9 @@ def _with_new_values(assign: Callable[[Any, str, Any], None]) -> Callable[[Any, 
     return wrapper
 
 
-def _with_old_keywords(init: Callable[..., None], section: str) -> Callable[..., None]:
-    keys = renamed_keys(section)
+def _with_old_keywords(init: Callable[..., None], cls: OldNames) -> Callable[..., None]:
+    section = cls.SECTION
+    keys = renamed_keys(section, cls.RENAMED_OPTIONS)
 
     @functools.wraps(init)
     def wrapper(self: object, *arguments: Any, **options: Any) -> None:

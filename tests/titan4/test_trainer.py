@@ -5,13 +5,14 @@ from __future__ import annotations
 import itertools
 import json
 import pickle
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 import torch
 from torchtitan.models.common.attention import FlexInnerAttention, SlidingWindowFlexInnerAttention, VarlenInnerAttention
 
 from monarch_titan import ConfigError, MonarchTrainer, titan
+from monarch_titan.config.loader import load
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.titan import moves
@@ -146,3 +147,17 @@ def test_section_that_is_never_read_is_refused():
 
     with pytest.raises(ConfigError, match=r"never reads Mine\.Config\.lr_scheduler: set optim\.lr_scheduler"):
         type("Mine", (MonarchTrainer,), {"Config": Config})
+
+
+def test_local_text_takes_the_name_infinite_also_in_a_subclass(texts):
+    @dataclass(kw_only=True, slots=True)
+    class Own(LocalTextDataLoader.Config):
+        extra: int = 0
+
+    for kind in (LocalTextDataLoader.Config, Own):
+        config = kind(dataset_path=texts, infinite=False)
+        assert len(list(itertools.islice(build(config), 1000))) < 1000
+        assert replace(config, infinite=True).repeat and replace(config, repeat=True).infinite
+        config.infinite = True
+        assert config.repeat
+    assert load("llama3_debug", "dataloader.infinite=false").dataloader.repeat is False

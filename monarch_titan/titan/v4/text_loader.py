@@ -8,7 +8,7 @@ from __future__ import annotations
 import pickle
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchtitan.components.data.loader import BaseDataLoader
@@ -19,8 +19,9 @@ from monarch_titan.data.formats.content import UTF_8
 from monarch_titan.data.reading.packing import Sample, Tokenizer, padding_of
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import DType, Source
+from monarch_titan.released import OldNames
 from monarch_titan.titan import moves
-from monarch_titan.titan.configuration.names import CONTEXT, MICROBATCH
+from monarch_titan.titan.configuration.names import CONTEXT, MICROBATCH, RENAMED
 from monarch_titan.titan.saving.reader_keys import require_readers
 from monarch_titan.titan.text.local_text import WithManifest, open_texts, reopened
 
@@ -35,7 +36,10 @@ class LocalTextDataLoader(BaseDataLoader):
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(BaseDataLoader.Config, WithManifest):
+    class Config(BaseDataLoader.Config, WithManifest, metaclass=OldNames):
+        SECTION: ClassVar[str] = "dataloader"
+        RENAMED_OPTIONS: ClassVar[dict[str, str]] = RENAMED
+
         dataset: str = "local_text"
         """Always ``local_text``."""
         dataset_path: str | None = None
@@ -53,7 +57,7 @@ class LocalTextDataLoader(BaseDataLoader):
         """Type of the ids in token files that have neither a header nor an index."""
         _manifest: str | None = None
         repeat: bool = True
-        """Restart in a different order after all documents have been read."""
+        """Restart in a different order after all documents have been read. Its other name is ``infinite``."""
         num_workers: int = 0
         """Processes per rank that read and tokenize. With 0, the trainer does so itself."""
         persistent_workers: bool = False

@@ -81,7 +81,8 @@ def _keys(given: SourcedValue) -> Iterator[tuple[str, SourcedValue]]:
 def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None:
     value = item.plain()
     path = names.current_name(key)
-    if key in ("dataloader.infinite", *names.SHORT_NAMES) and lookup(base, key, ...) is not ...:
+    is_alias = key == "dataloader.infinite" and isinstance(base.dataloader, LocalTextDataLoader.Config)
+    if key in ("dataloader.infinite", *names.SHORT_NAMES) and lookup(base, key, ...) is not ... and not is_alias:
         path = key  # a field of a user's class
     if value is None and path in OPTIONAL:
         path = f"{path}.enable"
