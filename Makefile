@@ -227,7 +227,7 @@ define install
 	@touch $@
 endef
 SOURCES := pyproject.toml setup.py $(wildcard kernels/*.* kernels/*/*.* $(CONSTRAINTS:%=%/*.txt))
-TEST_TOOLS := "huggingface-hub<2" pytest pytest-timeout pytest-xdist
+TEST_TOOLS := "huggingface-hub<2" hypothesis pytest pytest-timeout pytest-xdist
 
 $(DEMO_READY): EXTRAS := titan3,cpu
 $(READY): EXTRAS := titan3,dev,test

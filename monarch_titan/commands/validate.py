@@ -26,7 +26,7 @@ from monarch_titan.options.given import (
     with_location,
 )
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import dialect_of
+from monarch_titan.titan.configuration.names import current_name, dialect_of
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.user_code.inspection import InspectionFailed
 
@@ -142,12 +142,15 @@ def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[Op
             key = error.option if _is_in_wrong_table(row, error) else row.old
             meant = re.findall(r"did you mean ([\w.]+)\?", error.message)
             given = _without(given, key)
-            missing = missing | {key, row.new or row.old, *meant}
+            missing = missing | {key, row.new or row.old, current_name(row.new or row.old), *meant}
+        places = rows
         try:
-            check(load_given(given).config)
+            loaded = load_given(given)
+            places = loaded.rows  # they have the installed release's names, as the errors of the checks do
+            check(loaded.config)
             return found
         except ConfigError as error:
-            last = [error if error.where else with_location(error, rows, given.source)]
+            last = [error if error.where else with_location(error, places, given.source)]
             if not _may_follow(error, missing):
                 found += last
 
@@ -156,11 +159,16 @@ def _row_of(error: ConfigError, rows: list[OptionStatus]) -> OptionStatus | None
     """Return the key that an error is about: by one of its options, or else as the only key in its table or place."""
     for option in filter(None, (error.option, *error.related)):
         for row in rows:
-            if option == row.old or is_within(option.partition("[")[0], row.new) or _is_in_wrong_table(row, error):
+            if option == row.old or _sets(row, option) or _is_in_wrong_table(row, error):
                 return row
-    here = [row for row in rows if is_within(row.old, error.option)]
+    here = [row for row in rows if is_within(current_name(row.old), current_name(error.option))]
     here = here or [row for row in rows if row.where == error.where]
     return here[0] if len(here) == 1 else None
+
+
+def _sets(row: OptionStatus, option: str) -> bool:
+    """Return whether a key sets an option. An error has the installed release's name, and a key that of any release."""
+    return is_within(current_name(option.partition("[")[0]), current_name(row.new))
 
 
 def _is_in_wrong_table(row: OptionStatus, error: ConfigError) -> bool:
@@ -189,9 +197,9 @@ def _without(given: SourcedValue, key: str) -> SourcedValue:
 def _refused_by(row: OptionStatus, error: ConfigError) -> OptionStatus:
     """Mark an option as refused if one of the checks has rejected its value."""
     if isinstance(error, WrongKey):
-        rejected = _is_in_wrong_table(row, error) or is_within(error.option.partition("[")[0], row.new)
+        rejected = _is_in_wrong_table(row, error) or _sets(row, error.option)
     else:
-        rejected = (row.where, row.old) == (error.where, error.option)
+        rejected = row.where == error.where and current_name(row.old) == current_name(error.option)
     return dataclasses.replace(row, status="refused") if rejected else row
 
 

@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 from monarch_titan.cli import main
 from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.loader import find
-from monarch_titan.titan.v3.options import native_paths
+from monarch_titan.titan import installed
+
+pytestmark = pytest.mark.both_versions
 
 NEW = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -61,9 +63,9 @@ def test_test_data_that_this_host_lacks_is_named_before_a_run(write, tmp_path, m
 
 
 def test_mistake_of_two_keys_together_is_told_once(write):
-    found = validate_options(find(write(NEW + "[compile]\nenable_async_tensor_parallel = true\n")))
-    (error,) = found.errors
-    assert "compile" in error
+    text = "[checkpoint]\nenable = true\ninitial_load_in_hf = true\ninitial_load_model_only = false\n"
+    (error,) = validate_options(find(write(NEW + text))).errors
+    assert "initial_load_in_hf requires initial_load_model_only" in error
 
 
 def test_base_that_is_wrong_is_told_once(write):
@@ -123,7 +125,8 @@ def test_printed(write, capsys):
     main(["validate", file, "--all"])
     assert applied in capsys.readouterr().out.splitlines()
     assert "not applied validation.seq_len = 64   0.3.0 validates with training.seq_len" in lines
-    assert "default     training.disable_cuda_graphs = true   default of TorchTitan 0.1 and 0.2" in lines
+    graphs = installed.option_name("training.disable_cuda_graphs")
+    assert f"default     {graphs} = true   default of TorchTitan 0.1 and 0.2" in lines
 
 
 # A wrong key, type or value anywhere ---------------------------------------------------------------------------------
@@ -140,7 +143,7 @@ KEYS = {  # an option of each type, by dialect, with a value that is of no type 
         "monarch.scheduler": "pbs",
         "monarch.recovery.respawns": 1.5,
         "fault_tolerance.sync_steps": True,
-        "activation_checkpoint.debug": 3,
+        "activation_checkpoint.mode": "most",
     },
     OLD: {
         "training.steps": "x",
@@ -192,12 +195,29 @@ def error_of(tmp_path_factory, base, key, value):
 
 
 def test_keys_of_the_tests_are_options():
-    assert set(KEYS[NEW]) - {key for key in KEYS[NEW] if key.startswith("activation")} <= native_paths()
+    assert (
+        set(KEYS[NEW]) - {key for key in KEYS[NEW] if key.startswith("activation")}
+        <= installed.options().native_paths()
+    )
 
 
-def test_search_continues_after_an_error_that_names_only_a_table():
-    found = validate_options(find("llama3_debug", ["checkpoint.interval=-1", "validator.stepz=3"]))
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "checkpoint.interval=-1",
+        "checkpoint.export_dtype=x",
+        "lr_scheduler.decay_ratio=7",
+        "optimizer.lr=-1",
+        "training.max_norm=-1",
+        "training.mixed_precision_param=x",
+    ],
+)
+@pytest.mark.parametrize("other", ["validator.stepz=3", "monarch.spares=-1"])
+def test_search_continues_after_an_option_that_has_moved(mistake, other):
+    found = validate_options(find("llama3_debug", ["checkpoint.enable=true", mistake, other]))
     assert len(found.errors) == 2
+    refused = {name for name, status in statuses(found).items() if status == "refused"}
+    assert refused == {each.partition("=")[0] for each in (mistake, other)}
 
 
 def test_unknown_key_does_not_refuse_keys_that_are_valid_together(write):
@@ -230,4 +250,6 @@ def test_key_is_named_without_which_torchtitan_accepts_its_section(write):
     file = write(NEW + "[checkpoint]\nenable = true\ninterval = 4\n")
     result = validate_options(find(file, ["checkpoint.keep_latest_k=1"]))
     assert [row.old for row in result.rows if row.status == "refused"] == ["checkpoint.keep_latest_k"]
-    assert result.errors[0].startswith("command line: checkpoint: We need to maintain at least 2")
+    assert result.errors[0].startswith(
+        f"command line: {installed.option_name('checkpoint')}: We need to maintain at least 2"
+    )

@@ -12,8 +12,8 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
-from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue, lookup
+from monarch_titan.errors import ConfigError, UnknownOption, closest
+from monarch_titan.options.given import OptionStatus, SourcedValue, leaves, lookup
 from monarch_titan.options.overlay import apply, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.released import STALE_OVERRIDES
@@ -38,6 +38,7 @@ def apply_options(config: Any, given: SourcedValue) -> Any:
         choices = ", ".join(f'"{name}"' for name in modes)
         raise ConfigError.must("activation_checkpoint.mode", f"be one of {choices}", repr(mode), where=where)
     select_components(config, content)
+    _refuse_misspelled_mode(config, given)
     if (tables := given.value["torchtitan"].value.get("converters")) is not None:
         check_converters(tables)
     config = apply(config, _with_model_only(_without_mode(one_optimizer.with_long_names(given, config))))
@@ -160,6 +161,15 @@ def select_components(config: Any, content: Mapping[str, Any]) -> None:
         modes = checkpointing_modes()
         if type(config.activation_checkpoint) is not modes[mode]:
             config.activation_checkpoint = modes[mode]()
+
+
+def _refuse_misspelled_mode(config: Any, given: SourcedValue) -> None:
+    """Suggest ``mode``, which selects the section's class and is none of its fields."""
+    for key, item in leaves(given):
+        section, _, name = key.partition(".")
+        is_unknown = section == "activation_checkpoint" and name != "mode" and lookup(config, key, ...) is ...
+        if is_unknown and closest(name, ["mode"]):
+            raise UnknownOption.named(key, f"{section}.mode", where=item.where)
 
 
 def _without_mode(given: SourcedValue) -> SourcedValue:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from monarch_titan.options.given import NO_EFFECT, lookup
-from monarch_titan.options.overlay import apply, derive
+from monarch_titan.options.given import NO_EFFECT, lookup, nested
+from monarch_titan.options.overlay import apply, changed_fields, derive
 from monarch_titan.options.settings import Settings, with_value
 from monarch_titan.titan import moves
 
@@ -30,11 +30,14 @@ def translate(base: Any, settings: Settings) -> None:
     _snapshots_follow_traces(base, settings)
     for path in ("profiler.cuspy", "profiler.cuspy.enable_event_node_ids"):
         settings.drop(path, f"{moves.release().name} has no such option" if settings.value(path) else NO_EFFECT)
-    for section in SECTIONS:
+    for section, name in SECTIONS.items():
         switch = f"{section}.enable"
         known = {moves.path(old) for old in moves.former_paths()} - {switch}
         if not settings.value(switch, kind=bool):  # 0.5 would refuse values that 0.4 has ignored
+            with_all_fields = moves.imported(CUSPY if name == "trace" else CLASSES[name]).Config()
             for path in known.intersection(settings.below(section)):
+                table = nested(path.removeprefix(f"{section}."), settings.items[path])
+                changed_fields(with_all_fields, table, section)  # 0.4 has checked its type
                 has_other_effect = len(settings.paths[settings.keys[path]]) > 1
                 settings.drop(path, "" if has_other_effect else NO_EFFECT)
 

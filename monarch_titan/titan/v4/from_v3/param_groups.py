@@ -118,6 +118,7 @@ def take_optimizers(present: list[Any], settings: Settings) -> list[Any]:
     for path in settings.below(OPTIMIZERS):
         raise ConfigError(
             f"{settings.keys[path]} must be an option of one of the {len(optimizers)} optimizer(s), counted from 0.",
+            option=settings.keys[path],
             where=settings.items[path].where,
         )
     return optimizers
