@@ -264,8 +264,8 @@ constraints: environments
 	$(VENV4)/$(FREEZE) > .ci/constraints/titan4.txt
 	$(VENV_CUDA)/$(FREEZE) > .ci/constraints/cuda.txt
 
-# The programs from conda-forge that tests need, and Debian's kernel for the guest with real NFS.
-programs: $(foreach name,actionlint apptainer hip-runtime-amd seaweedfs linux,$(PROGRAMS)/$(name)/.ready)
+# The programs from conda-forge that tests need, and Debian's kernel for the guest with real NFS, which CI leaves out.
+programs: $(foreach name,actionlint apptainer hip-runtime-amd seaweedfs $(if $(IN_CI),,linux),$(PROGRAMS)/$(name)/.ready)
 
 $(PROGRAMS)/linux/.ready:
 	rm -rf $(@D) && mkdir -p $(@D)
