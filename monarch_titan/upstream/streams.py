@@ -11,13 +11,13 @@ from typing import Any, TypeAlias
 
 from monarch_titan.errors import ConfigError
 
-State: TypeAlias = dict[str, Any]
+_State: TypeAlias = dict[str, Any]
 
-INNER = "examples_iterable"
-ROW = "shard_example_idx"
+_INNER = "examples_iterable"
+_ROW = "shard_example_idx"
 
-CUTTING = "RebatchedArrowExamplesIterable"
-STEPPING = "StepExamplesIterable"
+_CUTTING = "RebatchedArrowExamplesIterable"
+_STEPPING = "StepExamplesIterable"
 
 
 def install_stream_migration() -> None:
@@ -28,59 +28,59 @@ def install_stream_migration() -> None:
     if original.__module__ == __name__:
         return
 
-    def load_state_dict(self: Any, state_dict: State) -> None:
+    def load_state_dict(self: Any, state_dict: _State) -> None:
         saved = _chain(state_dict)
         own = _chain(self.state_dict())
         if _is_plain(saved) and _is_plain(own) and _kinds(saved) != _kinds(own):
             # A position in whole files that were read by tables fits, unless their number has changed.
-            has_other_files = saved[0].get("previous_state") and CUTTING in _kinds(own)
-            is_upgrade = STEPPING not in _kinds(saved) and int(datasets.__version__.partition(".")[0]) >= 5
+            has_other_files = saved[0].get("previous_state") and _CUTTING in _kinds(own)
+            is_upgrade = _STEPPING not in _kinds(saved) and int(datasets.__version__.partition(".")[0]) >= 5
             if has_other_files or not is_upgrade:
                 raise ConfigError(
                     f"datasets {datasets.__version__} cannot read this position in a stream: resume with the version "
                     "and the files that it was saved with, or add 'dataloader' to checkpointer.exclude_from_loading."
                 )
-            split = self._distributed if STEPPING in _kinds(own) else None
+            split = self._distributed if _STEPPING in _kinds(own) else None
             reader, readers = (split.rank, split.world_size) if split else (0, 1)
-            state_dict = state_dict | {INNER: _at_row(own, saved[-1], reader, readers)}
+            state_dict = state_dict | {_INNER: _at_row(own, saved[-1], reader, readers)}
         original(self, state_dict)
 
     datasets.IterableDataset.load_state_dict = load_state_dict
 
 
-def _chain(state: State) -> list[State]:
+def _chain(state: _State) -> list[_State]:
     """Return the states of the stages, from the outermost."""
-    inner = state.get(INNER)
+    inner = state.get(_INNER)
     return [inner, *_chain(inner)] if inner else []
 
 
-def _kinds(chain: list[State]) -> list[str]:
+def _kinds(chain: list[_State]) -> list[str]:
     """Return the classes of the stages around the one that reads the files."""
     return [stage.get("type", "") for stage in chain[:-1]]
 
 
-def _is_plain(chain: list[State]) -> bool:
+def _is_plain(chain: list[_State]) -> bool:
     """Return whether a stream is as it was loaded and split, without a user's further stages."""
-    return bool(chain) and ROW in chain[-1] and set(_kinds(chain)) <= {CUTTING, STEPPING}
+    return bool(chain) and _ROW in chain[-1] and set(_kinds(chain)) <= {_CUTTING, _STEPPING}
 
 
-def _at_row(own: list[State], place: State, reader: int, readers: int) -> State:
+def _at_row(own: list[_State], place: _State, reader: int, readers: int) -> _State:
     """Return a chain like ``own`` that continues at a file's row. datasets 4 stops only after a row for each reader."""
 
-    def at(row: int) -> State:
-        state = place | {ROW: row}
-        if STEPPING not in _kinds(own):
+    def at(row: int) -> _State:
+        state = place | {_ROW: row}
+        if _STEPPING not in _kinds(own):
             return state
-        return {INNER: state, "stepped": (row - place[ROW]) % readers, "type": STEPPING}
+        return {_INNER: state, "stepped": (row - place[_ROW]) % readers, "type": _STEPPING}
 
-    if CUTTING not in _kinds(own):
-        return at(place[ROW])
+    if _CUTTING not in _kinds(own):
+        return at(place[_ROW])
     # Without declared types, the stream is read by rows, from the inner state. With them it is read by tables, from
     # previous_state: that is the file's beginning, after which this reader's rows are skipped.
-    first = (reader + place[ROW]) % readers
+    first = (reader + place[_ROW]) % readers
     return own[0] | {
-        INNER: at(place[ROW]),
+        _INNER: at(place[_ROW]),
         "previous_state": at(0),
-        "num_chunks_since_previous_state": len(range(first, place[ROW], readers)),
+        "num_chunks_since_previous_state": len(range(first, place[_ROW], readers)),
         "cropped_chunk_length": 0,
     }

@@ -5,12 +5,12 @@ import shutil
 
 import pytest
 
-from monarch_titan import versions
 from monarch_titan.checkpoints.bucket.layout import Index
 from monarch_titan.checkpoints.bucket.objects import BucketError
 from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.control.events import BucketNotFreed
+from monarch_titan.titan import installed
 from tests.support.buckets import name_of, steps_in, unreachable
 
 
@@ -143,10 +143,10 @@ def test_kept_step_is_uploaded_and_stays_also_without_its_folder(here, bucket):
 def test_neither_a_lower_limit_nor_another_torchtitan_deletes_earlier_steps(
     here, bucket, monkeypatch, keep, torchtitan, left
 ):
-    monkeypatch.setattr(versions, "torchtitan", lambda: 3)
+    monkeypatch.setattr(installed, "weights_layout", lambda: 3)
     here.start(keep=keep)
     here.train(5)
-    monkeypatch.setattr(versions, "torchtitan", lambda: torchtitan)
+    monkeypatch.setattr(installed, "weights_layout", lambda: torchtitan)
     here.start(keep=1)
     here.train(10)
     assert steps_in(bucket) == left
