@@ -270,7 +270,8 @@ def test_lora_in_mixed_precision_heals_and_exports(tmp_path):
     with TrainingRun(tmp_path, *options, config=SMALL) as run:
         assert run.finish() == 0, run.terminal()
     assert [event.replica for event in run.events(ReplicaFailed)] == [1]
-    (file,) = run.folder.glob("replica_*/model/step-15/*.safetensors")
+    file, *links = run.folder.glob("replica_*/model/step-15/*.safetensors")
+    assert all(map(file.samefile, links))
     exported = load_file(file)["model.layers.0.self_attn.o_proj.weight"]
     for replica in (0, 1):
         dcp_to_torch_save(run.folder / f"replica_{replica}/checkpoint/step-15", tmp_path / "step.pt")
