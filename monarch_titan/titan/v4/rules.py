@@ -91,7 +91,7 @@ def _check_state_is_whole(config: TrainerConfig) -> None:
     if lookup(config, option) is not None:
         raise ConfigError.must(option, "be None, because a resume and the export need all weights", "a function")
     for index, optimizer in enumerate(lookup(config, OPTIMIZERS, ())):
-        # Healing gives the optimizer new tensors, while TorchTitan goes on saving those that it has offloaded.
+        # Healing gives the optimizer new tensors, while TorchTitan still saves those that it has offloaded.
         fraction = getattr(optimizer, "moment_cpu_offload_fraction", 0)
         rule = "be 0, because a replica cannot restore offloaded moments"
         require(not fraction, f"{OPTIMIZERS}.{index}.moment_cpu_offload_fraction", rule, fraction)
