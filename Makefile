@@ -5,19 +5,27 @@ IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 1
 PYTHON ?= $(shell for python in python3 python3.11 python3.12 python3.13; do \
 	$$python $(IS_SUPPORTED) 2>/dev/null && echo $$python && break; done)
 # A fact from the table of TorchTitan's releases.
-release = $(shell $(PYTHON) -c "import runpy; print(eval('$1', runpy.run_path('monarch_titan/titan_releases.py')))")
-# Installed before the package, which leaves torch's build to the machine.
-TORCH ?= $(call release,BY_MINOR[3].tested_torch)
+TABLE := $(dir $(lastword $(MAKEFILE_LIST)))monarch_titan/titan_releases.py
+release = $(shell $(or $(PYTHON),python3) -c "import runpy; exec('print($1)', runpy.run_path('$(TABLE)'))")
+RELEASES := $(addprefix 0.,$(call release,*BY_MINOR))
+DEFAULT := 0.$(call release,DEFAULT.minor)
+ADAPTERS := $(sort $(call release,*(each.adapter for each in RELEASES)))
+OTHERS := $(filter-out $(DEFAULT),$(RELEASES))
+# The release on which a target runs, as in: make test TITAN=0.5
+TITAN ?= $(DEFAULT)
+$(if $(filter $(TITAN),$(RELEASES)),,$(error TITAN must be one of $(RELEASES), got $(TITAN)))
+minor = $(1:0.%=%)
+row = $(call release,BY_MINOR[$(call minor,$1)].$2)
+# The torch of a release's environment. TORCH=2.15.0 replaces that of TITAN.
+torch = $(or $(and $(filter $1,$(TITAN)),$(TORCH)),$(call row,$1,tested_torch))
+# The environment of the default release. The others are beside it, such as .venv-0.5.
 VENV ?= .venv
-# The second environment, with TorchTitan 0.4.
-TORCH4 ?= $(call release,BY_MINOR[4].tested_torch)
-VENV4 ?= $(VENV)-titan4
-# The same with TorchTitan 0.5.
-VENV5 ?= $(VENV)-titan5
-# The third: the first with PyPI's CUDA build of its torch, for test-nccl and test-recipes.
-VENV_CUDA ?= $(VENV)-cuda
-# The fourth, for check-gpu. It uses the torch of PYTHON if that is a build for GPUs, as in the vendors' images.
-VENV_GPU ?= $(VENV)-gpu
+environment = $(VENV)$(if $(filter $1,$(DEFAULT)),,-$1)
+ENV := $(call environment,$(TITAN))
+# Some tests compare two releases, or move a run between them.
+$(foreach each,$(RELEASES),$(eval export MONARCH_TITAN_PYTHON$(call minor,$(each)) := $(abspath $(call environment,$(each)))/bin/python))
+# For check-gpu. It uses the torch of PYTHON if that is a build for GPUs, as in the vendors' images.
+VENV_GPU ?= $(ENV)-gpu
 # Otherwise it installs one from this package index. An AMD machine needs that of a build for ROCm.
 TORCH_INDEX ?=
 AMD_DRIVER ?= /dev/kfd
@@ -37,7 +45,9 @@ export PATH := $(PATH):$(PROGRAMS)/seaweedfs/bin:$(PROGRAMS)/apptainer/bin
 # Many a container sets it. Then every process of the tests would compile torch's modules anew, for 20 s.
 unexport PYTHONDONTWRITEBYTECODE
 
-BIN := $(VENV)/bin
+BIN := $(ENV)/bin
+# Of the linters and the type checker.
+TOOLS := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest
 # A file's tests share what they need, so they stay in one process. In the order of their names: by default files with
 # few tests come last, which are those that take long, and one process ends alone.
@@ -47,17 +57,16 @@ PARALLEL := --numprocesses logical --maxprocesses 8 $(FILES)
 IN_PAIRS := --numprocesses 2 $(FILES)
 # The real run of test.
 MAIN_PATH := tests/integration/test_faults.py
-READY := $(VENV)/.ready
-# The same environment with only what the demo needs.
-DEMO_READY := $(READY:%=%-demo)
-# The environments for the stand-in of CUDA. CI has only that of TorchTitan 0.4.
-CUDA_BUILDS := $(VENV4)/.ready $(if $(IN_CI),,$(VENV_CUDA)/.ready)
+# A stored run's upgrade.
+UPGRADE := "tests/integration/test_released.py::test_chats_are_reported_and_keep_their_losses[267767a0]"
+READY := $(ENV)/.ready
+# The default environment with only what the demo needs.
+DEMO_READY := $(if $(filter $(TITAN),$(DEFAULT)),$(READY:%=%-demo),$(READY))
 
-.PHONY: help demo test test-all test-slow test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
-	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean test-nccl \
-	test-nccl-titan3 test-nccl-titan4 soak-nccl types-titan3 types-titan4 test-skypilot test-next test-pip-lines \
-	test-kernels test-titan3 test-recipes test-recipes-titan3 test-recipes-titan4 environments programs constraints python \
-	soak-histories test-histories test-titan5
+.PHONY: help demo test test-all test-slow test-runs test-others test-adapter test-installed test-parallelism check-gpu \
+	soak-simulation test-newest wheel lint picture test-kubernetes kubernetes-programs types bench case-study soak venv \
+	clean test-nccl soak-nccl test-skypilot test-next test-pip-lines test-kernels test-recipes environments programs \
+	constraints python soak-histories test-histories
 
 demo: $(DEMO_READY)  ## train 3 small replicas, and kill one process
 	$(BIN)/monarch-titan demo
@@ -76,16 +85,15 @@ test: $(READY)  ## the quick unit tests and a real run with seven faults, about 
 	$(PYTEST) $(PARALLEL) -m "not slow" $(MAIN_PATH) tests/unit
 
 test-all:  ## all stages of CI with all their tests, for hours
-	RUNS=$(RUNS) .ci/run
+	RUNS=$(RUNS) TITAN=$(TITAN) .ci/run
 
 # The simulated histories take longest and have the most tests, so here the order by that number is the better one.
-test-slow: $(READY)
+test-slow: environments
 	$(PYTEST) $(PARALLEL) --loadscope-reorder --runs=$(RUNS) -m slow tests/unit
 
-test-histories: $(READY) $(VENV4)/.ready  ## simulated failures, after a change of training/ or control/
-	$(VENV4)/bin/python -m tests.simulators.histories --first 50 --count $(if $(IN_CI),16,25)
+test-histories: $(READY)  ## simulated failures, after a change of training/ or control/
+	$(BIN)/python -m tests.simulators.histories $(if $(IN_CI),--first 50 --count 16,--first 0 --count 75)
 ifndef IN_CI
-	$(BIN)/python -m tests.simulators.histories --first 0 --count 50
 	$(BIN)/python -m tests.simulators.histories --planted --first 0 --count 15
 endif
 
@@ -93,8 +101,17 @@ test-kernels: $(READY)
 	$(PYTEST) $(PARALLEL) --runs=$(RUNS) tests/kernels
 
 # The real runs that test leaves out.
-test-titan3: $(if $(IN_CI),$(READY),kubernetes-programs)
+test-runs: environments kubernetes-programs
 	$(PYTEST) $(IN_PAIRS) --runs=$(RUNS) --ignore $(MAIN_PATH) tests/integration
+
+# What CI runs on each release but the default.
+test-others: $(OTHERS:%=test-adapter-%)
+
+test-adapter-%:
+	$(MAKE) TITAN=$* test-adapter
+
+test-adapter: environments
+	$(PYTEST) $(IN_PAIRS) $(MAIN_PATH) $(UPGRADE) tests/unit/titan/$(call row,$(TITAN),adapter)
 
 # The wheel in an empty environment, or another form of the package: make test-installed SOURCE=git+file://localhost$PWD
 test-installed: $(if $(SOURCE),$(READY),wheel)
@@ -103,41 +120,18 @@ test-installed: $(if $(SOURCE),$(READY),wheel)
 test-pip-lines: $(READY)
 	$(PYTEST) tests/installed/test_pip_lines.py
 
-# Some of these tests compare with TorchTitan 0.3, or continue its checkpoints.
-test-titan4: kubernetes-programs $(VENV4)/.ready
-	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python $(VENV4)/bin/python -m pytest $(IN_PAIRS) --runs=$(RUNS) \
-		tests/integration tests/titan4 tests/unit
-
-# CI runs only the tests with the mark ci(5) here.
-test-titan5: $(if $(IN_CI),$(READY),kubernetes-programs) $(VENV5)/.ready
-	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python MONARCH_TITAN_PYTHON4=$(abspath $(VENV4))/bin/python \
-		$(VENV5)/bin/python -m pytest $(IN_PAIRS) --runs=$(RUNS) tests/integration tests/titan4 tests/unit
-ifndef IN_CI
-	$(VENV5)/bin/python -m pytest tests/gpu
-	$(VENV5)/bin/python -m tests.simulators.histories --first 75 --count 25
-endif
-
 # Torch's NCCL backend and NCCL's own library on a stand-in for CUDA; the GPU recipes on it, as on AMD's MI325X.
-test-nccl test-recipes: $(CUDA_BUILDS)
-	$(MAKE) --jobs 2 --output-sync $(if $(IN_CI),,$@-titan3) $@-titan4
-
-test-nccl-%: TESTS := tests/gpu/nccl
-test-recipes-%: TESTS := tests/gpu/recipes
-
-test-nccl-titan3 test-recipes-titan3: $(VENV_CUDA)/.ready
-	$(VENV_CUDA)/bin/python -m pytest --runs=$(RUNS) $(TESTS)
-
-test-nccl-titan4 test-recipes-titan4: $(VENV4)/.ready
-	$(VENV4)/bin/python -m pytest --runs=$(RUNS) $(TESTS)
+test-nccl test-recipes: $(ENV)-cuda/.ready
+	$(ENV)-cuda/bin/python -m pytest --runs=$(RUNS) tests/gpu/$(@:test-%=%)
 
 # A real cluster in namespaces. It needs root, cgroup v1, micromamba and apt-get, and says so where it lacks them.
 test-kubernetes: kubernetes-programs
 	$(PYTEST) -rs tests/integration/test_kubernetes.py
 
 # Real SkyPilot on that cluster.
-test-skypilot: kubernetes-programs $(VENV)-skypilot/.ready
-	$(VENV)-skypilot/bin/python -m tests.support.clusters.skypilot
-	$(VENV)-skypilot/bin/python -m pytest -rs tests/skypilot
+test-skypilot: kubernetes-programs $(ENV)-skypilot/.ready
+	$(ENV)-skypilot/bin/python -m tests.support.clusters.skypilot
+	$(ENV)-skypilot/bin/python -m pytest -rs tests/skypilot
 
 kubernetes-programs: $(READY)
 	$(BIN)/python -m tests.support.clusters.kubernetes
@@ -153,10 +147,9 @@ check-gpu: $(VENV_GPU)/.ready
 soak: $(READY)
 	$(BIN)/python -m tests.simulators.soak --minutes $(MINUTES) $(ARGUMENTS)
 
-# 500 random failures within sums over NCCL, on each torch. Others with ARGUMENTS="--seed 1 --count 50".
-soak-nccl: $(VENV_CUDA)/.ready $(VENV4)/.ready
-	$(VENV_CUDA)/bin/python -m tests.support.nccl.failures $(ARGUMENTS)
-	$(VENV4)/bin/python -m tests.support.nccl.failures $(ARGUMENTS)
+# 500 random failures within sums over NCCL. Others with ARGUMENTS="--seed 1 --count 50".
+soak-nccl: $(ENV)-cuda/.ready
+	$(ENV)-cuda/bin/python -m tests.support.nccl.failures $(ARGUMENTS)
 
 soak-simulation: $(READY)
 	$(BIN)/python -m tests.simulators.histories --minutes $(MINUTES) $(ARGUMENTS)
@@ -167,34 +160,33 @@ soak-histories: $(READY)
 # The newest release of each dependency, whatever its range, and which tests it breaks.
 test-newest:
 	$(MAKE) VENV=.venv-newest CONSTRAINTS= venv
-	.venv-newest/bin/python -m tests.tools.newest $(ARGUMENTS); releases=$$?; \
+	$(ENV:$(VENV)%=.venv-newest%)/bin/python -m tests.tools.newest $(ARGUMENTS); releases=$$?; \
 		$(MAKE) VENV=.venv-newest CONSTRAINTS= test-next && exit $$releases
 
 # The nightlies of TorchFT and Monarch: hosts over TLS, older checkpoints, open ports, NCCL and random failures.
-test-next: $(VENV)-next/.newest $(VENV4)-next/.newest
-	$(VENV)-next/bin/python -m pytest $(addprefix tests/integration/test_,hosts.py released.py strangers.py stop.py)
-	$(VENV4)-next/bin/python -m pytest tests/gpu/nccl
-	$(VENV)-next/bin/python -m tests.simulators.soak --minutes $(MINUTES)
+test-next: $(ENV)-cuda-next/.newest
+	$(<D)/bin/python -m pytest $(addprefix tests/integration/test_,hosts.py released.py strangers.py stop.py)
+	$(<D)/bin/python -m pytest tests/gpu/nccl
+	$(<D)/bin/python -m tests.simulators.soak --minutes $(MINUTES)
 
 # With kernels for GPUs, which other installations compile on first use. It takes turns with the environments' builds.
 wheel: $(READY)
 	flock setup.py $(BIN)/python -m build --wheel --config-setting gpus=all --outdir dist .
 
-lint: $(READY)  ## ruff and codespell
-	$(BIN)/python -m pip check
-	$(BIN)/ruff check
-	$(BIN)/ruff check --preview --select PLW1514  # no file is read in whatever encoding the machine has
-	$(BIN)/ruff format --check
-	$(BIN)/codespell
+lint: $(VENV)/.ready  ## ruff and codespell
+	$(TOOLS)/python -m pip check
+	$(TOOLS)/ruff check
+	$(TOOLS)/ruff check --preview --select PLW1514  # no file is read in whatever encoding the machine has
+	$(TOOLS)/ruff format --check
+	$(TOOLS)/codespell
 	$(if $(wildcard $(PROGRAMS)/actionlint),$(PROGRAMS)/actionlint/bin/actionlint,@echo "make programs installs actionlint")
 
-types: types-titan3 types-titan4  ## the type checker, against each version of TorchTitan
+# An adapter is written for its first release, and finds the names of later ones when it runs.
+types: $(ADAPTERS:%=types-%)  ## the type checker, for each adapter to TorchTitan
 
-types-titan3: $(READY)
-	$(BIN)/pyrefly check --python-interpreter-path $(BIN)/python
-
-types-titan4: $(READY) $(VENV4)/.ready
-	$(BIN)/pyrefly check --config tests/tools/titan4_types/pyrefly.toml --python-interpreter-path $(VENV4)/bin/python
+types-v%: environments
+	$(TOOLS)/pyrefly check $(addprefix --config ,$(wildcard tests/tools/types_v$*/pyrefly.toml)) \
+		--python-interpreter-path $(call environment,0.$*)/bin/python
 
 # All measurements, which take hours, or one of them: bench-month is tests/bench/month.py.
 bench: $(READY)
@@ -211,58 +203,56 @@ python:
 	@$(or $(PYTHON),false) $(IS_SUPPORTED) || \
 		{ echo "monarch_titan needs Python 3.11, 3.12 or 3.13: make PYTHON=/path/to/python3" >&2; exit 1; }
 
-environments: $(READY) $(CUDA_BUILDS) $(VENV5)/.ready
+environments: $(VENV)/.ready $(OTHERS:%=$(VENV)-%/.ready)
 
-# Arguments: the name of the constraints file, torch, and the package's extras with other packages.
 # Nothing is compiled to bytecode: Python does that when it imports, and all of it would take longer than the rest.
-# Installing the package builds the CPU library in this clone, so environments take turns at that, and get their pinned
-# packages before. The demo needs only some of those.
-PINNED := $(CONSTRAINTS)
-$(DEMO_READY): PINNED :=
-define install
-	$(PYTHON) -m venv $(@D)
-	$(@D)/bin/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %/$1.txt) $2
-	$(if $(PINNED),$(@D)/bin/python -m pip install --quiet --no-compile --no-deps --requirement $(PINNED)/$1.txt)
-	flock setup.py $(@D)/bin/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %/$1.txt) --editable $3
-	@touch $@
-endef
+PIP = $(@D)/bin/python -m pip install --quiet --no-compile
 SOURCES := pyproject.toml setup.py $(wildcard kernels/*.* kernels/*/*.* $(CONSTRAINTS:%=%/*.txt))
-TEST_TOOLS := "huggingface-hub<2" hypothesis pytest pytest-timeout pytest-xdist
+# The file with a release's tested packages.
+pins = $(CONSTRAINTS:%=%/titan$(call minor,$1).txt)
+# The installed versions, except those that depend on the machine's build of torch.
+FREEZE := bin/python -m pip freeze --exclude-editable | grep -vE '^(torch=|triton=|nvidia-|cuda-)'
 
-$(DEMO_READY): EXTRAS := titan3,cpu
-$(READY): EXTRAS := titan3,dev,test
-$(DEMO_READY) $(READY): $(SOURCES) | python
-	$(call install,titan3,"torch==$(TORCH)",".[$(EXTRAS)]")
-	@touch $(DEMO_READY)
+# Torch comes before the package, which leaves its build to the machine. The demo needs only some of the pinned packages.
+$(VENV)/.ready-demo: EXTRAS := cpu
+$(VENV)/.ready: EXTRAS := dev,test
+$(VENV)/.ready $(VENV)/.ready-demo: $(SOURCES) | python
+	$(PYTHON) -m venv $(@D)
+	$(PIP) $(addprefix --constraint ,$(call pins,$(DEFAULT))) "torch==$(call torch,$(DEFAULT))"
+	$(if $(filter %-demo,$@),,$(foreach file,$(call pins,$(DEFAULT)),$(PIP) --no-deps --requirement $(file)))
+	flock setup.py $(PIP) $(addprefix --constraint ,$(call pins,$(DEFAULT))) \
+		--editable ".[titan$(call minor,$(DEFAULT)),$(EXTRAS)]"
+	@touch $@ $(@D)/.ready-demo
 
-$(VENV4)/.ready: EXTRAS := titan4,cpu,float8,flux,kubernetes,s3
-$(VENV4)/.ready: $(SOURCES) | python
-	$(call install,titan4,"torch==$(TORCH4)",".[$(EXTRAS)]" $(TEST_TOOLS))
-
-# Hard links to the packages of TorchTitan 0.4, with the few that differ. pip replaces a file, and never writes into one.
-# See docs/reference/torchtitan.md for --no-deps. The attn-gym of 0.4 would break every model of 0.5.
-$(VENV5)/.ready: $(VENV4)/.ready
+# Makes an environment of hard links to the packages of another. pip replaces a file, and never writes into one.
+define link
 	$(PYTHON) -m venv --clear --without-pip $(@D)
-	cp --archive --link $(VENV4)/lib $(@D)
+	cp --archive --link $(<D)/lib $(@D)
 	for name in monarch-titan torchrun; do \
-		sed 's|$(abspath $(VENV4))/|$(abspath $(@D))/|' $(VENV4)/bin/$$name | install /dev/stdin $(@D)/bin/$$name; done
-	$(@D)/bin/python -m pip uninstall --quiet --yes attn-gym
-	$(@D)/bin/python -m pip install --quiet --no-compile --no-deps --requirement .ci/constraints/titan5.txt \
-		torchtitan==$(call release,BY_MINOR[5].version)
+		sed 's|$(abspath $(<D))/|$(abspath $(@D))/|' $(<D)/bin/$$name | install /dev/stdin $(@D)/bin/$$name; done
+endef
+
+# Another release gets exactly its pinned packages, even if pip cannot resolve them: see docs/reference/torchtitan.md.
+$(OTHERS:%=$(VENV)-%/.ready): $(VENV)-%/.ready: $(VENV)/.ready
+	$(link)
+	$(PIP) "torch==$(call torch,$*)"
+ifneq ($(CONSTRAINTS),)
+	$(@D)/$(FREEZE) | grep -vxFf $(call pins,$*) | cut -d= -f1 | xargs -r $(@D)/bin/python -m pip uninstall --quiet --yes
+	$(PIP) --no-deps --requirement $(call pins,$*)
+else
+	$(PIP) "torchtitan==$(call row,$*,version)"
+endif
 	@touch $@
 
-# With three signs, pip takes no build with a suffix, such as +cpu.
-$(VENV_CUDA)/.ready: EXTRAS := titan3,float8,transformers
-$(VENV_CUDA)/.ready: $(SOURCES) | python
-	$(call install,cuda,"torch===$(TORCH)",".[$(EXTRAS)]" $(TEST_TOOLS))
+# With PyPI's CUDA build of its torch. With three signs, pip takes no build with a suffix, such as +cpu.
+$(ENV)-cuda/.ready: $(READY)
+	$(link)
+	$(PIP) "torch===$(call torch,$(TITAN))"
+	@touch $@
 
-# Writes the installed versions, except those that depend on the machine's build of torch.
-# For newer versions: make clean constraints CONSTRAINTS=
-FREEZE := bin/python -m pip freeze --exclude-editable | grep -vE '^(torch=|triton=|nvidia-|cuda-)'
-constraints: environments
-	$(VENV)/$(FREEZE) > .ci/constraints/titan3.txt
-	$(VENV4)/$(FREEZE) > .ci/constraints/titan4.txt
-	$(VENV_CUDA)/$(FREEZE) > .ci/constraints/cuda.txt
+# For newer versions, or for a new release: make clean constraints CONSTRAINTS= TITAN=0.5
+constraints: $(READY)
+	$(ENV)/$(FREEZE) > .ci/constraints/titan$(call minor,$(TITAN)).txt
 
 # The programs from conda-forge that tests need, and Debian's kernel for the guest with real NFS, which CI leaves out.
 programs: $(foreach name,actionlint apptainer hip-runtime-amd seaweedfs $(if $(IN_CI),,linux),$(PROGRAMS)/$(name)/.ready)
@@ -280,18 +270,16 @@ $(PROGRAMS)/%/.ready:
 	micromamba create --quiet --yes --prefix $(@D) --channel conda-forge $*$(PIN)
 	@touch $@
 
-$(VENV)-skypilot/.ready: $(READY)
-	$(PYTHON) -m venv $(@D)
-	$(@D)/bin/python -m pip install --quiet --no-compile "torch==$(TORCH)"
-	$(@D)/bin/python -m pip install --quiet --no-compile --editable ".[titan3,cpu,skypilot]" "skypilot[kubernetes]" \
-		pytest pytest-timeout
+$(ENV)-skypilot/.ready: $(READY)
+	$(link)
+	$(PIP) "skypilot[kubernetes]$(shell sed -En 's/^skypilot = ."skypilot(.*)".$$/\1/p' pyproject.toml)"
 	@touch $@
 
 # An environment with the nightlies in front of its packages. Monarch's has a package "tests", which would hide ours.
 # The target is never written, so each run upgrades them.
 %-next/.newest: %/.ready
 	$(PYTHON) -m venv $(@D)
-	$(@D)/bin/python -m pip install --quiet --no-compile --no-deps --pre --upgrade torchft-nightly torchmonarch
+	$(PIP) --no-deps --pre --upgrade torchft-nightly torchmonarch
 	cd $(@D)/lib/python*/site-packages && rm -rf tests && \
 		echo "import site; site.addsitedir('$$(echo $(abspath $*)/lib/python*/site-packages)')" > others.pth
 
@@ -303,7 +291,7 @@ $(VENV_GPU)/.ready: pyproject.toml setup.py | python
 		"make check-gpu PYTHON=/a/python/with/it, or TORCH_INDEX=the index that pytorch.org names for ROCm" >&2; exit 1; }; \
 	$(PYTHON) -m venv $(VENV_GPU); \
 	if [ -n "$$packages" ]; then echo "$$packages" > $$(echo $(VENV_GPU)/lib/python*/site-packages)/machine.pth; \
-	else $(VENV_GPU)/bin/python -m pip install --quiet "torch==$(TORCH)" $(TORCH_INDEX:%=--index-url %); fi
+	else $(VENV_GPU)/bin/python -m pip install --quiet "torch==$(call torch,$(TITAN))" $(TORCH_INDEX:%=--index-url %); fi
 	$(VENV_GPU)/bin/python -m pip install --quiet --editable ".[float8,kernels]" hypothesis pytest pytest-timeout
 	@touch $@
 

@@ -3,7 +3,7 @@
 # PyPI's torch uses CUDA 13, which needs driver 580 or newer. For an older driver, add:
 #   --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126
 FROM python:3.12
-ARG TORCH=torch==2.13.0
+ARG TORCH=torch==2.16.0
 ARG TORCH_INDEX=https://pypi.org/simple
 # Without libibverbs, NCCL falls back to TCP between hosts.
 RUN apt-get update && apt-get install --yes --no-install-recommends libibverbs1 ibverbs-providers librdmacm1 \

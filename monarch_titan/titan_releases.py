@@ -100,6 +100,9 @@ RELEASES = (
 
 BY_MINOR = {release.minor: release for release in RELEASES}
 
+DEFAULT = BY_MINOR[4]
+"""The newest release that pip installs with its own pins. The demo, the tests and the benchmarks use it."""
+
 
 def newest_for(torch: str | None) -> Release:
     """Return the newest release that runs on a version of torch, or on any. If none does, return the oldest."""

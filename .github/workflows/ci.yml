@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, types, test, test-slow, test-histories, test-kernels, test-titan3, test-titan4, test-titan5, test-nccl, test-recipes, test-installed]
+        stage: [lint, types, test, test-slow, test-histories, test-kernels, test-runs, test-others, test-nccl, test-recipes, test-installed]
     runs-on: ubuntu-latest
     timeout-minutes: 45
     container:

@@ -39,7 +39,7 @@ def held_out(data):
         "mixture, 5% of C++, 4 replicas": f"training.steps=900 {WINDOW}=3 monarch.num_replicas=4 {data['mixture']}",
         "MoE (DeepSeek-V3)": f"training.steps=400 {WINDOW}=2 training.local_batch_size=1 {SMALL} "
         "torchtitan.config=deepseek_v3",
-        "LoRA": f"training.steps=900 {WINDOW}=2 torchtitan.config=lora {data['unlike']}",
+        "LoRA": f"training.steps=900 {WINDOW}=2 torchtitan.lora.rank=8 {data['unlike']}",
         "fragments, delay, alpha, FP8": "training.steps=1200 float8_comm.between_replicas=true float8_comm.min_numel=1 "
         + " ".join(f"fault_tolerance.{each}" for each in streaming),
         "beta2 0.999, 3 times the rate, no clipping": f"training.steps=1200 {WINDOW}=4 {LR}=9e-3 training.max_norm=1e9 "

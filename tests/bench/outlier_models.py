@@ -5,25 +5,17 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from torchtitan.components.lora import LoRAConverter
-
 import monarch_titan as mt
 from monarch_titan.config_registry import llama3_debug_diloco
 from monarch_titan.training.outliers import guard, rule
-from tests.integration.tiny import shrink
+from tests.support.titan import model_of, shrink
 
 
-def llama3(name="llama3"):
+def llama3():
     """75,000 parameters."""
     config = llama3_debug_diloco()
-    config.torchtitan.module, config.torchtitan.config = __name__, name
-    shrink(config.model_spec.model, layers=1, dim=64)
-    return config
-
-
-def lora():
-    config = llama3("lora")
-    config.model_spec.model = LoRAConverter.Config(rank=8, alpha=16.0).build().convert(config.model_spec.model)
+    config.torchtitan.module, config.torchtitan.config = __name__, "llama3"
+    shrink(model_of(config), layers=1, dim=64)
     return config
 
 

@@ -1,6 +1,6 @@
 """The share of the synchronous sum that the backward pass hides, and the step against TorchTitan's TorchFT trainer.
 
-``make bench-overlap``, as root, on TorchTitan 0.3: two replicas of one rank with FSDP, in network namespaces. After six
+``make bench-overlap``, as root: two replicas of one rank with FSDP, in network namespaces. After six
 steps, their link is limited so that the sum takes half as long as the backward pass. Steps with and without overlap
 then take turns. The hidden share is the time that a step saves, divided by the time of the sum without overlap.
 
@@ -20,6 +20,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import NamedTuple
 
+from monarch_titan import versions
 from monarch_titan.control.events import OuterStep
 from tests.bench.common import Tables, short_run, spread
 from tests.bench.compare import started
@@ -143,6 +144,8 @@ def measure(arguments: argparse.Namespace) -> None:
         hidden = (serial.step - fastest(result.overlapped).step) / serial.sum
         steps = [spread([each.step for each in kind], 2) for kind in (result.serial, result.overlapped)]
         tables.row(name, result.megabits, round(serial.backward, 2), round(serial.sum, 2), *steps, f"{hidden:.0%}")
+    if versions.torchtitan() > 3:  # the peer is written for the TorchFT trainer of 0.3
+        return
     ours = results["float32"]
     with new_pair(arguments) as pair:
         theirs = pair.torchft(ours.megabits)

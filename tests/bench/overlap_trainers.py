@@ -20,8 +20,8 @@ from monarch_titan import Callback, titan
 from monarch_titan.config_registry import llama3_debug_diloco
 from monarch_titan.titan.trainer import adapter_of
 from tests.bench.compare_peers import with_torchft
-from tests.integration.tiny import shrink
 from tests.support.in_trainers.networked import NetworkedTrainer, trained_by
+from tests.support.titan import model_of, shrink
 
 LAYERS = 32
 WIDTH = 192
@@ -31,7 +31,7 @@ WORDS = 5000
 
 def llama3() -> Any:
     config = llama3_debug_diloco()
-    model = config.model_spec.model
+    model = model_of(config)
     shrink(model, layers=LAYERS, dim=WIDTH)
     model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = WORDS
     config.loss.loss_fn.global_vocab_size = WORDS

@@ -20,11 +20,11 @@ from monarch_titan.control.events import FaultInjected, OuterStep, Quorum, Repli
 from monarch_titan.estimate.plan import DAY, Assumptions, plan
 from tests.bench.common import Tables, events, short_run
 from tests.bench.models import llama3
-from tests.integration.tiny import shrink
 from tests.support.clusters.network import PREFIX, SWITCH, network
 from tests.support.in_trainers.networked import NetworkedTrainer, trained_by
 from tests.support.runs import warm
 from tests.support.runs.harness import TrainingRun
+from tests.support.titan import model_of, option, shrink
 
 STEP_SECONDS = 0.5
 SKIPPED = 2
@@ -99,7 +99,7 @@ SETTINGS = [
 def paced() -> NetworkedTrainer.Config:
     """A model that takes long to exchange and next to nothing to train, 1.7 million parameters in one layer."""
     config = llama3()
-    shrink(config.model_spec.model, layers=1, dim=384, heads=4)
+    shrink(model_of(config), layers=1, dim=384, heads=4)
     return trained_by(NetworkedTrainer.Config, config)
 
 
@@ -184,7 +184,7 @@ def predict(setting: Setting, run: Run, alone: float, recovery: float) -> float:
     """Batches a second, by the plan."""
     with tempfile.TemporaryDirectory() as name:
         config = mt.load(config_file(Path(name)), *setting.overrides, "torchtitan.config=paced")
-    tokens = config.training.seq_len * config.training.local_batch_size
+    tokens = option(config, "training.seq_len") * option(config, "training.local_batch_size")
     failures = setting.kills / setting.replicas / run.seconds
     found = plan(
         config,

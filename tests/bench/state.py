@@ -20,7 +20,11 @@ from tests.bench.common import ENVIRONMENT, Tables
 from tests.support import ROOT
 
 HERE = ROOT
-JOB = '[torchtitan]\nmodule = "state_model"\nconfig = "llama3"\n'
+JOB = """
+torchtitan = {module = "state_model", config = "llama3"}
+training = {steps = 12, seq_len = 32, local_batch_size = 1}
+activation_checkpoint.mode = "none"
+"""
 KILL = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']"
 OFF, ONCE = "monarch.recovery.copy_interval=0", "monarch.save_inner_optimizer=once"
 SMALL, MIDDLE, LARGE = 64, 512, 1024

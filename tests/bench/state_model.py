@@ -12,16 +12,15 @@ from pathlib import Path
 import torch
 
 from monarch_titan.config_registry import llama3_debug_diloco
-from tests.integration.tiny import shrink
+from tests.integration.tiny import shrink  # where earlier checkouts have it too
 
 
 def llama3():
     config = llama3_debug_diloco()
-    shrink(config.model_spec.model, layers=10, dim=int(os.environ["WIDTH"]), heads=8)
+    shrink(getattr(config, "model_spec", config).model, layers=10, dim=int(os.environ["WIDTH"]), heads=8)
     config.torchtitan.module, config.torchtitan.config = __name__, "llama3"
-    config.training.steps, config.training.seq_len, config.training.local_batch_size = 12, 32, 1
     config.fault_tolerance.sync_steps, config.monarch.procs_per_host, config.metrics.log_freq = 4, 1, 1
-    config.monarch.recovery.hang_timeout_seconds, config.activation_checkpoint = 60, None
+    config.monarch.recovery.hang_timeout_seconds = 60
     config.hf_assets_path = Place(config.hf_assets_path)
     return config
 

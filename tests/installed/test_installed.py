@@ -20,6 +20,8 @@ import pytest
 import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
+from monarch_titan import versions
+
 ROOT = Path(__file__).parents[2]
 SOURCE = os.environ.get("MONARCH_TITAN_SOURCE")
 END = "<|end_of_text|>"
@@ -60,7 +62,7 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run("micromamba", "create", "--quiet", "--yes", "--prefix", folder, "--channel", "conda-forge", python, "pip")
     pip = (folder / "bin" / "python", "-m", "pip", "install", "--no-compile", "--quiet")
     run(*pip, f"torch=={torch.__version__.partition('+')[0]}")
-    extras = "[cpu,titan3]" if SOURCE.endswith(".whl") else "[cpu]"  # only a build from source sees the installed torch
+    extras = f"[cpu,titan{versions.torchtitan()}]"
     run(*pip, f"monarch-titan{extras} @ {SOURCE}" if SOURCE.startswith("git+") else f"{SOURCE}{extras}")
     run(folder / "bin" / "python", "-m", "pip", "check")
     return folder / "bin" / "monarch-titan"

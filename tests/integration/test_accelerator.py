@@ -25,7 +25,7 @@ from monarch_titan.control.events import (
 from tests.simulators.rdma_cards import sysfs
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
-from tests.support.runs import as_on_gpus, warm
+from tests.support.runs import warm
 from tests.support.runs.harness import PEER_WAITS, SMALL, TrainingRun
 from tests.support.runs.rejoins import rejoin_and_stop
 from tests.support.runs.replays import REPLAYED, assert_replayed_bit_for_bit
@@ -195,30 +195,6 @@ def test_ranks_that_die_at_any_moment_heal_on_devices_of_their_own(tmp_path: Pat
     assert run.verdict().healthy
 
 
-def test_peer_trains_on_while_a_returning_replica_compiles(tmp_path: Path, device: dict[str, str]) -> None:
-    as_on_gpus.peer_trains_on_while_a_returning_replica_compiles(tmp_path, device)
-
-
-@pytest.mark.parametrize(
-    "options",
-    [
-        ["parallelism.expert_parallel_degree=2"],
-        [
-            "parallelism.pipeline_parallel_degree=2",
-            "parallelism.pipeline_parallel_schedule=1F1B",
-            "training.local_batch_size=2",
-        ],
-    ],
-    ids=["experts", "pipeline"],
-)
-def test_pass_before_joining_leaves_no_trace(tmp_path: Path, device: dict[str, str], options: list[str]) -> None:
-    as_on_gpus.pass_before_joining_leaves_no_trace(tmp_path, device, *options)
-
-
-def test_pass_before_joining_skips_a_fatal_document(tmp_path: Path, device: dict[str, str]) -> None:
-    as_on_gpus.pass_before_joining_skips_a_fatal_document(tmp_path, device)
-
-
 def test_gloo_divides_a_sum_among_its_connections(tmp_path: Path, device: dict[str, str]) -> None:
     """The debug model's 25 MB, with a kill."""
     options = "replicas=2x1", "fault_tolerance.process_group=gloo", "fault_tolerance.sync_steps=2", "training.steps=6"
@@ -260,11 +236,6 @@ def test_snapshot_goes_straight_into_pinned_slots_and_costs_nothing_behind_a_for
 
 def test_no_snapshot_pins_memory_during_a_step(device: dict[str, str]) -> None:
     subprocess.run([sys.executable, "-c", PINNING], env={**os.environ, **device}, check=True, timeout=180)
-
-
-@pytest.mark.parametrize("method", ["diloco", "none"])
-def test_returning_rank_pins_before_it_connects(tmp_path: Path, device: dict[str, str], method: str) -> None:
-    as_on_gpus.returning_rank_pins_before_it_connects(tmp_path, device, method)
 
 
 def test_state_on_devices_is_restored_from_host_memory(tmp_path: Path, device: dict[str, str]) -> None:
@@ -339,3 +310,18 @@ def test_hosts_that_all_have_too_few_devices_are_one_line(tmp_path: Path, device
     assert last.endswith(f"hosts {names[0]} and {names[1]}: it has 1 of the 2 GPUs that a replica needs on a host"), (
         last
     )
+
+
+def test_divergence_on_a_device_is_named_and_never_saved(tmp_path, device):
+    options = (
+        "monarch.num_replicas=1",
+        "monarch.procs_per_host=1",
+        "fault_tolerance.enable=false",
+        "training.seq_len=32",
+    )
+    options += ("checkpoint.enable=true", "checkpoint.interval=1", "checkpoint.keep_latest_k=0", "metrics.log_freq=100")
+    options += ("optimizer.param_groups.0.optimizer_kwargs.lr=1e38", "monarch.recovery.max_failures=1")
+    with TrainingRun(tmp_path, *options, config="llama3_debug", environment=device) as run:
+        assert run.finish() == 1, run.terminal()
+    assert run.events(ReplicaFailed)[0].cause == "FloatingPointError: the loss is not finite at step 2"
+    assert [path.name for path in run.folder.glob("replica_0/checkpoint/step-*")] == ["step-1"]

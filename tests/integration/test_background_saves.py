@@ -28,8 +28,7 @@ def stored_bytes(folder, name):
 
 
 @pytest.mark.parametrize("inner", ["each", "once"])
-@pytest.mark.both_versions
-@pytest.mark.ci(4, case="[once]")
+@pytest.mark.ci(case="[once]")
 def test_common_state_is_stored_once_and_each_folder_loads_alone(tmp_path, inner):
     options = (*SAVES, f"monarch.save_inner_optimizer={inner}", "lr_scheduler.total_steps=15")
     with TrainingRun(tmp_path, *options, "training.steps=10") as run:

@@ -212,7 +212,6 @@ def test_silent_bucket_refuses_an_empty_folder_and_learns_of_a_start_later(serve
     assert second.start().step == 10 and server.steps(url) == [10, 20]
 
 
-@pytest.mark.both_versions
 def test_plan(server, url, tmp_path):
     """Trainers get a local folder, and only the run's files keep the URL. Also run on TorchTitan 0.4."""
     cluster = "monarch.scheduler=ssh", "monarch.ssh.names=[a,b,c,d,e,f]", "monarch.ssh.ssh=[echo]"

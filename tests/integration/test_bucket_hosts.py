@@ -41,7 +41,6 @@ def assert_spread(counts):
     assert max(shares.values()) < 1 / 3
 
 
-@pytest.mark.both_versions
 def test_four_hosts_share_an_upload_and_take_over_from_one_that_is_killed(server, tmp_path):
     for step in (3, 5):
         (tmp_path / f"hold-{step}").touch()

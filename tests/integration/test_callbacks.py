@@ -7,58 +7,33 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.control.events import Metrics, ReplicaFailed, ReplicaState
-from tests.support.runs.harness import TrainingRun
+from monarch_titan.control.events import (
+    Metrics,
+    ReplicaFailed,
+    ReplicaState,
+    Step,
+    Validation,
+)
+from tests.support.runs.harness import NO_COPIES, TrainingRun
+from tests.support.runs.outliers import write_squares
 
 pytestmark = pytest.mark.integration
 
-PLAN = {"slower": 2, "saves": 5, "ends": 12}
-"""At which outer step one replica asks for what; all do it at the next one."""
-
-
-def test_decisions_are_taken_together_and_state_is_healed(tmp_path: Path) -> None:
-    options = (
-        "monarch.callbacks=['tests.support.in_trainers.own_callback.Plan']",
-        *(f"monarch.callback_options.Plan.{what}={when}" for what, when in PLAN.items()),
-        "dataloader.batch_seconds=0.1",  # replica 1 is back before the end
-        "training.steps=100000",
-        "fault_tolerance.sync_steps=5",
-        "lr_scheduler.decay_ratio=0.1",  # else it is another at each step
-        "lr_scheduler.warmup_steps=0",
-        "fault_tolerance.outer_optimizer.optimizer=torch.optim.AdamW",
-        "fault_tolerance.outer_optimizer.lr=0.001",
-        "checkpoint.enable=true",
-        "checkpoint.interval=100000",
-        "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 12']",
-    )
-    with TrainingRun(tmp_path, *options) as run:
-        assert run.finish() == 0, run.terminal()
-        assert [failure.replica for failure in run.events(ReplicaFailed)] == [1]
-        counts = {(event.replica, event.values["outer_step"]): event.values["count"] for event in run.events(Metrics)}
-        assert {outer_step for _, outer_step in counts} == set(range(1, PLAN["ends"] + 2))
-        assert {replica for replica, _ in counts} == {0, 1, 2}
-        assert all(count == outer_step for (_, outer_step), count in counts.items()), "who heals counts as its peers do"
-        told = run.events(ReplicaState)
-        states = {(state.outer_step, state.global_parameters, state.outer_optimizer) for state in told}
-        assert len(states) == PLAN["ends"] + 1, "AdamW's moments heal, too"
-        rates = {state.outer_step: state.lr for state in told}
-        assert all(state.lr == rates[state.outer_step] for state in told)
-        whole, half = rates[PLAN["slower"]], rates[PLAN["ends"] + 1]
-        assert half == rates[PLAN["slower"] + 1] == pytest.approx(whole / 2)
-        saved = {int(folder.name.partition("-")[2]) for folder in run.folder.glob("replica_0/checkpoint/step-*")}
-        assert saved == {5 * (PLAN["saves"] + 1), 5 * (PLAN["ends"] + 1)}
+TOKENS = 32
+"""Per rank and step."""
 
 
 PROGRAM = """
 import monarch_titan as mt
-from tests.support.programs.own_jobs import Count, stock
+from tests.support.programs.own_jobs import Count
+from tests.support.titan import debug_config
 
 class Own(Count):
     pass
 
-config = stock()
+config = mt.MonarchTrainer.Config.based_on(debug_config(seq_len=16, batch=1))
 config.dump_folder, config.hf_assets_path, config.dataloader.dataset = "run", "byte_tokenizer", "local_text"
-config.training.steps, config.training.seq_len, config.training.local_batch_size = 1, 16, 1
+config.training.steps = 1
 config.monarch.callbacks = [Count("first"), Count("second"), "__main__.Own"]
 mt.train(config)
 """
@@ -68,3 +43,38 @@ def test_program_names_its_data_and_gives_callbacks_as_objects(tmp_path: Path) -
     with TrainingRun(tmp_path, command=(sys.executable, "-c", PROGRAM)) as run:
         assert run.finish() == 0, run.terminal()
     assert [event.values for event in run.events(Metrics)] == [{"first": 1}, {"second": 1}, {"plain": 1}]
+
+
+@pytest.mark.ci
+def test_replica_of_two_ranks_heals_with_its_callback(tmp_path):
+    options = (
+        *("monarch.num_replicas=2", "fault_tolerance.sync_steps=5"),
+        *("fault_tolerance.outer_optimizer.optimizer=torch.optim.AdamW", "fault_tolerance.outer_optimizer.lr=0.01"),
+        *("monarch.procs_per_host=2", "monarch.min_replicas=2", "training.steps=1000", "metrics.log_freq=2"),
+        "monarch.callbacks=['tests.support.in_trainers.own_callback.Plan']",
+        *(f"monarch.callback_options.Plan.{option}" for option in ("slower=1", "saves=4", "ends=6")),
+        *("validator.enable=true", "validator.freq=15", "validator.steps=-1"),
+        *("validator.dataloader.dataset=local_text", f"validator.dataloader.dataset_path={write_squares(tmp_path, 7)}"),
+        *("dataloader.shard=3", "dataloader.faults=['SIGKILL at batch 12']", NO_COPIES),
+    )
+    with TrainingRun(tmp_path, *options) as run:
+        run.assert_ended_well(survivors=(0,))
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
+    assert run.verdict().healthy
+    assert len(models := run.last_models()) == 2 and len(set(models)) == 1
+    first, second = run.samples(3)
+    assert second[:2] == first[10:], "the lost window is read again"
+
+    counts = [(event.values["count"], event.values["outer_step"]) for event in run.events(Metrics) if event.replica]
+    assert counts == [(step, step) for step in range(1, 8)]
+    rates = {state.outer_step: state.lr for state in run.events(ReplicaState)}
+    assert rates[2] == rates[7] == pytest.approx(rates[1] / 2)
+    assert run.saved_steps(0) == run.saved_steps(1) == {25, 35}
+
+    losses = {(event.step, event.replica): event.loss for event in run.events(Validation)}
+    assert losses[30, 0] == losses[30, 1] < losses[1, 0]
+
+    survivor, healed = ([event for event in run.events(Step) if event.replica == replica] for replica in (0, 1))
+    assert [event.tokens / (2 * TOKENS) for event in survivor] == [1, 1] + [2] * 16
+    assert [event.tokens / (2 * TOKENS) for event in healed if event.step > 15] == [1] + [2] * 9
+    assert sum(event.seconds for event in survivor[1:]) == pytest.approx(survivor[-1].time - survivor[0].time, rel=0.1)

@@ -33,7 +33,7 @@ def test_single_replica_continues_bit_for_bit(tmp_path: Path, option: str) -> No
         assert_replayed_bit_for_bit(run)
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_killed_replica_keeps_the_steps_of_its_window(tmp_path: Path) -> None:
     """The peer cannot commit alone, so the copy stays valid however long the restart takes."""
     options = ("monarch.num_replicas=2", PEER_WAITS, "monarch.recovery.copy_interval=4")

@@ -6,16 +6,24 @@ import gzip
 import json
 import os
 import signal
+import sys
 from collections import Counter
 from pathlib import Path
 
 import numpy
 import pytest
 
-from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaState, Resumed, Step
+from monarch_titan.control.events import (
+    OuterStep,
+    ReplicaFailed,
+    ReplicaState,
+    Resumed,
+    Step,
+)
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from tests.support.runs.harness import TrainingRun, kill
+from tests.support.runs.harness import SMALL, TrainingRun, kill
 from tests.support.runs.scaling import scale
+from tests.support.runs.warm import warmed
 
 pytestmark = pytest.mark.integration
 
@@ -47,7 +55,6 @@ def wait_for_window(run: TrainingRun, replica: int, after: float = 0.0) -> None:
     run.wait_for(OuterStep, lambda e: e.replica == replica and e.committed and e.contributed and e.time > after)
 
 
-@pytest.mark.both_versions
 def test_mixture_keeps_its_shares_through_a_kill_a_scale_and_a_resume(tmp_path: Path) -> None:
     texts = {name: documents(name, range(60_000)) for name in "abc"}
     (tmp_path / "a.jsonl").write_bytes(jsonl(texts["a"]))
@@ -118,3 +125,37 @@ def test_corpus_that_grows_during_a_run_is_trained_once_through_a_kill_and_a_sto
         assert run.finish() == 0, run.terminal()
         assert "reads 2 .jsonl files (20.2 kB), 2 files new or longer (2.6 kB); ignores 1 file" in run.terminal()
     assert sorted(trained(run, 0) + trained(run, 1)) == sorted(old + added + appended)
+
+
+@pytest.mark.parametrize("method", ["diloco", "none"])
+def test_replicas_train_until_the_longer_shard_ends(tmp_path, method):
+    (tmp_path / "texts").mkdir()
+    for name, steps in (("a", 1), ("b", 6)):
+        (tmp_path / "texts" / f"{name}.txt").write_text(name * (steps * 32 + 5))
+    options = [
+        "data.sources=[{path:texts}]",
+        "dataloader.infinite=false",
+        "monarch.num_replicas=2",
+        "training.steps=99",
+    ]
+    options += [f"fault_tolerance.semi_sync_method={method}", "fault_tolerance.sync_steps=4"]
+    with TrainingRun(tmp_path, *options) as run:
+        assert run.finish() == 0, run.terminal()
+    assert run.events(ReplicaFailed) == []
+    last = run.events(OuterStep)[-1]
+    assert (last.seen_batches, last.step) == ([1, 6], {"diloco": 8, "none": 7}[method])
+    assert sum(event.tokens for event in run.events(Step)) == 7 * 32
+    assert f"All data is trained. Saved at step {last.step}" in run.terminal()
+
+
+def test_torchrun_trains_a_file_until_its_data_ends(tmp_path):
+    (tmp_path / "text.txt").write_text("x" * (3 * 32 + 5))
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]
+    command += warmed(
+        [sys.executable, "-m", "monarch_titan", "train", str(SMALL), "monarch.num_replicas=1", "dump_folder=run"]
+    )
+    command += ["dataloader.dataset_path=text.txt", "dataloader.infinite=false"]
+    with TrainingRun(tmp_path, command=command) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [path.name for path in run.folder.glob("checkpoint/**/step-*")] == ["step-3"]
+    assert run.events() == []

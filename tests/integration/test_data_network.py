@@ -74,7 +74,7 @@ def test_choice_names_a_reference_host_that_is_cut_off(names: list[str]) -> None
     assert [hosts[host] for host in choice.unreached] == ["node0"]
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_exchanges_use_the_fast_network(names: list[str], tmp_path: Path) -> None:
     options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps=100000")
     with TrainingRun(

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from monarch_titan.control.events import (
     OuterStep,
@@ -15,6 +19,7 @@ from monarch_titan.control.events import (
     ReplicaState,
     SpareReady,
     SpareStarted,
+    Step,
 )
 from tests.support.runs.harness import TrainingRun, kill
 from tests.support.runs.scaling import scale
@@ -25,14 +30,18 @@ ELASTIC = (
     "monarch.num_replicas=2",
     "monarch.max_replicas=3",
     "monarch.spares=1",
-    "training.steps=90",
+    "training.steps=10000",
+    *("metrics.enable_tensorboard=true", "monarch.tracker.replicas=true"),
+    *("profiler.enable_profiling=true", "profiler.profile_freq=10"),
     "dataloader.batch_seconds=0.1",  # a command takes a second to be heard
 )
 
 
+@pytest.mark.ci
 def test_spare_takes_a_place_and_replicas_join_and_leave(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *ELASTIC) as run:
         run.wait_for(SpareReady)
+        assert "total parameters" in (run.folder / "spare_0" / "rank_0.log").read_text(), "it waits with its model"
         spare = run.events(SpareStarted)[-1]
         run.wait_for_step(1, 3)
         kill(*run.started(1).pids.values())
@@ -50,11 +59,18 @@ def test_spare_takes_a_place_and_replicas_join_and_leave(tmp_path: Path) -> None
         assert left.replica == 2
         run.wait_for(OuterStep, lambda event: event.committed and event.participants == 2 and event.time > left.time)
 
-        assert run.finish() == 0, run.terminal()
+        run.wait_until(lambda: any(p.stat().st_mtime > again.time for p in run.folder.glob("replica_1/prof*/**/rank*")))
+        subprocess.run([sys.executable, "-m", "monarch_titan", "stop", run.folder], check=True, timeout=120)
+        assert run.finish() == 128 + signal.SIGTERM, run.terminal()
         assert run.left_over() == []
     assert [event.replica for event in run.events(ReplicaFailed)] == [1]
     assert scale(run, 2).startswith("2: monarch-titan: error: the run in")
     _assert_sound(run)
+    assert run.events(OuterStep)[-1].step in run.saved_steps(0) & run.saved_steps(1)
+    last = max(event.step for event in run.events(Step) if event.replica == 1)
+    curves = EventAccumulator(str(max(run.folder.glob("replica_1/tb/*")))).Reload()
+    assert curves.Scalars("loss_metrics/global_avg_loss")[-1].step == last
+    assert any(run.folder.glob("tb/**/events.*")), "the tracker of the whole run"
 
 
 def _assert_sound(run: TrainingRun) -> None:

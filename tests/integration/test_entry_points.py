@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan.config.loader import load
 from monarch_titan.control.events import OuterStep, ReplicaFailed, RunFinished, RunStarted, Step, Validation
 from tests.support import ROOT
-from tests.support.runs import entry_point
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
 
 pytestmark = pytest.mark.integration
@@ -82,11 +82,6 @@ def test_all_doors_lead_to_the_same_run(tmp_path: Path) -> None:
     assert len(losses["toml"]) == 16
 
 
-@pytest.mark.parametrize("form", entry_point.FORMS)
-def test_entry_point_of_torchtitan_trains_a_users_job(tmp_path: Path, form: str, monkeypatch) -> None:
-    entry_point.trains_through_a_kill(tmp_path, form, monkeypatch)
-
-
 def test_torchrun_trains_one_replica_plainly(tmp_path: Path) -> None:
     command = [
         *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"),
@@ -121,3 +116,49 @@ def test_mistake_costs_one_line_and_no_process(tmp_path: Path) -> None:
         rule = "monarch.min_replicas must be between 1 and monarch.num_replicas (3), got 9."
         assert run.terminal().strip().splitlines() == [f"monarch-titan: error: command line: {rule}"]
         assert not run.folder.exists()
+
+
+KILL = '["SIGKILL replica 1 rank 0 at step 3"]'
+
+FUNCTION = f"""
+import monarch_titan as mt
+from monarch_titan import titan
+
+def replicas():
+    config = mt.MonarchTrainer.Config.based_on(titan.debug_config("llama3"), dump_folder="run")
+    titan.facts(config).steps = 6
+    config.fault_tolerance.sync_steps = 2
+    config.monarch.num_replicas = config.monarch.min_replicas = 2
+    config.monarch.compare_replicas, config.monarch.faults.schedule = "outer_step", {KILL}
+    return config
+"""
+
+FILE = f"""
+dump_folder = "run"
+torchtitan = {{module = "monarch_titan", config = "llama3_debug_diloco"}}
+training = {{steps = 6, seq_len = 32, local_batch_size = 1}}
+fault_tolerance.sync_steps = 2
+[monarch]
+num_replicas = 2
+min_replicas = 2
+procs_per_host = 1
+compare_replicas = "outer_step"
+faults.schedule = {KILL}
+"""
+
+FORMS = {"function": ("mine", "replicas"), "file": ("monarch_titan", "my.toml")}
+
+
+@pytest.mark.ci(case="file")
+@pytest.mark.parametrize("form", FORMS)
+def test_entry_point_of_torchtitan_trains_a_users_job(tmp_path, form, monkeypatch):
+    (tmp_path / "mine.py").write_text(FUNCTION, encoding="utf-8")
+    (tmp_path / "my.toml").write_text(FILE, encoding="utf-8")
+    module, config = FORMS[form]
+    command = [sys.executable, "-m", "torchtitan.train", "--module", module, "--config", config]
+    with TrainingRun(tmp_path, command=command, warm=False) as run:  # what it imports first is part of it
+        run.assert_ended_well(survivors=(0,))
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
+    monkeypatch.syspath_prepend(tmp_path)
+    assert load(run.folder / "config.toml").monarch.num_replicas == 2
+    sys.modules.pop("mine", None)

@@ -11,7 +11,7 @@ from monarch_titan.titan.saving.plain_step import StepEntries
 from tests.support import ROOT
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions, pytest.mark.ci(3, 4)]
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 BREAKPOINT = """
 class Stop(mt.Callback):

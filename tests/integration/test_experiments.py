@@ -8,11 +8,16 @@ import pytest
 
 from monarch_titan.control.events import ReplicaFailed, ReplicaState
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
+from tests.support.titan import by_release, experiment
 
 pytestmark = pytest.mark.integration
 
-GRAPHS = ("graph_trainer.llama3", "graph_trainer_llama3_debugmodel_sdpa", ["compile.enable_passes=false"])
-TORCHFT = ("torchft.llama3", "llama3_torchft_debugmodel", [])
+GRAPHS = (
+    experiment("graph_trainer"),
+    "graph_trainer_llama3_debugmodel" + by_release("_sdpa", ""),
+    ["compile.enable_passes=false"],
+)
+TORCHFT = (experiment("torchft"), "llama3_torchft_debugmodel", [])
 
 
 @pytest.mark.parametrize(("module", "config", "options"), [GRAPHS, TORCHFT], ids=["graphs", "torchft"])

@@ -20,7 +20,7 @@ import pytest
 
 from monarch_titan.host.forkserver import ForkServer, ForkServerError
 
-pytestmark = [pytest.mark.integration, pytest.mark.ci(4)]
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 PROBE = """
 import os, signal, sys, time

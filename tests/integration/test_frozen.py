@@ -35,7 +35,7 @@ def wait_for_both(run: TrainingRun) -> None:
 
 
 @pytest.mark.parametrize("where", ["forked", "spawned", pytest.param("cluster", marks=AS_ROOT)])
-@pytest.mark.ci(4, case="forked")
+@pytest.mark.ci(case="forked")
 def test_frozen_lighthouse_and_replica_actor_are_restarted(tmp_path: Path, where: str) -> None:
     with contextlib.ExitStack() as stack:
         options, namespace = [*OPTIONS, f"monarch.fork_server={str(where != 'spawned').lower()}"], ""

@@ -24,7 +24,7 @@ def test_heartbeats_leak_nothing_rotate_the_log_and_survive_their_watcher() -> N
     assert found["rotated"] and not found["silent"]
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_threads_of_a_rank_may_report_at_once() -> None:
     command = [sys.executable, "-m", "tests.support.programs.threaded_reports"]
     arrived = json.loads(subprocess.check_output(command, cwd=ROOT, timeout=120).splitlines()[-1])
@@ -39,7 +39,6 @@ def test_first_step_may_take_as_long_as_the_init_timeout(tmp_path: Path) -> None
     assert run.events(ReplicaFailed) == []
 
 
-@pytest.mark.both_versions
 def test_compiling_in_a_later_step_is_no_hang(tmp_path):
     options = ("monarch.num_replicas=1", "monarch.procs_per_host=2", "training.steps=6", "metrics.log_freq=1")
     options += ("monarch.recovery.hang_timeout_seconds=4", "monarch.recovery.max_failures=1")

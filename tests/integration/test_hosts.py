@@ -86,7 +86,7 @@ def test_replica_heals_on_a_network_with_only_ipv6(tmp_path: Path) -> None:
             run.assert_ended_well(survivors=(0,))
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_contract(tmp_path):
     with network(3) as names:
         options = *over_ssh(names), f"monarch.controller_address={address()}"
@@ -94,7 +94,7 @@ def test_contract(tmp_path):
         check_contract(tmp_path, site, namespace=SWITCH, environment={VARIABLE: "set"})
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_extra_host_replaces_a_lost_one_and_the_repaired_one_trains_again(tmp_path):
     with network(3) as names, TrainingRun(tmp_path, *THREE_HOSTS, *over_ssh(names), namespace=SWITCH) as run:
         try:

@@ -126,7 +126,7 @@ def pod_site(cluster, tmp_path, namespace, *options, **fields):
     )
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_contract(cluster, tmp_path):
     options = "monarch.scheduler=kubernetes", "monarch.kubernetes={namespace:contract,template:pod.yaml}"
     site = pod_site(cluster, tmp_path, "contract", *options, names=("node0", "node1", "node2", "node3"))

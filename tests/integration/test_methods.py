@@ -41,7 +41,6 @@ def test_fragments_heal_too(tmp_path: Path) -> None:
         assert len(silent) == 1, "only the outer step in which it heals gets nothing from it"
 
 
-@pytest.mark.both_versions
 def test_healed_replica_reads_on_after_the_last_committed_sample(tmp_path: Path) -> None:
     """It dies once in a window and once after the last outer step, when it can only heal from peers that wait."""
     with TrainingRun(tmp_path, *SLEEPING, kill_at(7), *back_by(27), NO_COPIES, "training.steps=37") as run:

@@ -19,14 +19,13 @@ pytestmark = pytest.mark.integration
 JOBS = "monarch.scheduler=monarch", "monarch.num_replicas=2", "monarch.controller_address=127.0.0.1"
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_contract(tmp_path):
     options = *JOBS, "monarch.job.factory=tests.support.clusters.monarch_jobs.processes"
     site = Site(options=options, jobs="find run/hosts -name '*.job'")
     check_contract(tmp_path, site, environment={VARIABLE: "set"})
 
 
-@pytest.mark.both_versions
 def test_replica_heals_after_a_kill_and_after_the_loss_of_its_job(tmp_path):
     options = (*JOBS, PEER_WAITS, "monarch.job.factory=tests.support.clusters.monarch_jobs.processes")
     options += ("training.steps=30", "fault_tolerance.sync_steps=5", "dataloader.batch_seconds=0.1")

@@ -1,4 +1,4 @@
-"""``torchtitan.optimizer = "muon"`` with real ranks. Also run on TorchTitan 0.4."""
+"""``torchtitan.optimizer = "muon"`` with real ranks."""
 
 from __future__ import annotations
 
@@ -7,15 +7,12 @@ import signal
 import numpy
 import pytest
 
-from monarch_titan import versions
 from monarch_titan.control.events import OuterStep, ReplicaFailed, Resumed, Step
-from tests.support import ROOT
 from tests.support.runs.harness import TrainingRun, load_checkpoint
 from tests.support.runs.published_ranks import ranks, train  # noqa: F401
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
+pytestmark = pytest.mark.integration
 
-SMALL = ROOT / "tests/support" / ("titan4" if versions.torchtitan() > 3 else "runs") / "small.toml"
 MUON = "torchtitan.optimizer=muon"
 
 
@@ -34,9 +31,7 @@ def test_two_replicas_of_two_ranks_survive_a_kill_and_a_stop(tmp_path, warm_proc
     options += ("optimizer.param_groups.0.optimizer_kwargs.lr=0.005", "lr_scheduler.warmup_steps=2")
     options += ("monarch.recovery.copy_interval=0", "dataloader.batch_seconds=0.05")
     fault = "monarch.faults.schedule=['SIGKILL replica 1 rank 1 at step 7']"
-    with TrainingRun(
-        tmp_path, *options, fault, "lr_scheduler.total_steps=400", "training.steps=400", config=SMALL
-    ) as run:
+    with TrainingRun(tmp_path, *options, fault, "lr_scheduler.total_steps=400", "training.steps=400") as run:
         failed = run.wait_for(ReplicaFailed)
         run.wait_for(OuterStep, lambda step: step.time > failed.time and step.replica == 1 and step.contributed)
         run.process.send_signal(signal.SIGTERM)
@@ -49,10 +44,10 @@ def test_two_replicas_of_two_ranks_survive_a_kill_and_a_stop(tmp_path, warm_proc
     assert all("exp_avg" in kinds for name, kinds in saved.items() if name not in muon)
 
     more = (*options, "lr_scheduler.total_steps=400", f"training.steps={stopped + 10}")
-    with TrainingRun(tmp_path, *more, "torchtitan.optimizer=adamw", config=SMALL) as refused:
+    with TrainingRun(tmp_path, *more, "torchtitan.optimizer=adamw") as refused:
         assert refused.finish() == 2
         assert 'torchtitan.optimizer must be "muon", as when the checkpoint was written' in refused.terminal()
-    with TrainingRun(tmp_path, *more, config=SMALL) as run:
+    with TrainingRun(tmp_path, *more) as run:
         assert run.finish() == 0, run.terminal()
     assert [resumed.step for resumed in run.events(Resumed)] == [stopped]
     assert len(run.events(ReplicaFailed)) == 1 and run.verdict().healthy

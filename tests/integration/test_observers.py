@@ -25,7 +25,6 @@ mt.train(mt.load(*sys.argv[1:]), observers=[broken, slow])
 """
 
 
-@pytest.mark.both_versions
 def test_observers_that_raise_and_sleep_cost_a_run_with_a_fault_nothing(tmp_path: Path) -> None:
     (tmp_path / "watched.py").write_text(PROGRAM)
     fault = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 12']"

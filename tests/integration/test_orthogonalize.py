@@ -6,17 +6,13 @@ import signal
 
 import pytest
 
-from monarch_titan import versions
 from monarch_titan.control.events import OuterStep, OutlierFound, ReplicaFailed, Resumed, Step
-from tests.support import ROOT
 from tests.support.runs.harness import TrainingRun
 from tests.support.whole_updates import ON, ONE_OUTER_STEP, assert_is_plain_torch
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions, pytest.mark.usefixtures("warm_process")]
+pytestmark = pytest.mark.integration
 
-FOLDER = "titan4" if versions.torchtitan() > 3 else "runs"
-SMALL = ROOT / "tests/support" / FOLDER / "small.toml"
-MODELS = f"tests.support.{FOLDER}.small"
+MODELS = "tests.support.runs.small"
 LAYOUTS = {
     "one_rank": ("llama3_deeper", 1, ""),
     "uneven_fsdp": ("llama3_deeper", 3, ""),
@@ -28,7 +24,7 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.ci(4, case="fsdp_and_tensor")
+@pytest.mark.ci(case="fsdp_and_tensor")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_outer_step_is_that_of_plain_torch_on_whole_tensors(tmp_path, layout):
     model, ranks, kinds = LAYOUTS[layout]
@@ -45,14 +41,14 @@ def test_replicas_stay_equal_through_a_kill_and_resumes_that_turn_it_off_and_on(
     options += ("float8_comm.between_replicas=true", "float8_comm.min_numel=1", "fault_tolerance.outer_state=host")
     options += ("lr_scheduler.warmup_steps=2", "lr_scheduler.total_steps=400", "dataloader.batch_seconds=0.05")
     fault = "monarch.faults.schedule=['SIGKILL replica 1 rank 1 at step 7']"
-    with TrainingRun(tmp_path, *options, ON, fault, "training.steps=400", config=SMALL) as run:
+    with TrainingRun(tmp_path, *options, ON, fault, "training.steps=400") as run:
         failed = run.wait_for(ReplicaFailed)
         run.wait_for(OuterStep, lambda step: step.time > failed.time and step.replica == 1 and step.contributed)
         run.process.send_signal(signal.SIGTERM)
         assert run.finish() == 128 + signal.SIGTERM, run.terminal()
     stopped = max(step.step for step in run.events(OuterStep))
     for steps, switch in ((stopped + 8, ()), (stopped + 16, (ON,))):
-        with TrainingRun(tmp_path, *options, *switch, f"training.steps={steps}", config=SMALL) as run:
+        with TrainingRun(tmp_path, *options, *switch, f"training.steps={steps}") as run:
             assert run.finish() == 0, run.terminal()
     assert [resumed.step for resumed in run.events(Resumed)] == [stopped, stopped + 8]
     assert len(run.events(ReplicaFailed)) == 1 and not run.events(OutlierFound)

@@ -10,7 +10,6 @@ from collections import Counter
 import pytest
 from torch.distributed.checkpoint import FileSystemReader
 
-from monarch_titan import versions
 from monarch_titan.cli import main
 from monarch_titan.control.events import ReplicaFailed, Resumed
 from tests.support.runs.harness import TrainingRun
@@ -57,7 +56,6 @@ def assert_each_sample_once(folder, readers):
     return len(samples)
 
 
-@pytest.mark.both_versions
 def test_run_moves_from_2x1_to_3x2_to_1x4_ranks_with_a_kill_in_each_part(tmp_path):
     common = options(tmp_path)
     for replicas, ranks, steps, more in ((2, 1, 20, ["dataloader.num_workers=2"]), (3, 2, 40, []), (1, 4, 60, [])):
@@ -72,7 +70,7 @@ def test_run_moves_from_2x1_to_3x2_to_1x4_ranks_with_a_kill_in_each_part(tmp_pat
     assert assert_each_sample_once(tmp_path, 4) >= 1 * 20 + 4 * 20 + 4 * 20
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_step_folder_of_any_replica_is_enough_for_an_export_and_for_fewer_replicas(tmp_path):
     common = options(tmp_path)
     dump_folder = train(tmp_path, 2, 1, 10, *common).folder
@@ -90,11 +88,9 @@ def test_step_folder_of_any_replica_is_enough_for_an_export_and_for_fewer_replic
     assert assert_each_sample_once(tmp_path, 2) == 30
 
 
-@pytest.mark.both_versions
 def test_states_and_data_follow_the_ranks_from_pipeline_to_tensor_parallelism(tmp_path):
     common = *options(tmp_path), "monarch.callbacks=[tests.support.in_trainers.rank_notes.RankNotes]"
-    model = "llama3_deeper" if versions.torchtitan() == 3 else "llama3_two_layers"
-    common += f"torchtitan.config={model}", "fault_tolerance.sync_steps=2", "training.local_batch_size=2"
+    common += "torchtitan.config=llama3_deeper", "fault_tolerance.sync_steps=2", "training.local_batch_size=2"
     pipeline = "parallelism.pipeline_parallel_degree=2", "parallelism.pipeline_parallel_schedule=1F1B"
 
     def noted(step, name):

@@ -12,8 +12,8 @@ from monarch_titan.control.events import (
     Step,
     Validation,
 )
-from tests.support.in_trainers.damage import damage
-from tests.support.runs.harness import TrainingRun
+from tests.support.in_trainers.damage import Flaky, damage
+from tests.support.runs.harness import PEER_WAITS, TrainingRun
 from tests.support.runs.outliers import assert_left_out, commits, outliers, skips, write_documents
 
 pytestmark = pytest.mark.integration
@@ -23,8 +23,10 @@ TWO = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps
 LEARNS_FAST = ("optimizer.param_groups.0.optimizer_kwargs.lr=0.02", "training.local_batch_size=8", "training.steps=45")
 
 
-def test_outlier_on_one_rank_is_left_out_and_heals(tmp_path):
-    options = "monarch.procs_per_host=2", "monarch.recovery.commit_retries=0"
+@pytest.mark.ci(case="tensor")
+@pytest.mark.parametrize("kind", ["data_parallel_shard", "tensor_parallel"])
+def test_outlier_on_one_rank_is_left_out_and_heals(tmp_path, kind):
+    options = "monarch.procs_per_host=2", f"parallelism.{kind}_degree=2", "monarch.recovery.commit_retries=0"
     with TrainingRun(tmp_path, *TWO, *options, *damage(steps=[7])) as run:
         assert_left_out(run, 10)
         run.assert_healed_like_peers()
@@ -56,3 +58,12 @@ def test_spike_in_all_is_repeated_with_the_next_data(tmp_path):
         assert len(at_25) > 2 and len({(each.global_parameters, each.outer_optimizer, each.lr) for each in at_25}) == 1
         assert sorted(each.step for each in run.events(CheckpointSaved)) == [25, 25, 45, 45]
         assert [each.step for each in run.events(Validation)].count(25) == 2
+
+
+@pytest.mark.since(4, "0.3 has no replay of steps")
+def test_mismatch_in_the_replay_moves_the_replica(tmp_path):
+    replay = "sdc_replayer.num_steps=1", "debug.deterministic=true", f"monarch.callbacks=[{Flaky.__module__}.Flaky]"
+    with TrainingRun(tmp_path, *TWO, PEER_WAITS, *replay) as run:
+        assert run.finish() == 0, run.terminal()
+    (failure,) = run.events(ReplicaFailed)
+    assert (failure.replica, failure.action) == (1, "reallocate") and "SDCReplayMismatch" in failure.cause

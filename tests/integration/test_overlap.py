@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from monarch_titan import versions
 from monarch_titan.control.events import ReplicaState
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
+from tests.support.titan import by_release
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
+pytestmark = pytest.mark.integration
 
 MODULE = "tests.support.in_trainers.overlapped"
 STEPS = 3
@@ -24,20 +24,19 @@ COMMON = (
     "monarch.recovery.max_failures=1",
     PEER_WAITS,
 )
-IS_TITAN3 = versions.torchtitan() == 3
 CASES = {
     "fsdp,tied,accumulation": [
         "torchtitan.config=tied",
         "monarch.procs_per_host=2",
         "monarch.global_batch=fixed",
         "training.global_batch_size=4",
-        *([] if IS_TITAN3 else ["parallelism.fsdp_defer_gradient_reduction=true"]),
+        *by_release([], ["parallelism.fsdp_defer_gradient_reduction=true"]),
     ],
     "hsdp,context": [
         "monarch.procs_per_host=4",
         "parallelism.data_parallel_replicate_degree=2",
         "parallelism.context_parallel_degree=2",
-        f"training.seq_len={256 if IS_TITAN3 else 512}",
+        f"training.seq_len={by_release(256, 512)}",
     ],
     "tensor,experts,fp8": [
         "torchtitan.config=deepseek_v3",
@@ -59,7 +58,7 @@ CASES = {
         "training.global_batch_size=2",
         "activation_checkpoint.mode=full",
         "compile.enable=true",
-        *(["compile.backend=aot_eager"] if IS_TITAN3 else []),
+        *by_release(["compile.backend=aot_eager"], []),
     ],
 }
 
@@ -76,7 +75,7 @@ def train(tmp_path, case, callback):
     return notes, {(each.replica, each.rank): each.global_parameters for each in states}
 
 
-@pytest.mark.ci(4, case="fsdp")
+@pytest.mark.ci(case="fsdp")
 @pytest.mark.parametrize("case", CASES)
 def test_buckets_leave_during_the_backward_pass_and_give_the_same_weights(tmp_path, case):
     notes, weights = train(tmp_path, case, "BucketNotes")

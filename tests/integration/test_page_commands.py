@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan import versions
 from tests.support import ROOT
 from tests.support.runs.harness import TrainingRun
 from tests.support.runs.warm import warmed
@@ -69,22 +68,18 @@ def run_block(block: Block, folder: Path, overrides: str = SHORT) -> None:
         assert run.finish() == 0, run.terminal()
 
 
-def versions_of(page: str) -> set[int]:
-    """Return the versions of TorchTitan on which a page's blocks run."""
-    if page == "docs/reference/planning.md":  # its Llama 70B fits an H100 only since 0.4
-        return {4, 5}
-    return {3} if "/reference/" in page else {3, 4, 5}
-
-
+OPT_OUTS = {
+    "docs/reference/planning.md": pytest.mark.since(4, "Llama 70B fits an H100 only with the recomputation of 0.4")
+}
 RUN_HERE = [
-    pytest.param(page, marks=pytest.mark.both_versions)
+    pytest.param(page, marks=OPT_OUTS.get(page, ()))
     for page, blocks in PAGES.items()
-    if page != SLURM_GUIDE and versions.torchtitan() in versions_of(page) and not all(each.excused for each in blocks)
+    if page != SLURM_GUIDE and not all(each.excused for each in blocks)
 ]
 
 
 @pytest.mark.parametrize("page", RUN_HERE)
-@pytest.mark.ci(3, case="[README.md]")  # make demo installs 0.3
+@pytest.mark.ci(case="[README.md]")
 def test_blocks_run(page: str, tmp_path: Path) -> None:
     write_inputs(tmp_path)
     for block in PAGES[page]:

@@ -215,7 +215,7 @@ def test_float8_changes_little_and_something(trained: Trained, model: str, ranks
 # Replicas ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci(3)
+@pytest.mark.ci
 def test_pipeline_of_tensors_heals_part_by_part(tmp_path: Path) -> None:
     options = (
         "torchtitan.config=llama3_deeper",
@@ -232,3 +232,9 @@ def test_pipeline_of_tensors_heals_part_by_part(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *options, *spelled("pp=2 tp=2 batch=2")) as run:
         run.assert_ended_well(survivors=(0,))
         assert len(run.events(ReplicaFailed)) == 1
+
+
+@pytest.mark.ci
+def test_divergence_is_reported_with_its_step(trained: Trained) -> None:
+    with pytest.raises(AssertionError, match="FloatingPointError: the loss is not finite at step 2"):
+        trained.case("llama3", "", 1, "optimizer.param_groups.0.optimizer_kwargs.lr=1e38")

@@ -11,7 +11,7 @@ from monarch_titan.control.events import CheckpointSaved, CodeWarning, OuterStep
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
 from tests.support.runs.warm import PATH
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
+pytestmark = pytest.mark.integration
 
 PROJECTS = {
     "subclasses": """extended_step any_names state_loaded_in_place registered_state wrapped_generator own_build own_loss
@@ -71,8 +71,8 @@ def start(folder, patterns, *options):
 
 
 @pytest.mark.parametrize("name", PROJECTS)
-@pytest.mark.ci(3, case="own_loop")
-@pytest.mark.ci(4, case="subclasses")
+@pytest.mark.ci(case="own_loop")
+@pytest.mark.ci(case="subclasses")
 def test_one_replica_has_the_batches_losses_weights_and_calls_of_torchrun(under_torchrun, tmp_path, name):
     (expected,) = under_torchrun[name]
     assert {kind.split()[-1] for kind, _ in expected} == {"batch", "loss", "weights", *PROJECTS[name].split()}
@@ -83,7 +83,7 @@ def test_one_replica_has_the_batches_losses_weights_and_calls_of_torchrun(under_
 
 
 @pytest.mark.parametrize("name", PROJECTS)
-@pytest.mark.ci(4, case="bare_loop")
+@pytest.mark.ci(case="bare_loop")
 def test_two_replicas_average_other_data_and_keep_the_users_state_through_a_kill(tmp_path, name):
     (tmp_path / "kill").touch()
     with start(tmp_path, PROJECTS[name], *TWO, NO_COPIES, "monarch.recovery.max_window_factor=0") as run:
@@ -110,7 +110,7 @@ def test_two_replicas_average_other_data_and_keep_the_users_state_through_a_kill
         assert values(restarted, kind)[0] > 4, kind
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_loop_without_train_step_ends_the_run_in_one_line_without_a_restart(tmp_path):
     with start(tmp_path, "loop_without_train_step", *TWO) as run:
         assert run.finish() == 1

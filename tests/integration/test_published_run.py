@@ -18,7 +18,7 @@ from tests.support import ROOT
 from tests.support.published import reference_logits, save_model, titan_logits, titan_model, turns
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
+pytestmark = pytest.mark.integration
 
 
 def published_run(folder, name, *overrides):
@@ -48,7 +48,7 @@ def test_sharded_experts_return_unchanged_without_a_learning_rate(tmp_path):
     torch.testing.assert_close(load_file(exported), load_file(tmp_path / "source/model.safetensors"), rtol=0, atol=0)
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_chats_with_lora_from_one_command(tmp_path):
     chats = [{"messages": turns(f"{n}?", f"It is {n}.", "Sure?", "Yes.", system="Hi")} for n in range(400)]
     chats[7] = {"messages": turns("No answer?")}

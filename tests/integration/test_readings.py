@@ -14,7 +14,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize("degree", ["data_parallel_shard", "data_parallel_replicate", "tensor_parallel"])
-@pytest.mark.ci(4, case="shard")
+@pytest.mark.ci(case="shard")
 def test_update_norm_counts_each_parameter_once(tmp_path, degree):
     """With local SGD, the only member's update is the outer step."""
     alone = "monarch.num_replicas=1", "monarch.max_replicas=2", "fault_tolerance.semi_sync_method=local_sgd"

@@ -36,7 +36,6 @@ def failed(run):
     return [event.replica for event in run.events(ReplicaFailed)]
 
 
-@pytest.mark.both_versions
 def test_two_kills_in_one_window_leave_the_replicas_at_the_same_step(tmp_path):
     """Replica 1 returns and skips to the end of the window. Replica 0 then dies in the exchange, and returns."""
     plan = cues(

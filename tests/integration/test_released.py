@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,11 +10,19 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.cli import main
-from monarch_titan.control.events import CheckpointUploaded, OuterStep, Resumed, RunFinished, Step
+from monarch_titan.control.events import (
+    CheckpointUploaded,
+    OuterStep,
+    ReplicaFailed,
+    Resumed,
+    RunFinished,
+    RunStarted,
+    Step,
+)
 from monarch_titan.titan import installed
-from tests.support import RELEASED_RUNS, s3
-from tests.support.runs.harness import TrainingRun
-from tests.support.runs.released import assert_continues_with_its_losses, unpack
+from tests.support import RELEASED_RUNS, python_with, s3
+from tests.support.runs.harness import NO_COPIES, TrainingRun
+from tests.support.runs.released import assert_continues_with_its_losses, assert_has_its_losses, unpack
 
 pytestmark = pytest.mark.integration
 
@@ -31,10 +40,15 @@ JOBS = {
 """Commit -> the jobs that it wrote on TorchTitan 0.3, or else on 0.4. The files' times keep their order."""
 
 
-@pytest.mark.parametrize("name", RELEASED)
-def test_released_run_is_reported_and_continues(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(
+    ("saved_on", "name"),
+    [*((3, name) for name in RELEASED), pytest.param(4, RELEASED[0], marks=pytest.mark.since(4, "a run of 0.4"))],
+)
+def test_released_run_is_reported_and_continues(
+    saved_on: int, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Two replicas, of which each has taken eight steps and two outer steps."""
-    unpack(RELEASED_RUNS[3] / name, tmp_path)
+    unpack(RELEASED_RUNS[saved_on] / name, tmp_path)
     (tmp_path / "released").rename(tmp_path / "run")
     assert main(["report", str(tmp_path / "run")]) == 0
     assert "step 8 of 8, loss 5." in capsys.readouterr().out
@@ -51,7 +65,6 @@ def test_released_run_is_reported_and_continues(name: str, tmp_path: Path, capsy
 
 
 @pytest.mark.parametrize("commit", ["3c8985f", "f89a996", "84bb2be"])
-@pytest.mark.ci(3, case="3c8985f")
 def test_same_command_gives_the_losses_of_the_commit_that_began_the_run(commit: str, tmp_path: Path) -> None:
     """That commit has trained 8 steps of ``run.toml``, and then given ``losses.json`` in the next 16.
 
@@ -62,6 +75,7 @@ def test_same_command_gives_the_losses_of_the_commit_that_began_the_run(commit: 
 
 
 @pytest.mark.parametrize("name", ["between_replicas", "fsdp"])
+@pytest.mark.ci(case="between")
 def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -69,16 +83,15 @@ def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
 
     Losses change by 3e-3 or more without error feedback, and by 7e-4 without the FP8 reduce-scatter.
     """
-    job = unpack(RELEASED_RUNS[3] / "released_float8_jobs.tar.xz", tmp_path) / name
+    job = unpack(ARCHIVES / "released_float8_jobs.tar.xz", tmp_path) / name
     assert main(["report", str(job / "run")]) == 0
     assert "step 8 of 8, loss " in capsys.readouterr().out
     assert_continues_with_its_losses(job, 24)
 
 
 @pytest.mark.parametrize("commit", JOBS)
-@pytest.mark.both_versions
-@pytest.mark.ci(4, case="1baaa91d")  # format 3
-@pytest.mark.ci(4, case="267767a0")  # format 4
+@pytest.mark.ci(case="1baaa91d")  # format 3
+@pytest.mark.ci(case="267767a0")  # format 4
 def test_chats_are_reported_and_keep_their_losses(
     commit: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -97,9 +110,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[s3.Server]:
 
 @pytest.mark.parametrize("commit", JOBS)
 @pytest.mark.parametrize("with_folder", [False, True], ids=["alone", "with_folder"])
-@pytest.mark.both_versions
-@pytest.mark.ci(4, case="alone-1baaa91d")  # layout 1
-@pytest.mark.ci(4, case="alone-11c887a7")  # layout 2
+@pytest.mark.ci(case="alone-1baaa91d")  # layout 1
+@pytest.mark.ci(case="alone-11c887a7")  # layout 2
 def test_bucket_keeps_its_losses_and_its_step(
     commit: str,
     with_folder: bool,
@@ -130,9 +142,38 @@ def test_bucket_keeps_its_losses_and_its_step(
     assert server.files.cat(list(released)) == released != {}
 
 
-@pytest.mark.both_versions
-@pytest.mark.ci(5)
 def test_stream_whose_readers_do_not_divide_its_files_keeps_its_losses(tmp_path: Path, monkeypatch) -> None:
     """Two replicas read three files of C4's layout. datasets 4 has saved their positions."""
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     assert_continues_with_its_losses(unpack(JOBS["267767a0"], tmp_path) / "streamed", 16, 24)
+
+
+@pytest.mark.since(5, "it moves a run to 0.5")
+def test_run_of_0_4_moves_on_and_back_with_its_losses(tmp_path: Path) -> None:
+    python = python_with(4)
+    job = unpack(RELEASED_RUNS[4] / "released_0.6.0_jobs.tar.xz", tmp_path) / "chats"
+    here = "dump_folder=run", "dataloader.dataset_path=data", "hf_assets_path=tokenizer"
+    with TrainingRun(job, *here, "training.steps=16", config=job / "run/config.toml") as run:
+        assert run.finish() == 0, run.terminal()
+    back = [python, "-m", "monarch_titan", "train", "run/config-0.4.toml", *here, "training.steps=24"]
+    with TrainingRun(job, command=back) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.versions["torchtitan"] for event in run.events(RunStarted)] == ["0.4.0", "0.5.0", "0.4.0"]
+    assert_has_its_losses(run, job)
+
+
+@pytest.mark.since(4, "it moves a run to 0.4 or later")
+def test_stream_of_0_3_continues_with_its_next_documents_also_after_a_kill(tmp_path: Path) -> None:
+    """Each document begins with its number. The replicas take turns, and each has trained 8 steps of 64 tokens."""
+    job = unpack(RELEASED_RUNS[3] / "released_0.6.0_jobs.tar.xz", tmp_path) / "streamed"
+    files = sorted(job.glob("c4/en/*"))
+    texts = [json.loads(line)["text"] for file in files for line in file.read_text().splitlines()]
+    model = "torchtitan.module=tests.support.runs.own_engine", "torchtitan.config=noting_batches"
+    options = "training.steps=16", "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 10']", NO_COPIES
+    with TrainingRun(job, *model, *options, config=job / "run.toml", environment={"HF_HUB_OFFLINE": "1"}) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
+    for replica in (0, 1):
+        shard = "".join(f"^{text}" for text in texts[replica::2])
+        read = "".join(dict.fromkeys((job / f"run/replica_{replica}/batches").read_text().splitlines()))
+        assert len(read) >= 4 * 64 and shard[shard.index("^", 8 * 64) :].startswith(read)

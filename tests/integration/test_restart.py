@@ -9,7 +9,14 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.checkpoints.folder.choice import newest
-from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaStarted, ReplicaState, Resumed, Step
+from monarch_titan.control.events import (
+    OuterStep,
+    ReplicaFailed,
+    ReplicaStarted,
+    ReplicaState,
+    Resumed,
+    Step,
+)
 from monarch_titan.training.batches.data_position import patience
 from tests.support.in_trainers.cues import cues
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
@@ -70,7 +77,6 @@ def test_run_killed_as_a_whole_ends_as_if_it_had_not_been(
         assert run.left_over() == []
 
 
-@pytest.mark.both_versions
 def test_damaged_checkpoint_is_passed_over_and_whoever_has_none_heals(again: Callable[..., TrainingRun]) -> None:
     run = again()
     shutil.rmtree(run.folder / "replica_1" / "checkpoint")
@@ -176,3 +182,33 @@ def _flip_a_byte(path: Path) -> None:
     content = bytearray(path.read_bytes())
     content[len(content) // 2] ^= 1
     path.write_bytes(content)
+
+
+@pytest.mark.ci
+def test_killed_run_continues_bit_for_bit(tmp_path):
+    options = (
+        *("monarch.num_replicas=2", "fault_tolerance.sync_steps=5"),
+        *("monarch.procs_per_host=2", "training.steps=20", "checkpoint.interval=10", "checkpoint.async_mode=async"),
+        *(f"float8_comm.{path}=true" for path in ("between_replicas", "all_gather", "reduce_scatter")),
+        *("float8_comm.min_numel=0", "fault_tolerance.fragment_sync_delay=2"),
+        "fault_tolerance.fragment_update_alpha=0.5",
+    )
+
+    def second_half():
+        with TrainingRun(tmp_path, *options) as run:
+            assert run.finish() == 0, run.terminal()
+        losses = {(e.replica, e.step, e.loss) for e in run.events(Step) if e.step > 10}
+        states = {
+            (e.global_parameters, e.outer_optimizer, e.optimizer) for e in run.events(ReplicaState) if e.step > 10
+        }
+        assert (len(losses), len(states)) == (20, 8)
+        return run, (losses, states, run.last_models())
+
+    run, uninterrupted = second_half()
+    assert set(run.events(Step)[-1].float8) == {"all_gather", "reduce_scatter"}
+    (run.folder / "events.jsonl").unlink()
+    for last in run.folder.glob("replica_*/*/step-20"):  # leaves the files of a run that was killed before its end
+        shutil.rmtree(last)
+    run, resumed = second_half()
+    assert [event.step for event in run.events(Resumed)] == [10]
+    assert resumed == uninterrupted

@@ -17,7 +17,7 @@ from tests.support.parity.round_trip import write_inputs
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
 from tests.support.runs.warm import PATH
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(1200)]
 
 FAMILIES = ["llama3", "deepseek_v3"]
 JOB = """

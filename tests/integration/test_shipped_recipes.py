@@ -16,7 +16,7 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
+pytestmark = pytest.mark.integration
 
 
 def functions_in(file):
@@ -57,7 +57,7 @@ def ranks_of(config):
 
 
 @pytest.mark.parametrize(("module", "function"), list(shipped()))
-@pytest.mark.ci(4, case="sample:")
+@pytest.mark.ci(case="sample:")
 def test_validate_answers(module, function, record_property):
     options = [f"torchtitan.module={module}", f"torchtitan.config={function}", "monarch.scheduler=slurm"]
     with contextlib.suppress(ConfigError):

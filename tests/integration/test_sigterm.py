@@ -24,7 +24,7 @@ def all_but_controller(run: TrainingRun) -> list[int]:
 
 
 @pytest.mark.parametrize("options", [("monarch.spares=1",), ("monarch.fork_server=false",)], ids=["forked", "spawned"])
-@pytest.mark.ci(4, case="forked")
+@pytest.mark.ci(case="forked")
 def test_all_replicas_save_one_step_and_the_same_command_continues(tmp_path: Path, options: tuple[str, ...]) -> None:
     with TrainingRun(tmp_path, *ENDLESS, *options) as run:
         for replica in range(2):

@@ -25,7 +25,6 @@ OPTIONS += ("metrics.log_freq=10",)
 SLOW = ("dataloader.shard=1", "dataloader.faults=['slow at batch 10']")
 
 
-@pytest.mark.both_versions
 def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
     with network(3) as names, TrainingRun(tmp_path, *OPTIONS, *SLOW, *over_ssh(names), namespace=SWITCH) as run:
         replaced = run.wait_for(ReplicaReplaced)

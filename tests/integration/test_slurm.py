@@ -95,7 +95,7 @@ def wait_for_all(run: TrainingRun, since: float) -> None:
     run.wait_for(OuterStep, lambda step: step.time > since and step.committed and step.participants == 3)
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_contract(cluster, tmp_path):
     options = "monarch.scheduler=slurm", f"monarch.slurm.setup='cd /; export {VARIABLE}=set'"
     commands = {"preempt": "scancel $JOB", "jobs": "squeue --noheader"}

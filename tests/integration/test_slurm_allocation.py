@@ -70,7 +70,7 @@ def wait_for_both(run, step):
         run.wait_for_step(replica, step)
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_contract_in_salloc(cluster, tmp_path):
     commands = {"preempt": "scancel --signal=TERM $SLURM_JOB_ID", "jobs": "squeue --steps | sed -n /replica/p"}
     options = "monarch.scheduler=allocation", "monarch.num_replicas=3"

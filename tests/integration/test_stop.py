@@ -27,7 +27,6 @@ pytestmark = pytest.mark.integration
 LONG = "training.steps=1000"
 
 
-@pytest.mark.both_versions
 def test_ctrl_c_of_a_terminal_stops_everything_without_a_traceback(tmp_path: Path) -> None:
     """It reaches the whole group, twice."""
     with TrainingRun(tmp_path, LONG, warm=False) as run:

@@ -59,7 +59,7 @@ def is_worker(pid):
     return "monarch_titan.host.monarch_worker" in psutil.Process(pid).cmdline()
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_client_without_the_secret_is_refused_at_every_port(tmp_path):
     with network(HOSTS + 1) as names:
         *hosts, outside = names

@@ -94,7 +94,6 @@ def test_replica_that_heals_where_another_one_dies_asks_for_another_quorum(tmp_p
     assert any(tries)
 
 
-@pytest.mark.both_versions
 def test_replica_that_never_recovers_is_given_up_and_the_others_finish(tmp_path: Path) -> None:
     twice = "dataloader.faults=['raise at batch 0', 'raise at batch 0']"
     policy = ("monarch.recovery.max_failures=2", "monarch.recovery.respawns=1", "monarch.global_batch=fixed")

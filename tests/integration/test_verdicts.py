@@ -9,7 +9,7 @@ from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE
 from tests.support.in_trainers.mistakes import mistake
 from tests.support.runs.harness import TrainingRun
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
+pytestmark = pytest.mark.integration
 
 PAIR = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "checkpoint.interval=10")
 

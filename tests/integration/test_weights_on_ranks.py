@@ -12,7 +12,7 @@ from tests.support.runs.published_ranks import ranks, train  # noqa: F401
 
 # ruff: noqa: F811 (fixtures)
 
-pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
+pytestmark = pytest.mark.integration
 
 MODEL = "deepseek_yarn"
 MODEL_ONLY = ("checkpoint.last_save_in_hf=false", "checkpoint.last_save_model_only=true")

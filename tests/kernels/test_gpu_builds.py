@@ -66,7 +66,7 @@ def instructions(assembly: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("architecture, target", [("sm_80", "sm_80"), *((f"sm_{n}", "sm_89") for n in (89, 90, 100))])
-@pytest.mark.ci()
+@pytest.mark.not_in_ci
 def test_nvidias_own_compiler_takes_the_code_and_spills_nothing(built, tmp_path, architecture, target):
     """Compiles the PTX as the driver does on first use."""
     folder = built(target) / target

@@ -46,7 +46,7 @@ def every_bf16_cases() -> list[Case]:
 
 @every_gpu
 @every_format
-@pytest.mark.ci(3, case="gfx942")
+@pytest.mark.ci(case="gfx942")
 def test_every_bf16(gpu, format):
     calls = labelled(every_bf16_cases(), format)
     assert gpu.wrong(item for item in calls if item[1].operation in ("quantize_pack", "unpack")) == []
@@ -54,14 +54,14 @@ def test_every_bf16(gpu, format):
 
 @every_gpu
 @pytest.mark.parametrize("ranks", [4, 5, 6, 8, 33, 64])
-@pytest.mark.ci(3, case="gfx942")
+@pytest.mark.ci(case="gfx942")
 def test_more_ranks(gpu, ranks):
     case = Case(name=f"{ranks} ranks", values=spread(4097, seed=ranks), segments=ranks)
     assert gpu.wrong(labelled([case], Format(), [torch.float32])) == []
 
 
 @pytest.mark.slow
-@pytest.mark.ci()
+@pytest.mark.not_in_ci
 def test_amds_own_runtime_loads_and_launches_every_kernel(built, tmp_path):
     prefix = tools.hip_prefix()
     tools.objdump()

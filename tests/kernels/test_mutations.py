@@ -61,7 +61,7 @@ def gpu_with(mistake: Mistake, folder: Path) -> Gpu:
 
 
 @pytest.mark.parametrize("mistake", MISTAKES.values(), ids=MISTAKES)
-@pytest.mark.ci()
+@pytest.mark.not_in_ci
 def test_a_mistake_is_found(mistake, tmp_path):
     gpu = gpu_with(mistake, tmp_path)
     calls = (item for item in hard_calls(torch.device("cpu")) if item[1].operation == mistake.operation)

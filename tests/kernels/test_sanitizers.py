@@ -52,7 +52,7 @@ REDUNDANT = (
 """``-k`` patterns of tests that only try other values with the same access patterns."""
 
 
-@pytest.mark.ci()
+@pytest.mark.not_in_ci
 def test_kernel_tests_run_clean(environment):
     tests = [str(Path(__file__).with_name(name)) for name in ("test_kernels.py", "mistakes.py")]
     plugins = ("-p", "no:cacheprovider", "-p", "pytest_timeout")

@@ -50,7 +50,7 @@ def test_each_byte_is_moved_once_in_wide_accesses_as_the_headers_say(gpu, dtype,
 @every_gpu
 @every_dtype
 @pytest.mark.parametrize("replicas", range(2, 9))
-@pytest.mark.ci(3, case="gfx942")
+@pytest.mark.ci(case="gfx942")
 def test_stores_are_coalesced(gpu, dtype, replicas):
     """The segments are shorter than those of a GPU's chunk, but aligned like them. Rows are DeepSeek-V3's tokens."""
     real = collectives.layouts(collectives.GPU_CHUNK, replicas, Format(), on_gpu=True)[0].segment

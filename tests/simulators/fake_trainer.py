@@ -1,13 +1,10 @@
 """A trainer with a small real model and optimizer, for tests of healing."""
 
 import torch
-from torchtitan.components.optimizer import OptimizersContainer
-from torchtitan.components.optimizer.lr_scheduler import LRSchedulersContainer
-from torchtitan.components.optimizer.optimizer import ParamGroupConfig
-from torchtitan.trainer import Trainer
 
 from monarch_titan.training.state.healing import trainer_parts
 from monarch_titan.training.state.parts import StateTable, Use
+from tests.support.titan import LRSchedulersContainer, optimizers
 
 
 class Model(torch.nn.Module):
@@ -29,15 +26,10 @@ class Model(torch.nn.Module):
 class FakeTrainer:
     """The parts of TorchTitan's trainer that healing moves, with TorchTitan's own optimizers and schedule."""
 
-    state_dict, load_state_dict = Trainer.state_dict, Trainer.load_state_dict
-
     def __init__(self, seed=0, steps=0):
         self.model_parts = [Model(seed), Model(seed + 1)]
-        groups = [
-            ParamGroupConfig(pattern="bias", optimizer_name="Adam", optimizer_kwargs={"lr": 0.02}),
-            ParamGroupConfig(pattern=".*", optimizer_name="AdamW", optimizer_kwargs={"lr": 0.01, "weight_decay": 0.1}),
-        ]
-        config = OptimizersContainer.Config(param_groups=groups, implementation="for-loop")
+        groups = ("bias", "Adam", {"lr": 0.02}), (".*", "AdamW", {"lr": 0.01, "weight_decay": 0.1})
+        config = optimizers(*groups, implementation="for-loop")
         self.optimizers = config.build(model_parts=self.model_parts)
         self.lr_schedulers = LRSchedulersContainer.Config(warmup_steps=3).build(
             optimizers=self.optimizers, training_steps=10
@@ -55,6 +47,12 @@ class FakeTrainer:
             model(data, rare).square().mean().backward()
         self.optimizers.step()
         self.lr_schedulers.step()
+
+    def state_dict(self):
+        return {"step": self.step, "ntokens_seen": self.ntokens_seen}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
 
     def parts(self):
         return trainer_parts(self.model_parts, self.optimizers, self.lr_schedulers, self)

@@ -12,6 +12,7 @@ from monarch_titan.data.selection.manifest import write_manifest
 from monarch_titan.data.sources import configured
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
+from tests.support.text_loaders import build
 
 SEQ_LEN = 6
 """A sample is one document of ``numbered``."""
@@ -62,7 +63,7 @@ class Start:
         options = {"infinite": False, "dataset_path": path and str(path), "sources": [*sources], **options}
         sizes = {"dp_world_size": shards, "seq_len": SEQ_LEN, "local_batch_size": 1}
         config = LocalTextDataLoader.Config(_manifest=stored, **options)
-        self.loaders = [config.build(dp_rank=shard, tokenizer=ByteTokenizer(), **sizes) for shard in range(shards)]
+        self.loaders = [build(config, dp_rank=shard, **sizes) for shard in range(shards)]
         for loader, earlier in zip(self.loaders, before.loaders if before else (), strict=False):
             loader.load_state_dict(earlier.state_dict())
 

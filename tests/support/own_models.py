@@ -1,4 +1,4 @@
-"""Configuration functions of projects with classes that this package does not know, for either TorchTitan."""
+"""Configuration functions of projects with classes that this package does not know."""
 
 from __future__ import annotations
 
@@ -8,22 +8,18 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torchtitan.components.loss import CrossEntropyLoss
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-from monarch_titan import versions
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan import installed, moves
-from monarch_titan.titan.compat import owner
+from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.registry import for_debugging
+from monarch_titan.training.trainer import MonarchTrainer
+from tests.support import titan
+from tests.support.titan import MINOR, OwnModel, model_of, subclassed
 
 if TYPE_CHECKING:
     from decimal import Decimal
-
-IS_0_3 = versions.torchtitan() == 3
-
-if IS_0_3:
-    from torchtitan.protocols.model import BaseModel
-else:
-    from torchtitan.models.base.model import BaseModel
 
 
 def stock():
@@ -32,52 +28,29 @@ def stock():
     return config
 
 
-def model_of(config):
-    return installed.titan_options(config).model
-
-
 def with_model(model):
     config = stock()
-    holder = config.model_spec if IS_0_3 else config
-    holder.model = model
+    titan.set_model(config, model)
     return config
 
 
-def subclassed(section, **members):
-    """Return the configuration of a subclass with further members."""
-    kind = dataclass(kw_only=True, slots=True)(type("Config", (type(section),), {}))
-    type("Own", (owner(type(section)),), {"Config": kind, "__module__": __name__, **members})
-    return derive(section, kind)
+def unsharded(model, dataloader):
+    """Return a job with TorchTitan's defaults for an ``Unsharded`` model."""
+    config = MonarchTrainer.Config(
+        dataloader=dataloader, loss=CrossEntropyLoss.Config(), **titan.by_release({}, {"model": model})
+    )
+    titan.set_model(config, model)
+    return for_debugging(config)
 
 
-class Table(BaseModel):
+class Table(OwnModel):
     @dataclass(kw_only=True, slots=True)
-    class Config(BaseModel.Config):
-        vocab_size: int = 300
-        layers: int = 2
-        if moves.since(5):
-            max_context_length: int = 128
-
-        def update_from_config(self, **_):
-            pass
-
-        def get_nparams_and_flops(self, model, seq_len):
-            return 1, 1
-
-        # TorchTitan 0.5 has these in place of that method.
-
-        def get_parameter_counts(self, model):
-            return 1, 1
-
-        def build_flops_estimator(self, model, *, seq_len):
-            return lambda batch: 1
+    class Config(OwnModel.Config):
+        pass
 
     def __init__(self, config):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.empty(config.vocab_size, 2))
-
-    def _apply_fsdp(self, **_):
-        pass
 
 
 def without_blocks():
@@ -93,10 +66,8 @@ def needs_ranks():
 
 
 def sharded_by(function):
-    if not IS_0_3:
-        return with_model(subclassed(model_of(stock()), parallelize=function))
     config = stock()
-    config.model_spec.parallelize_fn = function
+    titan.around_sharding(config, lambda _, model, **arguments: function(model, **arguments))
     return config
 
 
@@ -113,10 +84,10 @@ def needs_gpus():
 
 def own_optimizer():
     config = stock()
-    holder = config if IS_0_3 else config.optim
+    holder = titan.optim(config)
     holder.optimizer = subclassed(holder.optimizer)
     holder.lr_scheduler = subclassed(dataclasses.replace(holder.lr_scheduler, total_steps=10))
-    if IS_0_3:
+    if MINOR == 3:
         config.optimizer.param_groups[0].optimizer_name = "Lion"
         config.optimizer.param_groups[0].optimizer_kwargs = {"momentum_dtype": torch.bfloat16}
     return config
@@ -146,7 +117,7 @@ def own_fields():
 
 def own_loader():
     """A loader with a ``dataset_path`` of its own kind."""
-    if IS_0_3:
+    if MINOR == 3:
         from torchtitan.components.dataloader import BaseDataLoader as Loader
     else:
         from torchtitan.components.data import GrainDataLoader as Loader
@@ -168,10 +139,9 @@ def graph_trainer():
 
 def backend(flavor="full"):
     """The model of ``published/config.json`` on the transformers backend."""
-    from torchtitan.components.loss import CrossEntropyLoss
     from torchtitan.experiments import transformers_modeling_backend as package
 
-    if IS_0_3:
+    if MINOR == 3:
         from torchtitan.experiments.transformers_modeling_backend.configs import TransformersBackendConfig
 
         config = derive(stock(), TransformersBackendConfig)
@@ -179,7 +149,7 @@ def backend(flavor="full"):
         config.hf_model = "published"
     else:
         config = with_model(package.build_model_config(flavor, seq_len=128, hf_model="published"))
-        moves.write(config, "model.local_compile_regions", [])
+        titan.compile_nothing(config.model)
     config.loss = CrossEntropyLoss.Config(global_vocab_size=300)
     return config
 

@@ -11,6 +11,7 @@ import transformers
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from monarch_titan import titan
+from tests.support.titan import by_release, logits
 
 SHAPE = {
     "vocab_size": 264,
@@ -109,19 +110,14 @@ def titan_model(config, checkpoint: Path | None = None) -> torch.nn.Module:
         titan.check_weights(config)
         weights = view.published(model.state_dict())
         dcp.load(weights, storage_reader=view.published_reader(view.options.initial_load_path), no_dist=True)
-        layout = {"is_quantized_layout": view.options.initial_load_in_hf_quantized} if titan.version() == "v4" else {}
+        layout = by_release({}, {"is_quantized_layout": view.options.initial_load_in_hf_quantized})
         weights = view.adapter().from_hf(weights, **layout)
     model.load_state_dict(weights)
     return model
 
 
-@torch.no_grad()
 def titan_logits(model: torch.nn.Module, tokens: torch.Tensor = TOKENS) -> torch.Tensor:
-    positions = torch.arange(len(tokens))
-    if titan.version() == "v4":
-        return model(tokens, positions, model._get_attention_metadata(positions))
-    masks = model.get_attention_masks(positions=positions[None])
-    return model(tokens[None], positions=positions[None], attention_masks=masks)[0]
+    return logits(model, tokens)
 
 
 def turns(*contents, system=None):

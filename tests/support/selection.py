@@ -1,16 +1,16 @@
 """A pytest plugin that selects the tests for the installed TorchTitan and for CI, and fails unexpected skips in CI."""
 
+import operator
 import os
 import re
 
 import pytest
 
 from monarch_titan import versions
-from monarch_titan.titan_releases import BY_MINOR
-from tests.support import ROOT
+from monarch_titan.titan_releases import RELEASES
 
-FOR_TITAN3 = [ROOT / "tests" / name for name in ("unit", "integration", "kernels", "installed")]
-"""Their tests run on TorchTitan 0.4 and later only if they have the mark ``both_versions`` or ``ci(4)``."""
+OPTS_OUT = "not on this release"
+"""Begins the reason of a skip by the mark ``since`` or ``until``."""
 
 EXPECTED_SKIPS = "MONARCH_TITAN_EXPECTED_SKIPS"
 """Variable with a regular expression for reasons of skips. If it is set, as in CI, any other skip fails."""
@@ -25,30 +25,36 @@ def pytest_addoption(parser):
     )
 
 
-def _needs_mark(path):
-    return any(path.is_relative_to(folder) for folder in FOR_TITAN3) and versions.torchtitan() >= 4
-
-
 def pytest_ignore_collect(collection_path):
-    """Leave out a file without a test for 0.4, because it may import what that version lacks."""
-    if collection_path.match("test_*.py") and _needs_mark(collection_path):
-        return None if re.search(rb"mark\.(both_versions|ci\((3, )?4)", collection_path.read_bytes()) else True
-    return None
+    """Leave out the folders with the name of another release's adapter, which import what this release lacks."""
+    others = {each.adapter for each in RELEASES} - {versions.torchtitan_release().adapter}
+    return collection_path.name in others or None
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(config, items):
-    version = versions.torchtitan()
-    if config.getoption("runs") == "ci":
+    runs = config.getoption("runs")
+    if runs == "ci":
         _require_marked_cases(items)
-    selected = []
     for item in items:
         if "warm_process" in item.fixturenames:
             item.add_marker("integration")
-        if _works_on(item, version) and _is_wanted(item, version, config.getoption("runs")):
-            selected.append(item)
-    config.hook.pytest_deselected(items=list(set(items) - set(selected)))
-    items[:] = selected
+        if reason := _opt_out(item, versions.torchtitan()):
+            item.add_marker(pytest.mark.skip(reason=f"{OPTS_OUT}: {reason}"))
+    if runs != "all":
+        selected = [item for item in items if _is_in_ci(item) == (runs == "ci")]
+        config.hook.pytest_deselected(items=list(set(items) - set(selected)))
+        items[:] = selected
+
+
+def _opt_out(item, installed):
+    """Return the reason of a mark that excludes the installed release. A mark without one raises ValueError."""
+    for name, holds in (("since", operator.ge), ("until", operator.le)):
+        for mark in item.iter_markers(name):
+            minor, reason = mark.args
+            if not holds(installed, minor):
+                return reason
+    return None
 
 
 def _require_marked_cases(items):
@@ -65,23 +71,10 @@ def _case_of(case=""):
     return case
 
 
-def _works_on(item, version):
-    if version == 3:
-        return True
-    if item.get_closest_marker("titan3_only"):
-        return False
-    return bool(item.get_closest_marker("both_versions")) or _is_in_ci(item, 4) or not _needs_mark(item.path)
-
-
-def _is_wanted(item, version, runs):
-    is_plain_unit_test = not (item.get_closest_marker("integration") or item.get_closest_marker("ci"))
-    shares_adapter = BY_MINOR[version].adapter != f"v{version}"  # CI has run those tests on its first release
-    in_ci = (is_plain_unit_test and not shares_adapter) or _is_in_ci(item, version)
-    return {"all": True, "ci": in_ci, "rest": not in_ci}[runs]
-
-
-def _is_in_ci(item, version):
-    return any(version in mark.args and mark.kwargs.get("case", "") in item.name for mark in item.iter_markers("ci"))
+def _is_in_ci(item):
+    if marks := list(item.iter_markers("ci")):
+        return any(_case_of(**mark.kwargs) in item.name for mark in marks)
+    return not (item.get_closest_marker("integration") or item.get_closest_marker("not_in_ci"))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -98,7 +91,7 @@ def _fail_if_skipped(report):
     expected = os.environ.get(EXPECTED_SKIPS)
     if expected and report.skipped and not hasattr(report, "wasxfail"):
         _, _, reason = report.longrepr
-        if not re.search(expected, reason):
+        if OPTS_OUT not in reason and not re.search(expected, reason):
             report.outcome = "failed"
             report.longrepr = f"{reason}. That does not match {EXPECTED_SKIPS} ({expected})."
     return report

@@ -2,20 +2,26 @@
 
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
+from tests.support.titan import loader_arguments, rows_of, subclassed
 
 TOKENIZER = ByteTokenizer()
 
 
-def loader(path, *, dp_rank=0, dp_world_size=1, seq_len=4, local_batch_size=1, snapshot_every_n_steps=1, **options):
-    """As TorchTitan's trainer builds it."""
-    return LocalTextDataLoader.Config(dataset_path=path, **options).build(
-        dp_rank=dp_rank,
-        dp_world_size=dp_world_size,
-        tokenizer=TOKENIZER,
-        seq_len=seq_len,
-        local_batch_size=local_batch_size,
-        snapshot_every_n_steps=snapshot_every_n_steps,
-    )
+def build(config, *, dp_rank=0, dp_world_size=1, seq_len=4, local_batch_size=1, snapshot_every_n_steps=1):
+    """Build a dataloader as TorchTitan's trainer does. Its batches have one row per sequence on every release."""
+
+    def in_rows(self):
+        return (rows_of(batch, seq_len) for batch in LocalTextDataLoader.__iter__(self))
+
+    sizes = loader_arguments(seq_len, local_batch_size, snapshot_every_n_steps)
+    config = subclassed(config, __iter__=in_rows)
+    return config.build(dp_rank=dp_rank, dp_world_size=dp_world_size, tokenizer=TOKENIZER, **sizes)
+
+
+def loader(path, **options):
+    """Return a dataloader. The options are those of ``build`` and of its configuration."""
+    sizes = {name: options.pop(name) for name in build.__kwdefaults__.keys() & options.keys()}
+    return build(LocalTextDataLoader.Config(dataset_path=path, **options), **sizes)
 
 
 def lists(samples):

@@ -10,12 +10,14 @@ import sys
 import pytest
 import torch.distributed as dist
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.checkpoints.bucket import objects, owner, transfers
 from monarch_titan.config import recipes
 from monarch_titan.runtime import shared_files
 from tests.simulators.object_store import ObjectStore
 from tests.support.stores import new_store  # noqa: F401
+
+titan.install_cpu_device()  # before a test imports TorchTitan
 
 
 @pytest.fixture(autouse=True)
@@ -70,17 +72,6 @@ def one_rank():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
-
-
-@pytest.fixture
-def expert_mesh(one_rank):
-    """The mesh of expert parallelism over one rank."""
-    from torchtitan.distributed.utils import get_spmd_backend, set_spmd_backend
-
-    backend = get_spmd_backend()
-    set_spmd_backend("partial_dtensor")  # the other one keeps meshes in a place of its own
-    yield dist.init_device_mesh("cpu", (1,), mesh_dim_names=("ep",))
-    set_spmd_backend(backend)
 
 
 @pytest.fixture

@@ -15,11 +15,13 @@ import pytest
 from monarch_titan import api, prepare, run
 from monarch_titan.cli import main, run_and_report
 from monarch_titan.config import loader
+from monarch_titan.config.loader import load
 from monarch_titan.control.events import OuterStep, RunFinished, RunStarted, Step
 from monarch_titan.control.faults import Fault, Faults
 from monarch_titan.errors import ConfigError
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.support.checkpoints import seal
+from tests.support.titan import option
 
 STARTED = RunStarted(
     dump_folder="out",
@@ -140,7 +142,7 @@ def test_configuration_of_the_last_run_stays_where_there_is_no_room_for_a_new_on
 
 def test_torchtitans_own_door_ends_with_the_same_codes(outcome, capfd):
     outcome(run.RunFailed("all lost"))
-    assert run_and_report(run.MonarchTrainer.Config()) == 1
+    assert run_and_report(load("llama3_debug")) == 1
     assert capfd.readouterr().err == "monarch-titan: error: all lost\n"
 
 
@@ -204,8 +206,8 @@ def test_demo_kills_a_rank_that_exists_before_the_last_outer_step(outcome):
 def test_demo_is_small_unless_an_option_may_need_the_size_of_its_file(outcome, overrides, size):
     runs = outcome()
     assert main(["demo", *overrides]) == 0
-    monarch, training = runs[0].monarch, runs[0].training
-    assert (monarch.num_replicas, monarch.procs_per_host, training.local_batch_size, training.seq_len) == size
+    names = "monarch.num_replicas", "monarch.procs_per_host", "training.local_batch_size", "training.seq_len"
+    assert tuple(option(runs[0], name) for name in names) == size
 
 
 def test_demo_takes_overrides(outcome):

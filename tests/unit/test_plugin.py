@@ -14,8 +14,10 @@ from monarch_titan import config_registry
 from monarch_titan.cli import main
 from monarch_titan.config.writer import to_toml
 from tests.support import ROOT
+from tests.support.titan import MINOR, by_release
 
 
+@pytest.mark.until(3, "later releases have no parser of flags")
 @pytest.mark.parametrize("recipe", ["llama3_debug", "deepseek_v3_671b_float8_1024"])
 def test_recipe_passes_through_the_parser_of_torchtitan_unchanged(monkeypatch, recipe):
     from torchtitan.config import ConfigManager
@@ -24,6 +26,7 @@ def test_recipe_passes_through_the_parser_of_torchtitan_unchanged(monkeypatch, r
     assert to_toml(ConfigManager().parse_args()) == to_toml(mt.load(recipe, "training.steps=7"))
 
 
+@pytest.mark.until(3, "later releases have no parser of flags")
 def test_other_defaults_follow_the_flags_of_torchtitan(monkeypatch, tmp_path):
     from torchtitan.config import ConfigManager
 
@@ -55,16 +58,19 @@ def test_train_takes_a_path_and_refuses_a_function(tmp_path):
 @pytest.mark.parametrize(
     "code",
     [
-        "import torchtitan.training_engine",
-        "from torchtitan.config import ConfigLoader",
-        "def mine():\n from torchtitan.models.llama3.config_registry import llama3_debugmodel as f\n f().checkpointer",
+        by_release("import torchtitan.training_engine", "import torchtitan.hf_datasets.text_datasets"),
+        by_release("from torchtitan.config import ConfigLoader", "from torchtitan.config import ConfigManager"),
+        "def mine():\n from tests.support.titan import debug_config\n debug_config()."
+        + by_release("optim", "optimizer"),
     ],
 )
 def test_code_for_the_other_torchtitan_is_named(tmp_path, monkeypatch, code):
     (tmp_path / f"{tmp_path.name}.py").write_text(code)
     (file := tmp_path / "a.toml").write_text(f'torchtitan = {{module = "{tmp_path.name}", config = "mine"}}')
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.raises(mt.ConfigError, match=r"TorchTitan 0\.3\S* is installed, and this code may be written for an"):
+    with pytest.raises(
+        mt.ConfigError, match=rf"TorchTitan 0\.{MINOR}\S* is installed, and this code may be written for an"
+    ):
         mt.load(file)
 
 

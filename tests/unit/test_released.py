@@ -30,8 +30,6 @@ from monarch_titan.options import schedulers, sections
 from monarch_titan.options.overlay import apply
 from monarch_titan.released import MOVED, RENAMED
 
-pytestmark = pytest.mark.both_versions
-
 NAMES = {
     "monarch_titan": "load train ConfigError RunFailed __version__ Action Callback MonarchTrainer RecoveryPolicy",
     "monarch_titan.config.loader": "load",
@@ -455,7 +453,7 @@ def test_policy_with_old_constructor_and_method():
     assert Patient(hang_seconds=4).load_policy().hang_timeout_seconds == 8
 
 
-@pytest.mark.titan3_only
+@pytest.mark.until(3, "later releases have no parser of flags")
 def test_old_flags_of_torchtitan():
     from torchtitan.config import ConfigManager
 

@@ -18,8 +18,6 @@ from monarch_titan.titan.user_code.patches import Patch, find_patches
 from tests.support import ROOT
 from tests.tools.titan_release.stock import installed_release
 
-pytestmark = pytest.mark.both_versions
-
 Trainer = torchtitan.trainer.Trainer
 
 
@@ -100,7 +98,6 @@ def test_patch_is_a_users_method_in_any_form(monkeypatch, patch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("removed", ["", "trainer.py"], ids=["fork of the release", "of an older commit"])
-@pytest.mark.ci(4)
 def test_clone_is_named_by_its_path(tmp_path, removed):
     clone = shutil.copytree(versions.torchtitan_folder(), tmp_path / "torchtitan")
     with (clone / "trainer.py").open("a", encoding="utf-8") as file:

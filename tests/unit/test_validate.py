@@ -12,8 +12,6 @@ from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.loader import find
 from monarch_titan.titan import installed
 
-pytestmark = pytest.mark.both_versions
-
 NEW = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
 

@@ -1,6 +1,6 @@
 """Private and version-specific APIs of TorchTitan 0.4, each with its reason.
 
-The tests in ``tests/titan4`` fail when one of them changes. Importing this module does not load TorchTitan.
+The tests in ``tests/unit/titan/v4`` fail when one of them changes. Importing this module does not load TorchTitan.
 """
 
 from __future__ import annotations

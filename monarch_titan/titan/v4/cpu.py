@@ -10,6 +10,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
+from torch._subclasses.fake_tensor import is_fake
 from torch.nn.attention.flex_attention import AuxOutput, AuxRequest, BlockMask
 
 from monarch_titan import upstream
@@ -35,6 +36,8 @@ def _piece(mask: BlockMask, start: int, device: torch.device) -> tuple[slice, to
         return mask.mask_mod(sample, head, query + start, key)
 
     dense = dense_mask(shifted, mask.shape[0], min(QUERIES, queries - start), keys, device)
+    if is_fake(dense):  # graph_trainer traces the step without values
+        return slice(None), dense
     used = dense.flatten(0, 2).any(0).nonzero()
     span = slice(int(used[0]), int(used[-1]) + 1)
     return span, dense[..., span].clone()
@@ -86,13 +89,18 @@ def varlen_attention(
     **_: object,
 ) -> torch.Tensor:
     """Compute ``VarlenInnerAttention.forward`` on tensors of shape (tokens, heads, head size), in their own dtype."""
-    sizes = [size for size in attention_metadata.cu_seq_q.diff().tolist() if size]  # unused slots are empty
+    starts = attention_metadata.cu_seq_q
+    # graph_trainer traces the step without values, so there the row is one piece with a mask of its documents.
+    sizes = [len(q_THK)] if is_fake(starts) else [size for size in starts.diff().tolist() if size]
     window = torch.ones(max(sizes), max(sizes), dtype=torch.bool, device=q_THK.device)
     left, right = (attention_metadata if moves.since(5) else self).window_size  # -1: no limit
     if left >= 0:
         window.triu_(-left)
     if right >= 0:
         window.tril_(right)
+    if is_fake(starts):
+        document = torch.bucketize(torch.arange(len(q_THK), device=starts.device), starts, right=True)
+        window &= document[:, None] == document
     transform = None if out_transform is None else lambda out, lse: out_transform(out[0], lse[0]).unsqueeze(0)
     documents = zip(sizes, *(x.unsqueeze(0).split(sizes, 1) for x in (q_THK, k_THK, v_THV)), strict=True)
     outputs = [

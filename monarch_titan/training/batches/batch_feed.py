@@ -69,7 +69,9 @@ class BatchFeed:
         self._open_own: Callable[[], object] = lambda: None
         self.early: EarlyRead | None = None
         """Those of the newest iterator."""
-        self.own: Iterator[Any] = iter(())
+        self._newest: Iterator[Any] = iter(())
+        # A user's generator may ask for its iterator only at its first draw, when the step already holds ``own``.
+        self.own: Iterator[Any] = Draws(lambda: next(self._newest))
         """The batches of the trainer's dataloader, for a replica without peers."""
 
     def generator(self, dataloader: Any, *arguments: Any, **keywords: Any) -> Iterator[Any]:
@@ -104,7 +106,7 @@ class BatchFeed:
         self._make = make
         self.early = None
         self._open_own, own = self._reader(dataloader)
-        self.own = own
+        self._newest = own
         return Draws(lambda: self._around_draw(lambda: next(self._source or own)))
 
     def discard(self, count: int) -> None:

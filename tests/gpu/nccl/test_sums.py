@@ -63,7 +63,7 @@ def sum_in(peers, store, kind="float32"):
     failures.check(outcomes)
 
 
-@pytest.mark.ci(4, case="NCCL")
+@pytest.mark.ci(case="NCCL")
 def test_all_kinds_of_sums_in_quorums_of_any_size(start, store):
     """All peers are on GPU 1. By itself, torch 2.16 would choose a GPU by the rank among the replicas."""
     peers = start(3, gpu=1)
@@ -77,7 +77,7 @@ def test_all_kinds_of_sums_in_quorums_of_any_size(start, store):
     [([1], False, None), ([1], True, 0.5), ([0, 2], True, 0.0)],
     ids=["only NCCL notices", "only the controller notices", "two at once"],
 )
-@pytest.mark.ci(4, case="controller notices-float8")
+@pytest.mark.ci(case="controller notices-float8")
 def test_survivors_give_up_a_sum_and_take_the_next(start, store, kind, victims, frozen, report):
     delays = [0.05] * len(victims)
     failure = Failure(size=4, kind=kind, victims=victims, frozen=frozen, moment=LATER_SUM, delays=delays, report=report)
@@ -110,7 +110,7 @@ def test_survivors_leave_the_ports_of_a_dead_peer_alone(start, store):
         assert listeners and select.select(listeners, [], [], 3)[0] == []
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_peer_that_joins_no_sum_is_given_up_when_it_is_reported(start, store):
     """The first all-to-all waits on the host, because NCCL opens its connections only then."""
     (ours, idle), address = start(2), store()
@@ -125,7 +125,7 @@ def test_peer_that_joins_no_sum_is_given_up_when_it_is_reported(start, store):
 
 
 @pytest.mark.parametrize("reported", [True, False])
-@pytest.mark.ci(4, case="True")
+@pytest.mark.ci(case="True")
 def test_without_revoke_a_peer_that_opens_no_connections_is_abandoned(store, reported):
     """The call that waits for it outlasts the quorum, and must end before its communicator is freed."""
     timeout = 12 if reported else 4  # the report must come first
@@ -182,7 +182,7 @@ def test_connecting_ends_when_a_member_that_never_came_is_reported(start, store,
     sum_in([ours, *start(1)], store())
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_connecting_ends_after_the_timeout(start, store):
     (ours,) = start(1, timeout=3)
     ours.join(store(), [ours.name, member_name(9, 0)], "float32", sums=1)
@@ -195,7 +195,7 @@ def test_in_one_process(case):
     assert in_process(case) == 0
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 @pytest.mark.parametrize("case", side_streams.CASES, ids=lambda case: case.__name__)
 def test_side_streams(case):
     assert in_process(case, seconds=60) == 0

@@ -62,7 +62,7 @@ def deepseek(tmp_path_factory, mi325x):
     return train_through_a_kill(tmp_path_factory.mktemp("671b"), mi325x, DEEPSEEK, "checkpoint.last_save_in_hf=true")
 
 
-@pytest.mark.ci(4)
+@pytest.mark.ci
 def test_deepseek_671b(deepseek):
     from transformers import AutoModelForCausalLM, AutoTokenizer
 

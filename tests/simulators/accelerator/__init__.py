@@ -25,4 +25,6 @@ def autoload() -> None:
     torch._register_device_module("sim", device)
     torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
     torch.distributed.Backend.register_backend("sim", group.chosen(), devices=["sim"])
+    # Torch 2.16 would attach its flight recorder, which takes no group that is written in Python.
+    getattr(torch.distributed.distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add("sim")
     device.install()

@@ -1,4 +1,4 @@
-"""A model whose weights tell which forward passes have reached them, for both versions of TorchTitan.
+"""A model whose weights tell which forward passes have reached them.
 
 Each forward pass of a run gets a number, and moves the weight with that number in both of the model's parameters. The
 inner optimizer has no momentum and no decay. So a weight differs from 0 exactly if its pass is in the model, whatever
@@ -14,13 +14,7 @@ from torchtitan.trainer import Trainer
 from monarch_titan import Callback
 from tests.simulators.histories.reading import WEIGHTS
 from tests.support import own_models
-from tests.support.own_models import IS_0_3, BaseModel
-
-if IS_0_3:
-    from torchtitan.components.dataloader import BaseDataLoader
-else:
-    from torchtitan.components.data.loader import BaseDataLoader
-    from torchtitan.components.data.types import TokenizedTrainingMicrobatch
+from tests.support.titan import BaseDataLoader, Unsharded, core, current_step, microbatch, with_core
 
 _LOGITS = torch.tensor([[1.0, 0.0], [1.0, 0.0]])
 _LABELS = torch.zeros(2, dtype=torch.int64)
@@ -31,9 +25,9 @@ def number_pass(shard, batch):
     raise RuntimeError("this model trains only in the simulator")
 
 
-class Tally(BaseModel):
+class Tally(Unsharded):
     @dataclass(kw_only=True, slots=True)
-    class Config(own_models.Table.Config):
+    class Config(Unsharded.Config):
         pass
 
     def __init__(self, config):
@@ -48,17 +42,6 @@ class Tally(BaseModel):
     def forward(self, tokens, **_):
         number = number_pass(*tokens.flatten().tolist())
         return (self.first[number] + self.second[number]) * _LOGITS.view(*tokens.shape, 2)
-
-    # Only TorchTitan 0.4 calls these.
-
-    def preprocess_inputs(self, batch, **_):
-        return batch["input"], batch["labels"], {}, {}
-
-    def parallelize(self, **_):
-        return self
-
-    def _apply_fsdp(self, **_):
-        pass
 
 
 class Batches(BaseDataLoader):
@@ -84,27 +67,13 @@ class Batches(BaseDataLoader):
         while self._config.infinite or self._next < self._config.lengths[self._shard]:
             tokens = torch.tensor([self._shard, self._next])
             self._next += 1
-            yield _batch(tokens)
+            yield microbatch(tokens, _LABELS)
 
     def state_dict(self):
         return {"next": self._next}
 
     def load_state_dict(self, state):
         self._next = state["next"]
-
-
-def _batch(tokens):
-    if IS_0_3:
-        return {"input": tokens[None]}, _LABELS[None]
-    count = torch.tensor(2)
-    return TokenizedTrainingMicrobatch(
-        input=tokens,
-        labels=_LABELS,
-        positions=_LABELS,
-        padding_mask=_LABELS.bool(),
-        loss_token_counts=count,
-        routing_token_counts=count,
-    )
 
 
 class Idle(Callback):
@@ -129,21 +98,16 @@ def note_gap(passed, step):
     raise RuntimeError("this trainer trains only in the simulator")
 
 
-class Plain(*([_Passed] if IS_0_3 else []), Trainer):
+class Plain(with_core(_Passed), Trainer):
     """Written for torchrun, where it sees every step number."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(Trainer.Config):
         pass
 
-    if not IS_0_3:
-
-        class engine_cls(_Passed, Trainer.engine_cls):  # noqa: N801
-            pass
-
     def train_step(self, batches):
-        state = self if IS_0_3 else self.engine
-        step = self.step if IS_0_3 else self.engine.num_completed_steps + 1
+        state = core(self)
+        step = current_step(self)
         if step > state.passed + 1:
             note_gap(state.passed, step)
         super().train_step(batches)
@@ -159,11 +123,6 @@ def job():
     config = own_models.with_model(Tally.Config())
     config.loss = CrossEntropyLoss.Config()
     config.dataloader = Batches.Config()
-    if IS_0_3:
-        config.model_spec = type(config.model_spec)("tally", "", Tally.Config(), unchanged, None, None, None)
+    if config.validator is not None:
         config.validator.dataloader = Batches.Config()
     return config
-
-
-def unchanged(model, **_):
-    return model

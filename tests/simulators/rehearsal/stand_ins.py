@@ -20,7 +20,7 @@ from monarch_titan.training.sync import process_groups
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.process_groups import member_name
 from tests.simulators.accelerator.group import HollowGroup
-from tests.support.titan4.float8_numbers import CAPABILITY
+from tests.support.comparisons.float8_numbers import CAPABILITY
 
 
 def peers(replicas, ranks):

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from tests.simulators.histories.oracle import Oracle
 from tests.simulators.histories.reading import Reading, of_all_ranks
 from tests.simulators.soak.audit import WRONG
+from tests.support.titan import option
 
 
 @dataclass(frozen=True)
@@ -76,7 +77,7 @@ class Judge:
     def note_end(self, config, folder):
         """Check a start that has succeeded."""
         lengths = None
-        if not config.dataloader.infinite:
+        if not option(config, "dataloader.infinite"):
             names = (json.loads(path.read_text(encoding="utf-8")) for path in folder.path.glob("batches_*.json"))
             lengths = [min(map(len, shard)) for shard in zip(*names, strict=True)]
         self.oracle.note_end(self._finished, folder, lengths)

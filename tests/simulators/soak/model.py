@@ -3,12 +3,12 @@
 from dataclasses import dataclass, replace
 
 from torch import nn
-from torchtitan.components.optimizer import ParamGroupConfig
 from torchtitan.models.llama3.model import Llama3Model
 
 from monarch_titan.options.overlay import derive
 from tests.integration import tiny
 from tests.simulators.histories.reading import WEIGHTS
+from tests.support.titan import model_of, optim, optimizers, set_model
 
 GRADIENT_SCALE = 0.01
 """Keeps the tally's gradient small beside the others, whose norm the run watches."""
@@ -37,10 +37,9 @@ class TalliedLlama(Llama3Model):
 def job():
     config = tiny.llama3()
     config.torchtitan.module, config.torchtitan.config = __name__, "job"
-    config.model_spec.model = derive(config.model_spec.model, TalliedLlama.Config)
-    (others,) = config.optimizer.param_groups
-    without_momentum = others.optimizer_kwargs | {"betas": (0.0, 0.0)}
-    tally = ParamGroupConfig(pattern="^(first|second)", optimizer_name="AdamW", optimizer_kwargs=without_momentum)
-    config.optimizer.param_groups = [tally, others]
-    config.lr_scheduler.min_lr_factor = 0.5  # a step with the rate 0 would leave no trace
+    set_model(config, derive(model_of(config), TalliedLlama.Config))
+    arguments = {"lr": 8e-4, "betas": (0.9, 0.95), "eps": 1e-8, "weight_decay": 0.1}
+    tally = "^(first|second)", "AdamW", arguments | {"betas": (0.0, 0.0)}
+    optim(config).optimizer = optimizers(tally, (".*", "AdamW", arguments))
+    optim(config).lr_scheduler.min_lr_factor = 0.5  # a step with the rate 0 would leave no trace
     return config

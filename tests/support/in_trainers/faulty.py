@@ -26,6 +26,7 @@ from monarch_titan.training.checkpoints import save
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.process_groups import AbortableGloo, AbortableNCCL
 from tests.support.clusters.network import INTERFACE
+from tests.support.titan import rows_of
 
 GROUP: Any = AbortableNCCL if upstream.accelerator() == "cuda" else AbortableGloo
 """What replicas are joined by."""
@@ -190,7 +191,7 @@ class FaultyDataLoader(LocalTextDataLoader):
                 (_, how), self._batch_fault = self._batch_fault, None
                 self._fail(how)
             time.sleep(self._batch_seconds())
-            labels = sample[1] if isinstance(sample, list) else sample.labels  # TorchTitan 0.3 or 0.4
+            _, labels = rows_of(sample)
             with record.open("a") as file:
                 print("".join(f"{token:03x}" for token in labels.flatten().tolist()), file=file)
             yield sample

@@ -36,7 +36,7 @@ def _config(config, name, patch, layers=2):
 def _replace_gpu_kernels():
     from torchao.prototype.moe_training.ep import kernels
 
-    from tests.support.titan4.float8_numbers import CAPABILITY, gpu_kernels
+    from tests.support.comparisons.float8_numbers import CAPABILITY, gpu_kernels
 
     _patches.enter_context(gpu_kernels())
     _patches.enter_context(mock.patch(CAPABILITY[titan.version()], lambda *_: True))

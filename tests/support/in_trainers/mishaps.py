@@ -81,11 +81,11 @@ class Mishap(mt.Callback):
 
     def slow_disk(self, seconds, step):
         """Make the save of a step take ``seconds``, in short pauses."""
-        pauses = iter(range(int(seconds / 0.25)))
+        pauses = iter(range(seconds))
 
         def pause(file, data):
             if f"step-{step}/" in file._file.name and len(data) > 1000 and next(pauses, None) is not None:
-                time.sleep(0.25)
+                time.sleep(1)
 
         before(files._HashingFile, "write", pause)
 

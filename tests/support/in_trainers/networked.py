@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, fields
-from typing import TypeVar
-
-from torchtitan.distributed import ParallelDims
+from typing import Any, TypeVar
 
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.support.clusters.network import INTERFACE, address, enter
@@ -22,14 +20,13 @@ class NetworkedTrainer(MonarchTrainer):
         prefix: str = ""
         """That the names of the namespaces begin with."""
 
-    def init_distributed(self) -> ParallelDims:
-        assert self.place is not None
-        context = self.place.wait()
-        enter(f"/run/netns/{self.config.prefix}{context.replica}")
+    def __init__(self, config: Config, *, place: Any) -> None:
+        context = place.wait()
+        enter(f"/run/netns/{config.prefix}{context.replica}")
         own = address(context.replica)
         os.environ.update(MASTER_ADDR=own, GLOO_SOCKET_IFNAME=INTERFACE)
         context.hostname = own
-        return super().init_distributed()
+        super().__init__(config, place=place)
 
 
 def trained_by(config: type[C], base: MonarchTrainer.Config) -> C:

@@ -6,16 +6,11 @@ from pathlib import Path
 import torch
 
 import monarch_titan as mt
-from monarch_titan import versions
 from monarch_titan.titan import installed
 from monarch_titan.titan.trainer import adapter_of
 from monarch_titan.training.sync import buckets
 from tests.support.in_trainers.faulty import FaultyDataLoader
-
-if versions.torchtitan() == 3:
-    from tests.support.runs import small
-else:
-    from tests.support.titan4 import small
+from tests.support.runs import small
 
 
 def _named(config, name):
@@ -28,13 +23,7 @@ def _named(config, name):
 
 def llama3():
     """Two layers and a chunked loss."""
-    from torchtitan.components.loss import ChunkedLossWrapper
-
-    if versions.torchtitan() == 3:
-        return _named(small.llama3_deeper(), "llama3")
-    config = small.llama3_two_layers()
-    config.loss = ChunkedLossWrapper.Config(loss_fn=config.loss)
-    return config
+    return _named(small.llama3_deeper(), "llama3")
 
 
 def tied():

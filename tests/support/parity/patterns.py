@@ -13,10 +13,10 @@ import torch
 import torchtitan.trainer
 from torch.utils.data import DataLoader, DistributedSampler
 
+from tests.support import titan
 from tests.support.parity import kit
-from tests.support.parity.kit import GENERATOR, TITAN4, core, extended, note, optim
-
-CHECKPOINTER = "checkpointer" if TITAN4 else "checkpoint"
+from tests.support.parity.kit import extended, note
+from tests.support.titan import CHECKPOINTER, GENERATOR, core, optim
 
 
 def _generator(function):
@@ -28,10 +28,7 @@ def _stock_generator(trainer, data):
 
 
 def _with_core(config, mixin):
-    """Extend the engine on 0.4, and the trainer on 0.3."""
-    if TITAN4:
-        mixin = type("OwnEngine", (), {"engine_cls": type("Engine", (mixin, type(config)._owner.engine_cls), {})})
-    return extended(config, mixin)
+    return extended(config, titan.with_core(mixin, type(config)._owner))
 
 
 # Trainers ------------------------------------------------------------------------------------------------------------
@@ -41,7 +38,7 @@ def extended_step(config):
     class Decaying:
         def train_step(self, data_iterator):
             result = super().train_step(data_iterator)
-            note("extended_step", kit.finished_steps(self))
+            note("extended_step", titan.finished_steps(self))
             with torch.no_grad():
                 core(self).model_parts[0].norm.weight.mul_(self.config.decay)
             return result
@@ -51,7 +48,7 @@ def extended_step(config):
 
 def any_names(config):
     names = ["context", "manager", "callbacks", "place", "membership", "end_was_forced", "_joined", "_stepped"]
-    if TITAN4:
+    if titan.MINOR > 3:
         names += ["step", "device", "optimizers", "checkpointer", "loss_fn"]
 
     class Named:
@@ -112,12 +109,12 @@ def wrapped_generator(config):
 def own_step_with_metrics(config):
     class OwnStep:
         def forward_backward_step(self, data):
-            return kit.backward(self, data), {"tokens": kit.LENGTH}
+            return titan.backward(self, data), {"tokens": kit.LENGTH}
 
         def train_step(self, data_iterator):
             loss, metrics = self.forward_backward_step(next(data_iterator))
             note("own_step_with_metrics", metrics)
-            kit.update(self, loss)
+            titan.update(self, loss)
 
     return extended(config, OwnStep)
 
@@ -126,7 +123,7 @@ def own_passes(config):
     class OwnPasses:
         def train_step(self, data_iterator):
             note("own_passes")
-            kit.update(self, kit.backward(self, next(data_iterator)))
+            titan.update(self, titan.backward(self, next(data_iterator)))
 
     return extended(config, OwnPasses)
 
@@ -148,7 +145,7 @@ def own_end(config):
     class Ending:
         def should_continue_training(self):
             note("own_end")
-            return kit.finished_steps(self) < 10
+            return titan.finished_steps(self) < 10
 
     return extended(config, Ending)
 
@@ -159,9 +156,9 @@ def own_end(config):
 def wrapped_loop(config):
     class Wrapping:
         def train(self):
-            note("wrapped_loop", kit.finished_steps(self))
+            note("wrapped_loop", titan.finished_steps(self))
             super().train()
-            note("wrapped_loop", kit.finished_steps(self))
+            note("wrapped_loop", titan.finished_steps(self))
 
     return extended(config, Wrapping)
 
@@ -176,8 +173,8 @@ def while_loop(config):
 
         def train(self):
             batches = getattr(self, GENERATOR)(self.dataloader)
-            while kit.finished_steps(self) < self.config.training.steps:
-                kit.count_step(self)
+            while titan.finished_steps(self) < self.config.training.steps:
+                titan.count_step(self)
                 note(self.train_step(batches, "while_loop"))
 
     return extended(config, Looping)
@@ -188,12 +185,12 @@ def loop_over_the_dataloader(config):
         def train(self):
             core(self).checkpointer.load()
             for data in self.dataloader:
-                kit.count_step(self)
+                titan.count_step(self)
                 self.train_step(_stock_generator(self, [data]))
                 note("loop_over_the_dataloader")
-                if kit.finished_steps(self) == self.config.training.steps:
+                if titan.finished_steps(self) == self.config.training.steps:
                     break
-            core(self).checkpointer.save(kit.finished_steps(self), last_step=True)
+            core(self).checkpointer.save(titan.finished_steps(self), last_step=True)
 
     return extended(config, Iterating)
 
@@ -208,10 +205,10 @@ def epochs(config):
             core(self).checkpointer.load()
             batches = getattr(self, GENERATOR)(self.dataloader)
             while self.should_continue_training():
-                kit.count_step(self)
+                titan.count_step(self)
                 try:
                     self.train_step(batches)
-                except kit.DataloaderExhaustedError:
+                except titan.DataloaderExhaustedError:
                     note("epochs")
                     batches = getattr(self, GENERATOR)(self.dataloader)
                     self.train_step(batches)
@@ -434,7 +431,7 @@ def loop_without_train_step(config):
     class Inline:
         def train(self):
             for data in itertools.islice(getattr(self, GENERATOR)(self.dataloader), self.config.training.steps):
-                kit.count_step(self)
-                kit.update(self, kit.backward(self, data))
+                titan.count_step(self)
+                titan.update(self, titan.backward(self, data))
 
     return extended(config, Inline)

@@ -13,11 +13,12 @@ import threading
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from tests.support import titan
 from tests.support.parity import kit, patterns
 
 _passes = itertools.count(1)
 _thread = threading.current_thread()
-_log = getattr(kit.MetricsProcessor, kit.LOG)
+_log = getattr(titan.MetricsProcessor, titan.LOG)
 
 
 def _note_batch(module, inputs):
@@ -47,7 +48,7 @@ def _note_weights(optimizer, *_):
 
 torch.nn.modules.module.register_module_forward_pre_hook(_note_batch)
 register_optimizer_step_post_hook(_note_weights)
-setattr(kit.MetricsProcessor, kit.LOG, _note_loss)
+setattr(titan.MetricsProcessor, titan.LOG, _note_loss)
 
 
 def project():

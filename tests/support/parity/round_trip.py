@@ -3,7 +3,6 @@
 Each rank appends each step's number, batch and loss to ``steps-PID``.
 """
 
-import importlib
 import json
 import os
 import sysconfig
@@ -12,14 +11,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import torch
-from torchtitan.components.checkpointer import CheckpointManager
 
-from tests.support.parity import kit
+from tests.support import titan
 
 LENGTH = 32
 STEPS = 60
 LAST = {}
-STOCK_LOG = getattr(kit.MetricsProcessor, kit.LOG)
+STOCK_LOG = getattr(titan.MetricsProcessor, titan.LOG)
 
 
 def write_inputs(folder):
@@ -53,31 +51,23 @@ def _log(self, step, loss, *arguments, **keywords):
 def job():
     family = os.environ["FAMILY"]
     inputs = Path(os.environ["INPUTS"])
-    saving = {"interval": 20, "keep_latest_k": 0, "last_save_model_only": False}
-    home = f"torchtitan_recipes.tests.models.{family}" if kit.TITAN4 else f"torchtitan.models.{family}.config_registry"
-    make = getattr(importlib.import_module(home), f"{family}_debugmodel")
-    if kit.TITAN4:
-        config = make(seq_len=LENGTH, **({"attn_backend": "flex"} if family in ("llama3", "deepseek_v3") else {}))
-        kit.compile_nothing(config.model)
-        config.training.num_tokens_per_microbatch_per_dp_rank = LENGTH
-        config.checkpointer = CheckpointManager.Config(**saving)
+    config = titan.debug_config(
+        family, seq_len=LENGTH, batch=1, layers=2 if family in ("deepseek_v3", "gpt_oss") else 1
+    )
+    titan.set_checkpoints(config, interval=20, keep_latest_k=0, last_save_model_only=False)
+    if titan.MINOR == 3:
+        config.dataloader.dataset_path = str(inputs / "texts")
+    else:
         texts = config.dataloader.dataset.dataset
         source = replace(texts.source, load_dataset_kwargs={"data_files": str(inputs / "texts/data.json")})
         config.dataloader.dataset = replace(config.dataloader.dataset, dataset=replace(texts, source=source))
-    else:
-        config = make()
-        config.training.seq_len, config.training.local_batch_size = LENGTH, 1
-        config.checkpoint = CheckpointManager.Config(enable=True, **saving)
-        config.dataloader.dataset_path = str(inputs / "texts")
-    model = config.model if kit.TITAN4 else config.model_spec.model
-    model.layers = model.layers[: 2 if family in ("deepseek_v3", "gpt_oss") else 1]
     config.hf_assets_path, config.dump_folder = str(inputs / "assets"), "run"
-    config.training.steps = kit.optim(config).lr_scheduler.total_steps = STEPS
-    if kit.TITAN5:
+    config.training.steps = titan.optim(config).lr_scheduler.total_steps = STEPS
+    if titan.MINOR >= 5:
         config.precision.param_dtype = "float32"
     else:
         config.training.mixed_precision_param = "float32"
     config.metrics.log_freq, config.debug.seed = 1, 0
     torch.nn.modules.module.register_module_forward_pre_hook(_note_batch)
-    setattr(kit.MetricsProcessor, kit.LOG, _log)
+    setattr(titan.MetricsProcessor, titan.LOG, _log)
     return config

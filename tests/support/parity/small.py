@@ -5,20 +5,19 @@ from dataclasses import dataclass
 import torch
 from torchtitan.components.loss import CrossEntropyLoss
 
-from tests.simulators.histories.tally import Tally, unchanged
-from tests.support.own_models import Table
 from tests.support.parity import kit
+from tests.support.titan import Unsharded, set_model
 
 VOCABULARY = 1000
 
 
-class Small(Tally):
+class Small(Unsharded):
     @dataclass(kw_only=True, slots=True)
-    class Config(Table.Config):
+    class Config(Unsharded.Config):
         pass
 
     def __init__(self, config):
-        super(Tally, self).__init__()
+        super().__init__()
         self.embedding = torch.nn.Parameter(torch.empty(VOCABULARY, 2))
         self.head = torch.nn.Parameter(torch.empty(2, VOCABULARY))
         self.norm = torch.nn.RMSNorm(2)
@@ -28,9 +27,6 @@ class Small(Tally):
         for parameter in self.parameters():
             parameter.detach().uniform_(-1.0, 1.0, generator=generator)
 
-    def verify_module_protocol(self):
-        pass
-
     def forward(self, tokens, **_):
         return self.norm(self.embedding[tokens]) @ self.head
 
@@ -38,8 +34,5 @@ class Small(Tally):
 def stock():
     config = kit.stock()
     config.loss = CrossEntropyLoss.Config()
-    if kit.TITAN4:
-        config.model = Small.Config()
-    else:
-        config.model_spec = type(config.model_spec)("small", "", Small.Config(), unchanged, None, None, None)
+    set_model(config, Small.Config())
     return config

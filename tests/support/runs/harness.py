@@ -30,7 +30,7 @@ from monarch_titan.monitor.chaos_verdict import Soak, Verdict
 from tests.support.runs import machine
 from tests.support.runs.warm import NAMESPACE, PATH, warmed
 
-SMALL = Path(__file__).with_name("small.toml" if versions.torchtitan() == 3 else "small_titan4.toml")
+SMALL = Path(__file__).with_name("small.toml")
 """A run of it takes about 10 s on two cores, 15 more where it does not start warm."""
 
 PEER_WAITS = "monarch.min_replicas=2"
@@ -182,6 +182,9 @@ class TrainingRun:
     def samples(self, shard: int) -> list[list[str]]:
         """What was read of a shard, in each life of its readers, see ``FaultyDataLoader``."""
         return samples(self.output.parent, shard)
+
+    def saved_steps(self, replica: int) -> set[int]:
+        return {int(path.name.partition("-")[2]) for path in self.folder.glob(f"replica_{replica}/checkpoint/step-*")}
 
     def last_models(self) -> list[str]:
         """For each replica that has a final model: its hash, with that of the weights in the replica's last checkpoint.

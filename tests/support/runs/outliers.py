@@ -1,4 +1,4 @@
-"""Data and checks for runs with outliers, on either TorchTitan."""
+"""Data and checks for runs with outliers."""
 
 from __future__ import annotations
 
@@ -43,3 +43,11 @@ def assert_left_out(run, step):
     assert [next(each.shard for each in commits(run, replica) if each.step > step) for replica in (0, 1)] == [1, 0]
     assert [(each.replica, each.shard) for each in run.events(BatchesCleared)] == [(0, 1)]
     assert run.verdict().healthy
+
+
+def write_squares(folder, count):
+    path = folder / "texts.jsonl"
+    path.write_text(
+        "".join(json.dumps({"text": f"{n} squared is {n * n}. " * (1 + n % 4)}) + "\n" for n in range(count))
+    )
+    return path

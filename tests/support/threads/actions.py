@@ -7,7 +7,8 @@ from monarch_titan.training.trainer import rank_of
 def fall_behind(replica):
     """Pause the replica until its copy and checkpoint are written, and its peers cannot continue without it."""
     rank_of(replica.trainer).loop.writer.finish()
-    rank_of(replica.trainer).checkpointer.maybe_wait_for_saving()
+    if (checkpointer := rank_of(replica.trainer).checkpointer) is not None:
+        checkpointer.maybe_wait_for_saving()
     replica.cluster.watcher.wait_for_standstill(replica)
 
 

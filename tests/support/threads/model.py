@@ -1,17 +1,13 @@
-"""A model of two small matrices, numbered batches, and their configurations for TorchTitan 0.3."""
+"""A model of two small matrices, numbered batches, and their configurations."""
 
 from dataclasses import dataclass, field
 
 import torch
-from torchtitan.components.dataloader import BaseDataLoader
-from torchtitan.components.loss import IGNORE_INDEX, CrossEntropyLoss
-from torchtitan.components.optimizer import default_adamw
-from torchtitan.protocols.model import BaseModel
-from torchtitan.protocols.model_spec import ModelSpec
+from torchtitan.components.loss import IGNORE_INDEX
 
 from monarch_titan import titan
-from monarch_titan.titan.configuration.registry import for_debugging
-from monarch_titan.training.trainer import MonarchTrainer
+from tests.support import own_models
+from tests.support.titan import MINOR, BaseDataLoader, Unsharded, Validator, by_release, microbatch, optim, optimizers
 
 VOCABULARY = 260
 SEQ_LEN = 8
@@ -19,16 +15,12 @@ BAD_SCALE = 1e4
 ADAMW = {"lr": 0.02, "betas": (0.9, 0.95), "eps": 1e-3, "weight_decay": 0.1}
 
 
-class Bigram(BaseModel):
+class Bigram(Unsharded):
     """Predicts a token from the one before. ``gain`` is frozen, and ``usage`` follows the data, as a router's bias."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(BaseModel.Config):
-        def update_from_config(self, **_):
-            pass
-
-        def get_nparams_and_flops(self, model, seq_len):
-            return 1, 1
+    class Config(Unsharded.Config):
+        pass
 
     def __init__(self, config):
         super().__init__()
@@ -61,7 +53,10 @@ class NumberedBatches(BaseDataLoader):
 
     @dataclass(kw_only=True, slots=True)
     class Config(BaseDataLoader.Config):
-        infinite: bool = True
+        if MINOR == 3:
+            infinite: bool = True
+        else:
+            repeat: bool = True
         lengths: list[int] = field(default_factory=list)
         """Batches in each shard, unless they are infinite."""
         bad: list[list[int]] = field(default_factory=list)
@@ -77,13 +72,13 @@ class NumberedBatches(BaseDataLoader):
         self._next = 0
 
     def __iter__(self):
-        while self._config.infinite or self._next < self._config.lengths[self._shard]:
+        while getattr(self._config, by_release("infinite", "repeat")) or self._next < self._config.lengths[self._shard]:
             tokens, labels = batch(self._shard, self._next)
             is_bad = any(
                 shard == self._shard and first <= self._next <= last for shard, first, last in self._config.bad
             )
             self._next += 1
-            yield {"input": tokens, "scale": torch.tensor(BAD_SCALE if is_bad else 1.0)}, labels
+            yield microbatch(tokens[0], labels[0], scale=torch.tensor(BAD_SCALE if is_bad else 1.0))
 
     def state_dict(self):
         return {self._key: self._next, **self._constants}
@@ -92,20 +87,18 @@ class NumberedBatches(BaseDataLoader):
         self._next = state[self._key]
 
 
-def unchanged(model, **_):
-    return model
-
-
 def on_numbers():
     """The model on ``NumberedBatches``."""
-    config = MonarchTrainer.Config(
-        model_spec=ModelSpec("bigram", "tiny", Bigram.Config(), unchanged, None, None, None),
-        loss=CrossEntropyLoss.Config(),
-        optimizer=default_adamw(**ADAMW),
-        dataloader=NumberedBatches.Config(),
-    )
-    config.validator.dataloader = NumberedBatches.Config()
-    return for_debugging(config)
+    config = own_models.unsharded(Bigram.Config(vocab_size=VOCABULARY), NumberedBatches.Config())
+    optim(config).optimizer = optimizers((".*", "AdamW", ADAMW))
+    return config
+
+
+def validating():
+    """The same, with a validation on ``NumberedBatches``."""
+    config = on_numbers()
+    config.validator = Validator.Config(dataloader=NumberedBatches.Config(), **by_release({"enable": True}, {}))
+    return config
 
 
 def on_texts():

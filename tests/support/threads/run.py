@@ -27,12 +27,14 @@ from monarch_titan.control.events import Event, OuterStep, Quorum, ReplicaFinish
 from monarch_titan.control.reports import Report
 from monarch_titan.prepare import prepare
 from monarch_titan.runtime.tasks import alongside
+from monarch_titan.titan import installed
 from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories import seams
 from tests.simulators.histories.cluster import Cluster, Watcher
 from tests.simulators.histories.history import Timing
 from tests.simulators.histories.scheduler import Scheduler
 from tests.support.buckets import Host
+from tests.support.titan import current_step
 
 CONFIG = Path(__file__).with_name("run.toml")
 CHECKPOINTS = "checkpoint.enable=true"
@@ -178,11 +180,13 @@ class ThreadedRun(Watcher):
 
     def _add_script(self, replica):
         trainer = replica.trainer
+        seq_len = installed.titan_options(trainer.config).seq_len
         train_step = trainer.train_step
         on_complete_gradients = rank_of(trainer)._on_complete_gradients
 
         def act(moment):
-            for action in self._script.pop((moment, replica.step, replica.number), ()):
+            step = current_step(trainer) if moment == "before" else replica.step
+            for action in self._script.pop((moment, step, replica.number), ()):
                 action(replica)
 
         def scripted_step(*arguments):
@@ -196,7 +200,7 @@ class ThreadedRun(Watcher):
             on_complete_gradients()
 
         def forward(_, inputs):
-            self.inputs.extend(inputs[0].tolist())
+            self.inputs.extend(inputs[0].reshape(-1, seq_len).tolist())
             self._cluster.scheduler.sleep(TIMING.step)
 
         trainer.train_step = scripted_step

@@ -56,6 +56,9 @@ from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import Sync
 from tests.support.checkpoints import save
 from tests.support.stores import context_of, until
+from tests.support.titan import by_release
+
+ENABLED = by_release({"enable": True}, {})
 
 
 @pytest.fixture
@@ -279,7 +282,7 @@ def test_all_damaged_is_told_and_not_loaded(folders):
 # What the checkpoints of a replica rely on in TorchTitan's
 
 
-@pytest.mark.parametrize("hook", ["_save", "_load", "_should_save", "_find_load_step"])
+@pytest.mark.parametrize("hook", ["_save", by_release("_load", "_load_checkpoint"), "_should_save", "_find_load_step"])
 def test_torchtitan_calls_the_hooks_that_are_overridden(hook):
     callers = [name for name, method in vars(CheckpointManager).items() if inspect.isfunction(method)]
     callers = [getattr(CheckpointManager, name) for name in ("save", "load", *callers) if name != hook]
@@ -350,9 +353,13 @@ class Saving:
         monkeypatch.setattr(files._HashingFile, "sync", sync)
         monkeypatch.setattr(training_checkpoints, "RETRY_SECONDS", 0.0)
         self.notes = Notes()
-        config = ReplicaCheckpoints.Config(enable=True, interval=10, last_save_model_only=False, keep_latest_k=2)
-        parts = {"model_parts": [self.model], "optimizers": {}, "lr_schedulers": {}, "dataloader": {}}
-        self.checkpoints = config.build(**parts, states={"user": self.notes}, sd_adapter=None, base_folder=str(folder))
+        config = ReplicaCheckpoints.Config(**ENABLED, interval=10, last_save_model_only=False, keep_latest_k=2)
+        parts = {"model_parts": [self.model], "optimizers": {}, "lr_schedulers": {}}
+        states = {"user": self.notes}
+        parts |= by_release(
+            {"dataloader": {}, "states": states}, {"ema": None, "extra_states": states | {"dataloader": {}}}
+        )
+        self.checkpoints = config.build(**parts, sd_adapter=None, base_folder=str(folder))
         context = self.context = context_of(1, report=self.reported.append, dump_folder=str(folder))
         monarch, sync, device = Monarch(), Sync(), torch.device("cpu")
         clock = self._clock = Clock(SimpleNamespace(step=0), SimpleNamespace(steps=100))

@@ -9,6 +9,7 @@ from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.prepare import prepare
+from tests.support.titan import says
 
 
 @pytest.fixture(autouse=True)
@@ -36,7 +37,7 @@ def configured(folder, url):
 def test_wrong_url_is_refused_before_anything_is_written(tmp_path, url, rule):
     with pytest.raises(ConfigError) as refusal, prepare(configured(tmp_path / "run", url), []):
         pass
-    assert str(refusal.value).startswith(f"checkpoint.folder must {rule}") and "hunter2" not in str(refusal.value)
+    assert says(refusal.value, f"checkpoint.folder must {rule}") and "hunter2" not in str(refusal.value)
     assert not (tmp_path / "run").exists()
 
 

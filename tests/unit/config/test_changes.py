@@ -16,19 +16,20 @@ from monarch_titan.resume.run import SavedRun
 from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
 from monarch_titan.titan.configuration.changed_defaults import with_version
 from tests.support.checkpoints import resume_point, save, seal
+from tests.support.titan import MINOR, named, says
 
 ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
 LINEAR = ("lr_scheduler.warmup_steps=2", "lr_scheduler.decay_ratio=null")
 
 
 def config(*options):
-    return load("llama3_debug", "debug.seed=0", "monarch.procs_per_host=1", *LINEAR, *options)
+    return load("llama3_debug", "debug.seed=0", "monarch.procs_per_host=1", "checkpoint.enable=true", *LINEAR, *options)
 
 
 def lines(before, after, step=20):
     """The notes of a start with options ``after`` that continues a run with options ``before``."""
     found = ResumePoint(step=step, saved_ranks=1, saved_replicas=3)
-    return change_notes(recorded(config(*before)), config(*after), found)
+    return list(map(named, change_notes(recorded(config(*before)), config(*after), found)))
 
 
 @pytest.mark.parametrize(
@@ -42,7 +43,7 @@ def lines(before, after, step=20):
 def test_jump_of_the_learning_rate_is_named(before, after, jump):
     (line,) = lines(before, after)
     assert line.startswith(f"the learning rate jumps {jump} of its maximum")
-    assert "To avoid this, give every start of a run the same lr_scheduler.total_steps" in line
+    assert says(line, "To avoid this, give every start of a run the same lr_scheduler.total_steps")
 
 
 @pytest.mark.parametrize(
@@ -69,7 +70,7 @@ def test_options_of_the_first_start_are_named_where_they_are_not_applied(tmp_pat
     weights = f"checkpoint.initial_load_path={tmp_path}"
     assert lines([], ["debug.seed=7", weights]) == [
         "debug.seed = 7 is not applied: the random state comes from the checkpoint",
-        f'checkpoint.initial_load_path = "{tmp_path}" is not applied: the weights come from the checkpoint',
+        named(f'checkpoint.initial_load_path = "{tmp_path}" is not applied: the weights come from the checkpoint'),
     ]
     assert lines([weights], []) == lines([weights, "debug.seed=7"], [weights, "debug.seed=7"]) == []
 
@@ -84,15 +85,23 @@ def test_place_in_other_data_is_named_unless_it_is_left_out():
     (line,) = lines([], [path])
     assert line.startswith("dataloader.dataset_path was changed: reading resumes at the saved position")
     assert lines([], [path, "checkpoint.exclude_from_loading=[dataloader]"]) == [
-        "dataloader is not loaded and is reset; remove it from checkpoint.exclude_from_loading at the next start"
+        named("dataloader is not loaded and is reset; remove it from checkpoint.exclude_from_loading at the next start")
     ]
 
 
 @pytest.mark.parametrize(
     ("option", "rule"),
     [
-        (f"{ARGUMENTS}.amsgrad=true", f"{ARGUMENTS}.amsgrad must be false, as when the checkpoint was written, got tr"),
-        ("optimizer.param_groups.0.optimizer_name=DistMuon", 'optimizer_name must be "Adam", as when the checkpoint'),
+        pytest.param(
+            f"{ARGUMENTS}.amsgrad=true",
+            f"{ARGUMENTS}.amsgrad must be false, as when the checkpoint was written, got tr",
+            marks=pytest.mark.until(3, "later releases have no amsgrad and no DistMuon in a file"),
+        ),
+        pytest.param(
+            "optimizer.param_groups.0.optimizer_name=DistMuon",
+            'optimizer_name must be "Adam", as when the checkpoint',
+            marks=pytest.mark.until(3, "later releases have no amsgrad and no DistMuon in a file"),
+        ),
         ("dataloader.dataset_path=docs", "dataloader.dataset_path must hold the 1000000 documents of the checkpoint"),
     ],
 )
@@ -101,14 +110,14 @@ def test_what_the_checkpoint_has_nothing_for_is_refused(option, rule):
     with pytest.raises(ConfigError) as error:
         check_changes(then, config(option))
     assert rule in str(error.value)
-    left_out = config(option, "checkpoint.exclude_from_loading=[dataloader,optimizer]")
+    left_out = config(option, "checkpoint.exclude_from_loading=[dataloader,optimizer,lr_scheduler]")
     check_changes(then, left_out)
     check_changes(then, config("optimizer.param_groups.0.optimizer_name=Adam"))
 
 
 def test_checkpoint_of_a_newer_torchtitan_is_refused():
-    with pytest.raises(ConfigError, match=r"torchtitan must be 0\.4, as when .* got 0\.3: .*checkpoint\.load_step"):
-        check_changes(recorded(config()) | {"torchtitan_version": 4}, config())
+    with pytest.raises(ConfigError, match=rf"torchtitan must be 0\.99, as when .* got 0\.{MINOR}: .*\.load_step"):
+        check_changes(recorded(config()) | {"torchtitan_version": 99}, config())
 
 
 def test_another_dataset_is_refused():
@@ -117,6 +126,7 @@ def test_another_dataset_is_refused():
         check_changes(then, config())
 
 
+@pytest.mark.until(3, "steps without their options were written on 0.3")
 def test_options_of_an_old_checkpoint_are_those_of_its_configuration(tmp_path):
     """They stay when a start that saves nothing replaces config.toml."""
     step, old = (

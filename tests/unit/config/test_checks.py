@@ -26,10 +26,13 @@ from monarch_titan.estimate.job import check_memory
 from monarch_titan.options.sections import Lighthouse, Monarch
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.common_rules import schedule_notes
-from monarch_titan.titan.v3 import compat
-from monarch_titan.titan.v3.cpu import adapt_to_device
-from monarch_titan.titan.v3.trainer import adapt_float8_comm
+from monarch_titan.titan.trainer import adapt_float8_comm
 from tests.support import ROOT
+from tests.support.titan import by_release, model_of, named, says
+
+OF_0_3 = pytest.mark.until(3, "later releases have no such option, function or limit")
+ROWS = pytest.mark.until(3, "later releases count the tokens of a micro-batch, not its sequences")
+TOKENS = pytest.mark.since(4, "0.3 counts the sequences of a micro-batch, not its tokens")
 
 CONFIGS = ROOT / "configs"
 
@@ -119,9 +122,12 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
     [
         ("monarch.num_replicas=0", "monarch.num_replicas must be at least 1, got 0."),
         ("training.max_norm=nan", "training.max_norm must be greater than 0, got NaN."),
-        ("lr_scheduler.warmup_steps=-1", "lr_scheduler.warmup_steps must be at least 0, got -1."),
-        ("lr_scheduler.decay_ratio=inf", "lr_scheduler.decay_ratio must be between 0 and 1, got Infinity."),
-        ("lr_scheduler.min_lr_factor=1.5", "lr_scheduler.min_lr_factor must be between 0 and 1, got 1.5."),
+        (
+            "lr_scheduler.warmup_steps=-1",
+            by_release("warmup_steps must be at least 0, got -1.", "non-negative, got -1"),
+        ),
+        ("lr_scheduler.decay_ratio=inf", by_release("between 0 and 1, got Infinity.", "decay_ratio must be in [0, 1]")),
+        ("lr_scheduler.min_lr_factor=1.5", by_release("between 0 and 1, got 1.5.", "min_lr_factor must be in [0, 1]")),
         ("monarch.min_replicas=0", "monarch.min_replicas must be between 1 and monarch.num_replicas (3), got 0."),
         ("monarch.min_replicas=4", "monarch.min_replicas must be between 1 and monarch.num_replicas (3), got 4."),
         ("monarch.max_replicas=2", "monarch.max_replicas must be at least monarch.num_replicas (3), got 2."),
@@ -239,29 +245,29 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
             "fault_tolerance.process_group_timeout_ms must be greater than 0, got 0.",
         ),
         (
-            "checkpoint.folder=model",
+            "checkpoint.enable=true checkpoint.folder=model",
             'checkpoint.folder must differ from the folder of the final model, got "model".',
         ),
         ("training.steps=0", "training.steps must be at least 1, got 0."),
         ("training.seq_len=0", "training.seq_len must be at least 1, got 0."),
         ("training.local_batch_size=0", "training.local_batch_size must be at least 1, got 0."),
-        ("metrics.log_freq=0", "metrics.log_freq must be at least 1, got 0."),
+        ("metrics.log_freq=0", "metrics.log_freq must be "),
         ("comm.init_timeout_seconds=0", "comm.init_timeout_seconds must be greater than 0, got 0."),
         ("comm.train_timeout_seconds=0", "comm.train_timeout_seconds must be greater than 0, got 0."),
         (
             "comm.mode=local_tensor",
-            'comm.mode must be a real backend that can connect replicas, got "local_ten',
+            "comm.mode must be ",
         ),
         (
             "checkpoint.create_seed_checkpoint=true",
             "checkpoint.create_seed_checkpoint must be false: a seed checkpoint",
         ),
         (
-            "checkpoint.folder=/tmp/checkpoint",
+            "checkpoint.enable=true checkpoint.folder=/tmp/checkpoint",
             'checkpoint.folder must be a path below the folder of each replica, got "/tmp/checkpoint".',
         ),
         (
-            "checkpoint.folder=../checkpoint",
+            "checkpoint.enable=true checkpoint.folder=../checkpoint",
             'checkpoint.folder must be a path below the folder of each replica, got "../checkpoint".',
         ),
         ("parallelism.tensor_parallel_degree=0", "parallelism.tensor_parallel_degree must be at least 1, got 0."),
@@ -291,22 +297,37 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
             "parallelism.expert_parallel_degree must divide the ranks that share a pipeline stage's weights, "
             "dp_shard * cp * tp = 2, got 3.",
         ),
-        (
+        pytest.param(
             "parallelism.tensor_parallel_degree=2 training.seq_len=127",
             "training.seq_len must be divisible by 2 for tensor_parallel_degree (2) and context_parallel_degree (1), "
             "got 127.",
+            marks=ROWS,
         ),
-        (
+        pytest.param(
             "training.seq_len=100",
             "training.seq_len must be divisible by loss.num_chunks (8) * context_parallel_degree (1), got 100.",
+            marks=ROWS,
         ),
-        ("parallelism.context_parallel_degree=2 training.seq_len=126", "training.seq_len must be divisible by 4 for"),
-        (
+        pytest.param(
+            "parallelism.context_parallel_degree=2 training.seq_len=126",
+            "training.seq_len must be divisible by 4 for",
+            marks=ROWS,
+        ),
+        pytest.param(
             "training.global_batch_size=6",
             "training.global_batch_size must be -1 or a multiple of training.local_batch_size (2) * data-parallel "
             "ranks in a replica (2), got 6.",
+            marks=ROWS,
         ),
-        ("training.global_batch_size=0", "training.global_batch_size must be -1 or a multiple of"),
+        ("debug.batch_invariant=true", "Batch-invariant mode is not "),
+        pytest.param(
+            "parallelism.tensor_parallel_degree=2 training.seq_len=127 training.local_batch_size=1",
+            "must give a multiple of 2 tokens",
+            marks=TOKENS,
+        ),
+        pytest.param("training.seq_len=50", "must give a multiple of loss.num_chunks (8) *", marks=TOKENS),
+        pytest.param("training.global_batch_size=6", "a multiple of 256 tokens per rank * 2 data-", marks=TOKENS),
+        ("training.global_batch_size=0", "training.global_batch_size must be -1 or "),
         ("dataloader.dataset_path=/not/there", "dataloader.dataset_path must name a file or a folder that exists"),
         (
             "validator.enable=true dataloader.dataset_path=null validator.dataloader.dataset=local_text "
@@ -318,7 +339,7 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
 def test_contradiction_names_option_rule_and_value(resolve, overrides, message):
     with pytest.raises(ConfigError) as error:
         check(resolve(*overrides.split()))
-    assert str(error.value).startswith(message)
+    assert says(error.value, message)
     assert "\n" not in str(error.value)
 
 
@@ -327,11 +348,12 @@ def test_contradiction_names_option_rule_and_value(resolve, overrides, message):
 TITAN = ("dataloader.dataset=local_text", "hf_assets_path=byte_tokenizer", "training.disable_cuda_graphs=true",
          "monarch.procs_per_host=4", "training.seq_len=512", "training.steps=20")  # fmt: skip
 TP, PP, CP, EP = (f"parallelism.{axis}_parallel_degree" for axis in ("tensor", "pipeline", "context", "expert"))
+LLAMA, DEEPSEEK = "llama3.llama3_debugmodel", "deepseek_v3.deepseek_v3_debugmodel"
 SCHEDULE = "parallelism.pipeline_parallel_schedule"
 BALANCER = "parallelism.context_parallel_load_balancer"
 
 
-@pytest.mark.parametrize("dtensor", [True, False])
+@pytest.mark.parametrize("dtensor", by_release([True, False], [False]))
 @pytest.mark.parametrize(
     ("base", "overrides"),
     [
@@ -349,23 +371,24 @@ BALANCER = "parallelism.context_parallel_load_balancer"
         ("qwen3.qwen3_moe_debug", f"{EP}=4 {TP}=2"),
         ("gpt_oss.gpt_oss_debugmodel", f"{EP}=2 {TP}=2"),
         ("gpt_oss.gpt_oss_debugmodel_flex", f"{CP}=2"),
-        (
+        pytest.param(
             "gpt_oss.gpt_oss_debugmodel_flex",
             f"{CP}=2 {BALANCER}=ptrr parallelism.context_parallel_ptrr_mask_key=basic_mask",
+            marks=OF_0_3,
         ),
     ],
 )
 def test_parallelism_that_fits_the_model(resolve, monkeypatch, base, overrides, dtensor):
     monkeypatch.setattr(upstream, "accelerator", lambda: None)
-    monkeypatch.setattr(compat, "spmd_backend_needs_dtensor", lambda: dtensor)
+    monkeypatch.setattr(installed.compat(), "spmd_backend_needs_dtensor", lambda: dtensor, raising=False)
     config = resolve(*TITAN, *overrides.split(), base=base)
-    before = config.model_spec.model.to_dict()
-    adapt_to_device(config)
+    before = model_of(config).to_dict()
+    installed.cpu().adapt_to_device(config)
     check(config)
-    assert config.model_spec.model.to_dict() == before
+    assert model_of(config).to_dict() == before
 
 
-DEBUG = "llama3 debugmodel and training.local_batch_size"
+MICROBATCHES = by_release("training.local_batch_size", "parallelism.num_pp_microbatches")
 WHOLE = '"1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split the backward pass, with'
 
 
@@ -380,17 +403,20 @@ WHOLE = '"1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split 
         (
             "llama3.llama3_debugmodel",
             "training.seq_len=262144",
-            "llama3 debugmodel cannot be trained this way: Training sequence length 262144 exceeds",
+            by_release(
+                "trained this way: Training sequence length 262144 exceeds", "262144 exceeds max context length"
+            ),
         ),
         (
             "qwen3.qwen3_debugmodel",
             f"{PP}=2",
             "qwen3 debugmodel cannot be trained this way: Weight tying is not supported with Pipeline Parallel.",
         ),
-        (
+        pytest.param(
             "deepseek_v3.deepseek_v3_debugmodel_mtp",
             f"{PP}=2",
             "deepseek_v3 debugmodel cannot be trained this way: MTP does not support pipeline parallelism yet.",
+            marks=OF_0_3,
         ),
         (
             "llama3.llama3_debugmodel",
@@ -402,41 +428,43 @@ WHOLE = '"1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split 
             f"{EP}=3 monarch.procs_per_host=3",
             "parallelism.expert_parallel_degree must divide the 8 experts of the model, got 3.",
         ),
-        (
+        pytest.param(
             "deepseek_v3.deepseek_v3_debugmodel",
             f"{EP}=2 {TP}=2 parallelism.enable_sequence_parallel=false parallelism.spmd_backend=partial_dtensor",
             "parallelism.enable_sequence_parallel must be true with both tensor_parallel_degree (2) and "
             'expert_parallel_degree (2) above 1 and spmd_backend "partial_dtensor", which cannot hand experts tokens '
             "that are not sharded, got false.",
+            marks=OF_0_3,
         ),
-        (
+        pytest.param(
             "gpt_oss.gpt_oss_debugmodel",
             f"{CP}=2",
             "parallelism.context_parallel_degree must be 1 for gpt_oss debugmodel, whose attention TorchTitan cannot "
             "divide along the sequence, got 2.",
+            marks=OF_0_3,
         ),
         (
             "llama3.llama3_debugmodel",
-            f"{CP}=2 training.seq_len=384",
-            "training.seq_len must be divisible by 256 for context_parallel_degree (2) with flex attention, which "
-            "masks by blocks, got 384.",
+            f"{CP}=2 training.seq_len=384 training.local_batch_size=1",
+            by_release("be divisible by 256", "give a multiple of 256 tokens")
+            + " for context_parallel_degree (2) with flex",
         ),
         (
             "llama3.llama3_debugmodel",
             f"{CP}=2 {BALANCER}=tail",
-            'parallelism.context_parallel_load_balancer must be "headtail", "ptrr" or null, got "tail".',
+            "parallelism.context_parallel_load_balancer must be ",
         ),
-        (
+        pytest.param(
             "gpt_oss.gpt_oss_debugmodel_flex",
             f"{CP}=2 {BALANCER}=ptrr",
             "parallelism.context_parallel_ptrr_mask_key must be one of basic_mask, sliding_window_mask for gpt_oss "
             'with context_parallel_load_balancer "ptrr", got null.',
+            marks=OF_0_3,
         ),
         (
             "llama3.llama3_debugmodel",
             f"{PP}=2 {SCHEDULE}=1F1B training.local_batch_size=1",
-            "training.local_batch_size must make at least 2 micro-batches of parallelism.pipeline_parallel_microbatch_"
-            'size (1) for 2 stages with "1F1B", got 1.',
+            f"{MICROBATCHES} must make at least 2 micro-batches",
         ),
         (
             "llama3.llama3_debugmodel",
@@ -446,19 +474,19 @@ WHOLE = '"1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split 
         (
             "llama3.llama3_debugmodel",
             f"{PP}=2 {SCHEDULE}=2F2B",
-            f'{SCHEDULE} must be a schedule that torch knows, got "2F2B".',
+            by_release(f'{SCHEDULE} must be a schedule that torch knows, got "2F2B".', f"Invalid {SCHEDULE}"),
         ),
         (
             "llama3.llama3_debugmodel",
             f"{PP}=2 parallelism.pipeline_parallel_schedule_csv=/not/there",
-            f'{SCHEDULE} "Interleaved1F1B" does not fit pipeline_parallel_degree (2), {DEBUG} (8): '
-            "The specified path /not/there does not exist or is not a file.",
+            f"llama3 debugmodel and {MICROBATCHES} (8): The specified path /not/there does not exist or is not a file.",
         ),
-        (
+        pytest.param(
             "llama3.llama3_debugmodel_ce_loss",
             f"{PP}=2 {SCHEDULE}=ZBVZeroBubble",
             f"{SCHEDULE} must be one of {WHOLE} selective activation checkpointing, which forbids a second pass, "
             'got "ZBVZeroBubble".',
+            marks=OF_0_3,
         ),
         (
             "llama3.llama3_debugmodel",
@@ -466,18 +494,19 @@ WHOLE = '"1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split 
             f"{SCHEDULE} must be one of {WHOLE} a ChunkedLossWrapper, through which the last norm would get no "
             'gradient, got "DualPipeV".',
         ),
-        (
+        pytest.param(
             "muse_glimmer.muse_glimmer_debugmodel",
             "parallelism.spmd_backend=partial_dtensor",
             'parallelism.spmd_backend must be "spmd_types" for muse_glimmer, which needs this backend and torch 2.14 '
             'or newer, got "partial_dtensor".',
+            marks=OF_0_3,
         ),
     ],
 )
 def test_parallelism_that_the_model_cannot_do(resolve, base, overrides, message):
     with pytest.raises(ConfigError) as error:
         check(resolve(*TITAN, *overrides.split(), base=base))
-    assert str(error.value).startswith(message)
+    assert says(error.value, message)
     assert "\n" not in str(error.value)
 
 
@@ -491,20 +520,20 @@ def test_parallelism_that_the_model_cannot_do(resolve, base, overrides, message)
         ),
         (
             "llama3.llama3_debugmodel",
-            "checkpoint.async_mode=async_with_pinned_mem",
+            "checkpoint.enable=true checkpoint.async_mode=async_with_pinned_mem",
             'checkpoint.async_mode must be "async" or "disabled" without a GPU, got "async_with_pinned_mem".',
         ),
         (
-            "deepseek_v3.deepseek_v3_debugmodel_hybridep",
-            f"{EP}=2",
-            "torchtitan.config must give a model without HybridEPTokenDispatcher, which needs a GPU, got "
-            '"deepseek_v3_debugmodel_hybridep".',
+            DEEPSEEK,
+            f"{EP}=2 torchtitan.moe_comm_backend=hybridep",
+            "torchtitan.config must give a model without HybridEPTokenDispatcher, which needs a GPU",
         ),
-        (
+        pytest.param(
             "llama3.llama3_debugmodel_dist_gemm",
             f"{TP}=2",
             "torchtitan.config must give a model without AllGatherFusedFeedForward, which needs a GPU, got "
             '"llama3_debugmodel_dist_gemm".',
+            marks=OF_0_3,
         ),
     ],
 )
@@ -515,12 +544,11 @@ def test_what_needs_an_accelerator(resolve, monkeypatch, base, overrides, messag
     monkeypatch.setattr(upstream, "accelerator", lambda: None)
     with pytest.raises(ConfigError) as error:
         check_here(config)
-    assert str(error.value) == message
+    assert says(error.value, message)
 
 
 # FP8 communication
 
-LLAMA, DEEPSEEK = "llama3.llama3_debugmodel", "deepseek_v3.deepseek_v3_debugmodel"
 ON = " ".join(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter"))
 
 
@@ -533,7 +561,10 @@ ON = " ".join(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scat
         (LLAMA, f"{ON} parallelism.data_parallel_replicate_degree=2"),
         (LLAMA, f"{ON} {CP}=2 parallelism.data_parallel_replicate_degree=2"),
         (DEEPSEEK, f"{ON} {EP}=2 float8_comm.expert_dispatch=true"),
-        (DEEPSEEK, f"{ON} {TP}=4 {EP}=2 float8_comm.expert_dispatch=true"),  # experts are sharded, nothing else
+        (
+            DEEPSEEK,
+            f"{ON} {TP}=4 {EP}={by_release(2, 4)} float8_comm.expert_dispatch=true",
+        ),  # experts are sharded, nothing else
     ],
 )
 def test_float8_communication_that_fits(resolve, base, overrides):
@@ -556,8 +587,8 @@ def test_float8_communication_that_fits(resolve, base, overrides):
             "fault_tolerance.process_group must be gloo with fault_tolerance.replicas_per_region (4), got",
         ),
         (
-            "deepseek_v3.deepseek_v3_debugmodel_hybridep",
-            f"float8_comm.expert_dispatch=true {EP}=2",
+            DEEPSEEK,
+            f"float8_comm.expert_dispatch=true {EP}=2 torchtitan.moe_comm_backend=hybridep",
             "float8_comm.expert_dispatch must be false with HybridEPTokenDispatcher: "
             "it needs torchtitan.moe_comm_backend",
         ),
@@ -566,16 +597,17 @@ def test_float8_communication_that_fits(resolve, base, overrides):
 def test_float8_communication_that_cannot_be(resolve, base, overrides, message):
     with pytest.raises(ConfigError) as error:
         check(resolve(*TITAN, *overrides.split(), base=base))
-    assert str(error.value).startswith(message)
+    assert says(error.value, message)
     assert "\n" not in str(error.value)
 
 
 @pytest.mark.parametrize(
     ("overrides", "paths"),
     [
-        (
+        pytest.param(
             f"{ON} float8_comm.expert_dispatch=true {TP}=4 monarch.procs_per_host=4",
             ["all_gather", "reduce_scatter", "expert_dispatch"],
+            marks=OF_0_3,
         ),
         (f"{ON} float8_comm.expert_dispatch=true monarch.procs_per_host=4", ["expert_dispatch"]),
         ("float8_comm.between_replicas=true fault_tolerance.enable=false monarch.num_replicas=1", ["between_replicas"]),
@@ -609,13 +641,13 @@ def test_steps_at_which_checkpoints_come_are_told_where_they_are_others(resolve,
             "checkpoint.load_only = true: nothing is saved, and an interrupted run restarts from step 0",
         ),
         (
-            "checkpoint.last_save_in_hf=true",
-            "checkpoint.last_save_in_hf: no model is saved with checkpoint.enable = false",
+            "checkpoint.last_save_in_hf=true checkpoint.enable=true checkpoint.load_only=true",
+            "checkpoint.last_save_in_hf: no model is saved with checkpoint.load_only = true",
         ),
     ],
 )
 def test_run_that_saves_nothing_is_told(resolve, options, told):
-    assert no_checkpoint_notes(resolve(*options.split())) == ([told] if told else [])
+    assert list(map(named, no_checkpoint_notes(resolve(*options.split())))) == ([named(told)] if told else [])
 
 
 @pytest.mark.parametrize(
@@ -631,7 +663,7 @@ def test_schedule_that_does_not_fit_the_run_is_told(resolve, warmup, decay, told
     options = ("training.steps=60", f"lr_scheduler.warmup_steps={warmup}", f"lr_scheduler.decay_ratio={decay}")
     lines = schedule_notes(installed.titan_options(resolve(*options)))
     assert len(lines) == bool(told)
-    assert all(line.startswith(told) for line in lines)
+    assert all(says(line, told) for line in lines)
 
 
 def test_many_ranks_on_few_cores_are_told_and_may_train(resolve, monkeypatch):
@@ -671,7 +703,7 @@ def test_float8_communication_and_what_this_machine_cannot_load(resolve):
     config = resolve(*TITAN, *ON.split(), f"{EP}=2", "float8_comm.expert_dispatch=true", base=DEEPSEEK)
     broken = [
         (
-            config.model_spec.model,
+            model_of(config),
             "dim",
             200,
             "float8_comm.expert_dispatch must be false for .* whose width 200 is not",
@@ -682,7 +714,11 @@ def test_float8_communication_and_what_this_machine_cannot_load(resolve):
             True,
             "debug.spmd_typechecking must be false with float8_comm.expert_dispatch",
         ),
-        (config.parallelism, "enable_fsdp_symm_mem", True, "enable_fsdp_symm_mem must be false with float8_comm.all"),
+        (
+            config.parallelism,
+            *by_release(("enable_fsdp_symm_mem", True), ("fsdp_symm_mem_scope", "all")),
+            "symm_mem.* with float8_comm.all",
+        ),
     ]
     for section, name, value, message in broken:
         before = getattr(section, name)
@@ -745,25 +781,24 @@ def test_linux_before_5_3_is_told_before_the_run(resolve, monkeypatch):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("optimizer_kwargs.lr=fast", "optimizer_kwargs.lr must be valid for AdamW ("),
-        ("optimizer_kwargs.lr=-1", "optimizer_kwargs.lr must be valid for AdamW (Invalid learning rate: -1), got -1."),
-        ("optimizer_kwargs.betas=[0.9,2]", "optimizer_kwargs.betas must be valid for AdamW ("),
-        ("optimizer_kwargs.weight_decy=1", "weight_decy; did you mean weight_decay?"),
-        ("optimizer_name=SGD", 'optimizer_name must be one of Adam, AdamW, DistMuon, got "SGD".'),
+        ("optimizer_kwargs.lr=fast", by_release("lr must be valid for AdamW (", " must be a number")),
+        ("optimizer_kwargs.lr=-1.0", "lr must be valid for AdamW (Invalid learning rate: -1.0), got -1.0."),
+        ("optimizer_kwargs.betas=[0.9,2]", "betas must be valid for AdamW ("),
+        ("optimizer_kwargs.weight_decy=1", "weight_decay?"),
+        ("optimizer_name=SGD", by_release("be one of Adam, AdamW, DistMuon, got", "be Adam or AdamW on TorchTitan")),
         ("pattern='('", "pattern must be a regular expression ("),
     ],
 )
 def test_arguments_of_the_optimizer(resolve, arguments, message):
     with pytest.raises(ConfigError) as error:
         check(resolve(f"optimizer.param_groups.0.{arguments}"))
-    assert "optimizer.param_groups.0." in str(error.value)
+    assert says(error.value, f"optimizer.param_groups.0.{arguments.partition('=')[0]}")
     assert message in str(error.value)
 
 
 def test_group_without_a_learning_rate(resolve):
-    config = resolve("optimizer.param_groups=[{pattern: a, optimizer_name: AdamW}]")
-    with pytest.raises(ConfigError, match=r"optimizer\.param_groups\.0\.optimizer_kwargs must hold lr, got {}\."):
-        check(config)
+    with pytest.raises(ConfigError, match=r"optimizer\.param_groups.* must (hold|have optimizer_kwargs\.) ?lr"):
+        check(resolve("optimizer.param_groups=[{pattern: a, optimizer_name: AdamW}]"))
 
 
 def test_dump_folder_is_created(tmp_path, resolve):

@@ -13,6 +13,8 @@ from monarch_titan.config.convert import convert
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from tests.support import ROOT
+from tests.support.legacy import OLD_FLUX, legacy_file
+from tests.support.titan import MINOR, by_release, option
 
 FILES = ROOT / "tests/support/legacy_files"
 MODEL = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -33,9 +35,9 @@ def write(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["torchtitan_0_1", "torchtitan_0_2", "flux"])
+@pytest.mark.parametrize("name", ["torchtitan_0_1", "torchtitan_0_2", pytest.param("flux", marks=OLD_FLUX)])
 def test_converted_file_gives_the_same_configuration(tmp_path, name):
-    old, new = FILES / f"{name}.toml", tmp_path / "new.toml"
+    old, new = legacy_file(name, tmp_path), tmp_path / "new.toml"
     new.write_text(convert(old))
     assert comparable(load(new)) == comparable(load(old))
     assert "torchtitan" in tomli.loads(new.read_text())
@@ -71,10 +73,12 @@ def test_comments_and_order_are_kept(write):
         "[training]",
         "steps = 1_000  # a day",
         "# more did not fit",
-        "local_batch_size = 2",
+        by_release("local_batch_size = 2", "num_tokens_per_microbatch_per_dp_rank = 4096"),
     ]
     assert "lr = 3e-4  # tuned" in lines
-    assert lines.index("[training]") < lines.index("[optimizer.param_groups.0.optimizer_kwargs]")
+    assert lines.index("[training]") < lines.index(
+        by_release("[optimizer.param_groups.0.optimizer_kwargs]", "[optim.optimizer.optimizers.0]")
+    )
     assert "# the end" in lines
 
 
@@ -90,7 +94,7 @@ def test_legacy_defaults_are_written_down(write):
 
 def test_list_whose_items_had_names_is_whole(write):
     text = convert(write(f"{MODEL}[optimizer]\nbeta2 = 0.99\n"))
-    assert tomli.loads(text)["optimizer"]["param_groups"]["0"]["optimizer_kwargs"]["betas"] == [0.9, 0.99]
+    assert option(tomli.loads(text), "optimizer.param_groups.0.optimizer_kwargs.betas") == [0.9, 0.99]
 
 
 @pytest.mark.parametrize(
@@ -116,7 +120,7 @@ def test_bases_are_written_into_the_new_file(write):
     text = convert(write(f'extends = "base.toml"\n{MODEL}[training]\nsteps = 8\n'))
     content = tomli.loads(text)
     assert "extends" not in content
-    assert (content["training"]["steps"], content["training"]["seq_len"]) == (8, 64)
+    assert (content["training"]["steps"], option(content, "training.seq_len")) == (8, 64)
 
 
 def test_variables_of_the_environment_stay_variables(write, monkeypatch):
@@ -126,8 +130,8 @@ def test_variables_of_the_environment_stay_variables(write, monkeypatch):
 
 
 def test_todays_file_is_refused(write):
-    with pytest.raises(ConfigError, match=r"old\.toml: this file is in TorchTitan 0\.3\.0's names already\."):
-        convert(write('[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'))
+    with pytest.raises(ConfigError, match=rf"old\.toml: this file is in TorchTitan 0\.{MINOR}\.0's names already\."):
+        convert(write(convert(write(MODEL))))
 
 
 def test_command(write, tmp_path, capsys):

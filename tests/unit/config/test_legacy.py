@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 import tomli
-from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 
 from monarch_titan.config import legacy, legacy_options
 from monarch_titan.config.checks import check
@@ -14,9 +13,10 @@ from monarch_titan.config.legacy_options import FLUX, TABLE
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import NO_EFFECT
-from tests.support import ROOT
+from monarch_titan.titan import installed
+from tests.support.legacy import FILES, OLD_FLUX, legacy_file
+from tests.support.titan import by_release, model_of, option, says
 
-FILES = ROOT / "tests/support/legacy_files"
 MODEL = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
 
 
@@ -30,22 +30,17 @@ def write(tmp_path):
     return write
 
 
+def at(config, name):
+    value = option(config, name)
+    return list(value) if isinstance(value, tuple) else value
+
+
 def keys_of(table, prefix=""):
     for name, value in table.items():
         if isinstance(value, dict):
             yield from keys_of(value, f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}", value
-
-
-def at(config, path):
-    for name in path.split("."):
-        config = (
-            config[int(name)]
-            if name.isdecimal()
-            else (config[name] if isinstance(config, dict) else getattr(config, name))
-        )
-    return list(config) if isinstance(config, tuple) else config
 
 
 # The table ----------------------------------------------------------------------------------------------------------
@@ -71,9 +66,11 @@ def test_the_files_hold_every_key_of_the_table():
     }
 
 
-@pytest.mark.parametrize("name", ["torchtitan_0_1", "torchtitan_0_2", "flux", "flux_0_1"])
-def test_every_key_ends_in_a_row_and_what_is_applied_is_in_the_configuration(name):
-    loaded = load_given(find(FILES / f"{name}.toml"))
+@pytest.mark.parametrize(
+    "name", ["torchtitan_0_1", "torchtitan_0_2", *(pytest.param(name, marks=OLD_FLUX) for name in ("flux", "flux_0_1"))]
+)
+def test_every_key_ends_in_a_row_and_what_is_applied_is_in_the_configuration(name, tmp_path):
+    loaded = load_given(find(legacy_file(name, tmp_path)))
     rows = {}
     for row in loaded.rows:
         rows.setdefault(row.old, []).append(row)
@@ -82,7 +79,11 @@ def test_every_key_ends_in_a_row_and_what_is_applied_is_in_the_configuration(nam
         assert all(row.status in ("applied", "not applied") for row in rows[key]), rows[key]
         assert all(row.reason for row in rows[key] if row.status == "not applied"), rows[key]
     for row in loaded.rows:
-        if row.status == "applied" and row.new and row.new != "activation_checkpoint.mode":
+        if (
+            row.status == "applied"
+            and row.new
+            and not row.new.endswith((".mode", "checkpointer.enable", "_balancer", "_load_balance"))
+        ):
             assert at(loaded.config, row.new) == row.value, row
 
 
@@ -140,16 +141,20 @@ def test_moved_option(write, old, value, new, now):
     section, _, key = old.rpartition(".")
     model = MODEL if section != "model" else f"{MODEL}{key} = {value}\n"
     table = f"[{section}]\n{key} = {value}\n" if section != "model" else ""
-    assert at(load(write(model + table)), new) == now
+    switches = [
+        f"{each}.enable=true" for each in ("checkpoint", "validator") if new.startswith(each) and "enable" not in new
+    ]
+    assert at(load(write(model + table), *switches), new) == now
 
 
 def test_quantized_weights_lie_beside_the_tokenizer_unless_a_path_is_given(write):
-    text = f"{MODEL}hf_assets_path = 'assets'\n[checkpoint]\ninitial_load_in_hf = true\n"
+    text = f"{MODEL}hf_assets_path = 'assets'\n[checkpoint]\nenable = true\ninitial_load_in_hf = true\n"
     text += "initial_load_in_hf_quantized = true\n"
-    assert load(write(text)).checkpoint.initial_load_path == str(Path.cwd() / "assets")
-    assert load(write(text), "checkpoint.initial_load_path=/other").checkpoint.initial_load_path == "/other"
+    assert option(load(write(text)), "checkpoint.initial_load_path") == str(Path.cwd() / "assets")
+    assert option(load(write(text), "checkpoint.initial_load_path=/other"), "checkpoint.initial_load_path") == "/other"
 
 
+@OLD_FLUX
 def test_images_of_flux_0_1_are_made_where_0_3_validates():
     config = load(FILES / "flux_0_1.toml", "validation.enable=true")
     assert config.dataloader.prompt_dropout_prob == 0.3
@@ -200,32 +205,37 @@ def test_options_that_meant_nothing_are_not_refused(write, text, key, reason):
 
 def test_values_that_only_the_old_versions_took(write):
     text = '[fault_tolerance]\nenable = true\nsemi_sync_method = "DiLoCo"\nmin_replica_size = 1\nnum_fragments = 5\n'
-    config = load(write(MODEL + text + '[checkpoint]\ninitial_load_path = "outputs/seed"\n'))
+    config = load(write(MODEL + text + '[checkpoint]\nenable = true\ninitial_load_path = "outputs/seed"\n'))
     assert (config.fault_tolerance.semi_sync_method, config.fault_tolerance.num_fragments) == ("diloco", 5)
     assert config.monarch.min_replicas == 1
-    assert config.checkpoint.initial_load_path == str(Path.cwd() / "outputs/seed")
+    assert option(config, "checkpoint.initial_load_path") == str(Path.cwd() / "outputs/seed")
 
 
 def test_async_tensor_parallelism_belongs_to_compile(write):
-    text = "[compile]\nenable = true\n[parallelism]\nenable_async_tensor_parallel = true\n"
-    assert load(write(MODEL + text)).compile.enable_async_tensor_parallel
+    text = "[compile]\nenable = true\n[parallelism]\nenable_async_tensor_parallel = true\ntensor_parallel_degree = 2"
+    assert option(load(write(MODEL + text)), "compile.enable_async_tensor_parallel")
 
 
 def test_communication_of_experts_is_the_models(write):
     text = '[model]\nname = "deepseek_v3"\n[parallelism]\nexpert_parallel_comm_backend = "hybridep"\n'
     config = load(write(text))
     assert config.torchtitan.moe_comm_backend == "hybridep"
-    assert "HybridEP" in repr(config.model_spec.model)
+    assert "HybridEP" in repr(model_of(config))
 
 
 @pytest.mark.parametrize(
     ("mode", "policy"),
-    [("selective", SelectiveAC), ("full", FullAC), ("memory_budget", MemoryBudgetAC), ("none", None)],
+    [
+        ("selective", by_release("SelectiveAC.Config", "DefaultActivationRematConfig")),
+        ("full", by_release("FullAC.Config", "FullActivationRematConfig")),
+        pytest.param("memory_budget", "MemoryBudgetAC.Config", marks=pytest.mark.until(3, "no memory budget")),
+        ("none", "NoneType"),
+    ],
 )
 def test_modes_of_activation_checkpointing(write, mode, policy):
     compiled = "[compile]\nenable = true\n"  # a memory budget needs it
     config = load(write(f'{MODEL}{compiled}[activation_checkpoint]\nmode = "{mode}"\n'))
-    assert type(config.activation_checkpoint) is (policy.Config if policy else type(None))
+    assert type(option(config, "activation_checkpoint")).__qualname__ == policy
 
 
 # Defaults -----------------------------------------------------------------------------------------------------------
@@ -233,22 +243,22 @@ def test_modes_of_activation_checkpointing(write, mode, policy):
 
 def test_omitted_options_get_legacy_defaults(write):
     config = load(write(MODEL))
-    (group,) = config.optimizer.param_groups
-    kwargs = {"lr": 8e-4, "betas": (0.9, 0.95), "eps": 1e-8, "weight_decay": 0.1}
-    assert (group.optimizer_name, group.optimizer_kwargs) == ("AdamW", kwargs)
-    assert (config.training.steps, config.training.seq_len, config.training.local_batch_size) == (10_000, 2048, 8)
-    assert config.training.disable_cuda_graphs
-    assert config.parallelism.expert_parallel_degree == 1
-    assert config.dataloader.dataset == "c4_test"
-    assert config.profiler.save_traces_folder == "profile_traces"
-    assert type(config.activation_checkpoint) is SelectiveAC.Config
-    assert config.lr_scheduler.warmup_steps == 200
+    arguments = {"lr": 8e-4, "betas": (0.9, 0.95), "eps": 1e-8, "weight_decay": 0.1}
+    expected = {f"optimizer.param_groups.0.optimizer_kwargs.{name}": value for name, value in arguments.items()}
+    expected |= {"training.steps": 10_000, "training.seq_len": 2048, "training.local_batch_size": 8}
+    expected |= {"training.disable_cuda_graphs": True, "parallelism.expert_parallel_degree": 1}
+    expected |= {"dataloader.dataset": "c4_test", "lr_scheduler.warmup_steps": 200}
+    expected |= {"optimizer.param_groups.0.optimizer_name": "AdamW"}
+    assert {name: option(config, name) for name in expected} == expected
+    traced = load(write(MODEL + "[profiling]\nenable_profiling = true\n"))
+    assert option(traced, "profiler.save_traces_folder") == "profile_traces"
+    assert type(option(config, "activation_checkpoint")).__qualname__.startswith(by_release("Selective", "Default"))
 
 
 def test_the_file_and_not_todays_recipe_says_what_is_left_out(write):
     """TorchTitan's own deepseek_v3_671b has expert_parallel_degree 2 and 2,000 steps of warm-up."""
     config = load(write('[model]\nname = "deepseek_v3"\nflavor = "671B"\n'))
-    assert (config.parallelism.expert_parallel_degree, config.lr_scheduler.warmup_steps) == (1, 200)
+    assert (config.parallelism.expert_parallel_degree, option(config, "lr_scheduler.warmup_steps")) == (1, 200)
     assert config.loss.loss_fn.global_vocab_size == 129_280
 
 
@@ -304,7 +314,7 @@ def test_model_and_its_attention(write, name, flavor, expected):
     config = load(write(f'[model]\nname = "{name}"\nflavor = "{flavor}"\n'))
     base = config.torchtitan
     assert (base.module, base.flavor, base.attn_backend) == expected
-    assert (config.model_spec.name, config.model_spec.flavor) == expected[:2]
+    assert installed.titan_options(config).model_name == " ".join(expected[:2])
 
 
 @pytest.mark.parametrize("name", legacy_options.UNSUPPORTED_MODELS)
@@ -405,7 +415,7 @@ def test_refused(write, text, line, message):
     with pytest.raises(ConfigError) as error:
         load(file)
     assert str(error.value).startswith(f"{file}:{line}: ")
-    assert message in str(error.value)
+    assert says(error.value, message)
 
 
 @pytest.mark.parametrize(
@@ -447,21 +457,21 @@ def test_a_slip_beside_a_third_party_is_a_slip(write):
 
 def test_new_names_beside_old_ones(write):
     config = load(write(MODEL + "[training]\ndisable_cuda_graphs = false\n[dataloader]\ninfinite = false\n"))
-    assert not config.training.disable_cuda_graphs
-    assert not config.dataloader.infinite
+    assert not option(config, "training.disable_cuda_graphs")
+    assert not option(config, "dataloader.infinite")
 
 
 def test_either_name_on_the_command_line(write):
     file = write(MODEL + "[training]\ndataset = 'c4'\n[optimizer]\nlr = 1.0\n")
-    assert load(file, "dataloader.dataset=c4_test").dataloader.dataset == "c4_test"
-    assert load(file, "training.dataset=c4_test").dataloader.dataset == "c4_test"
+    assert option(load(file, "dataloader.dataset=c4_test"), "dataloader.dataset") == "c4_test"
+    assert option(load(file, "training.dataset=c4_test"), "dataloader.dataset") == "c4_test"
     for name in ("optimizer.lr", "optimizer.param_groups.0.optimizer_kwargs.lr"):
-        assert load(file, f"{name}=0.5").optimizer.param_groups[0].optimizer_kwargs["lr"] == 0.5
+        assert option(load(file, f"{name}=0.5"), "optimizer.param_groups.0.optimizer_kwargs.lr") == 0.5
 
 
 def test_old_name_on_the_command_line_over_the_new_one_in_the_file(write):
     file = write(MODEL + "[dataloader]\ndataset = 'c4'\n")
-    assert load(file, "training.dataset=c4_test").dataloader.dataset == "c4_test"
+    assert option(load(file, "training.dataset=c4_test"), "dataloader.dataset") == "c4_test"
 
 
 @pytest.mark.parametrize(
@@ -488,7 +498,7 @@ def test_later_source_wins_under_any_name(write, names, order):
 def test_new_name_wins_within_one_file_and_the_old_one_is_reported(write, order):
     tables = ["[training]\ndataset = 'c4'\n", "[dataloader]\ndataset = 'c4_test'\n"][::order]
     loaded = load_given(find(write(MODEL + "".join(tables))))
-    assert loaded.config.dataloader.dataset == "c4_test"
+    assert option(loaded.config, "dataloader.dataset") == "c4_test"
     ignored = [(row.old, row.reason) for row in loaded.rows if row.status == "not applied"]
     assert ignored == [("training.dataset", "dataloader.dataset overrides it")]
 
@@ -506,9 +516,10 @@ def test_old_name_over_the_groups_of_the_file_is_refused(write, old):
 def test_groups_replace_the_old_names_of_earlier_sources(write):
     write(MODEL + "[optimizer]\nlr = 0.5\nbeta1 = 0.5\n", "base.toml")
     file, rate = write(f"extends = 'base.toml'\n{GROUPS}"), "optimizer.param_groups.0.optimizer_kwargs.lr"
-    assert load(file).optimizer.param_groups[0].optimizer_kwargs == {"lr": 1.0}
-    assert load(file, "optimizer.lr=1.0").optimizer.param_groups[0].optimizer_kwargs == {"lr": 1.0}
-    assert load(file, "optimizer.lr=0.5", f"{rate}=0.25").optimizer.param_groups[0].optimizer_kwargs == {"lr": 0.25}
+    assert option(load(file), rate) == 1.0
+    assert "0.5" not in repr(option(load(file), "optimizer.param_groups"))
+    assert option(load(file, "optimizer.lr=1.0"), rate) == 1.0
+    assert option(load(file, "optimizer.lr=0.5", f"{rate}=0.25"), rate) == 0.25
 
 
 def test_key_that_still_sets_one_option_is_applied():
@@ -535,6 +546,7 @@ def test_what_both_dialects_hold_is_of_neither(write, text):
         load(write(text))
 
 
+@OLD_FLUX
 def test_table_is_consistent():
     """Targets are options of 0.3.0, so that a row of the table cannot be wrong by a letter."""
     llama, flux = load(FILES / "torchtitan_0_1.toml"), load(FILES / "flux.toml")
@@ -548,7 +560,7 @@ def test_table_is_consistent():
 
 def test_command_line_goes_over_the_file_where_both_have_old_names(write):
     file = write(MODEL + "[training]\nsteps = 5\n[compile]\nenable = false\n")
-    assert load(file, "training.compile=true").compile.enable is True
+    assert option(load(file, "training.compile=true"), "compile.enable")
 
 
 def test_scaling_that_only_the_old_version_had_is_reported(write):

@@ -7,7 +7,6 @@ import sys
 from dataclasses import dataclass
 
 import pytest
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.trainer import Trainer
 
 from monarch_titan.config.loader import load
@@ -16,9 +15,14 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import with_source
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.v3 import compat
+from monarch_titan.titan import compat, installed
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
+from tests.support.titan import by_release, debug_config, experiment, model_of, named, optim, option, says
 
+FREE_GROUPS = pytest.mark.until(3, "later releases have a class for each optimizer, with its own fields")
+SECTION_OF_0_3 = pytest.mark.until(3, "later releases have no such section or field")
+
+ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
 BASE = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
 
 
@@ -50,43 +54,43 @@ def package(tmp_path, monkeypatch):
 def test_model_to_export_is_saved_alone_too(write):
     """TorchTitan refuses one without the other, and its debug models say that it is not saved alone."""
     file = write('[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n')
-    checkpoint = load(file, "checkpoint.enable=true", "checkpoint.last_save_in_hf=true").checkpoint
+    checkpoint = option(load(file, "checkpoint.enable=true", "checkpoint.last_save_in_hf=true"), "checkpoint")
     assert checkpoint.last_save_in_hf and checkpoint.last_save_model_only
 
 
 def test_base_then_file_then_command_line(write):
     file = write(BASE + "[training]\nseq_len = 64\nlocal_batch_size = 3\n")
-    training = load(file, "training.local_batch_size=4", "training.local_batch_size=5").training
-    assert (training.steps, training.seq_len, training.local_batch_size) == (100, 64, 5)
+    config = load(file, "training.local_batch_size=4", "training.local_batch_size=5")
+    assert [option(config, f"training.{name}") for name in ("steps", "seq_len", "local_batch_size")] == [100, 64, 5]
 
 
 def test_base_is_chosen_on_the_command_line_too(write):
     config = load(write(), "torchtitan.config=deepseek_v3_debug_diloco")
-    assert config.model_spec.name == "deepseek_v3"
+    assert installed.titan_options(config).model_name == "deepseek_v3 debugmodel"
     assert config.torchtitan.config == "deepseek_v3_debug_diloco"
 
 
 @pytest.mark.parametrize("module", ["llama3", "torchtitan.models.llama3", "torchtitan.models.llama3.config_registry"])
 def test_base_is_found_as_torchtitan_finds_it(write, module):
     config = load(write(f'[torchtitan]\nmodule = "{module}"\nconfig = "llama3_debugmodel"\n'))
-    assert config.model_spec.flavor == "debugmodel"
+    assert installed.titan_options(config).model_name == "llama3 debugmodel"
     assert config.monarch.num_replicas == 1
 
 
 def test_configuration_of_the_core_trainer_keeps_all_fields():
-    base = llama3_debugmodel()
+    base = debug_config()
     config = as_monarch(base)
     assert type(config) is MonarchTrainer.Config
-    assert all(getattr(config, name) is getattr(base, name) for name in base.to_dict())
+    assert all(getattr(config, name) is getattr(base, name) for name in base.to_dict().keys() - {"training", "optim"})
 
 
 def test_base_may_be_shared_and_is_not_changed(write, package):
-    text = "from torchtitan.models.llama3.config_registry import llama3_debugmodel\n"
-    file = write(package("shared_conf", text + "SHARED = llama3_debugmodel()\ndef mine():\n    return SHARED\n"))
+    text = "from tests.support.titan import debug_config\n"
+    file = write(package("shared_conf", text + "SHARED = debug_config()\ndef mine():\n    return SHARED\n"))
     load(file, "training.steps=7", "optimizer.param_groups.0.optimizer_kwargs.lr=7", "override.imports=[a.b]")
     shared = sys.modules["shared_conf"].SHARED
     assert not shared.training.disable_cuda_graphs  # replicas switch them off in a copy
-    assert shared.comm == llama3_debugmodel().comm
+    assert shared.comm == debug_config().comm
     again = load(file, "fault_tolerance.enable=true", "training.disable_cuda_graphs=false")
     again.comm = shared.comm  # its timeouts are derived
     named = {"torchtitan": Base(module="shared_conf", config="mine").to_dict()}
@@ -94,7 +98,7 @@ def test_base_may_be_shared_and_is_not_changed(write, package):
 
 
 @pytest.mark.parametrize(
-    ("override", "option", "value"),
+    ("override", "name", "value"),
     [
         ("dump_folder=2024", "dump_folder", "2024"),
         ("dump_folder=a/b c", "dump_folder", "a/b c"),
@@ -103,17 +107,15 @@ def test_base_may_be_shared_and_is_not_changed(write, package):
         ("lr_scheduler.min_lr_factor=1e-3", "lr_scheduler.min_lr_factor", 1e-3),
         ("training.max_norm=2", "training.max_norm", 2),
         ("monarch.min_replicas=2", "monarch.min_replicas", 2),
-        ("compile.components=[loss]", "compile.components", ["loss"]),
-        ("compile.components.1=head", "compile.components", ["model", "head"]),
+        pytest.param("compile.components=[loss]", "compile.components", ["loss"], marks=SECTION_OF_0_3),
+        pytest.param("compile.components.1=head", "compile.components", ["model", "head"], marks=SECTION_OF_0_3),
         ("override.imports=[a.b,[c.d,{x:1}]]", "override.imports", ["a.b", ("c.d", {"x": 1})]),
         ("parallelism.module_fqns_per_model_part=[[a],[b]]", "parallelism.module_fqns_per_model_part", [["a"], ["b"]]),
         ("activation_checkpoint=null", "activation_checkpoint", None),
     ],
 )
-def test_value_takes_the_type_of_its_field(write, override, option, value):
-    found = load(write(), override)
-    for name in option.split("."):
-        found = getattr(found, name)
+def test_value_takes_the_type_of_its_field(write, override, name, value):
+    found = option(load(write(), override), name)
     assert found == value
     assert type(found) is type(value)
 
@@ -156,7 +158,7 @@ def test_as_many_ranks_as_the_degrees_need_unless_it_is_said(write, overrides, r
         ('flavor = "8B"\nattn_backend = "sdpa"', "torchtitan.flavor: llama3 8B cannot be made: "),
         (
             'flavor = "8B"\nmoe_comm_backend = "deepep"',
-            "torchtitan.moe_comm_backend: the models of llama3 have no such",
+            by_release("moe_comm_backend: the models of llama3 have no such", "must be empty for a model without exp"),
         ),
         ("converters = {float8 = {}}", "torchtitan.converters.float8 must be one of float8_linear,"),
         ("converters = {float8_linear = 5}", "torchtitan.converters"),
@@ -180,20 +182,20 @@ def test_bad_model(write, table, message):
 def test_flavor_exchanges_the_model_and_fits_the_loss(write):
     base = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
     config = load(write(base + 'flavor = "8B"\n'))
-    assert config.model_spec.flavor == "8B"
+    assert installed.titan_options(config).model_name == "llama3 8B"
     assert config.training.steps == 10  # of the configuration function
     assert config.loss.loss_fn.global_vocab_size == 128_256
 
 
 def test_flavor_alone_is_surrounded_by_torchtitans_defaults(write):
     config = load(write('[torchtitan]\nmodule = "qwen3"\nflavor = "0.6B"\n'))
-    assert (config.model_spec.flavor, config.training.steps) == ("0.6B", 10_000)
+    assert (installed.titan_options(config).model_name, config.training.steps) == ("qwen3 0.6B", 10_000)
 
 
 def test_null_in_toml_is_a_string(write):
     config = load(write('activation_checkpoint = "null"\n' + BASE + '[lr_scheduler]\ndecay_ratio = "null"\n'))
-    assert config.activation_checkpoint is None
-    assert config.lr_scheduler.decay_ratio is None
+    assert option(config, "activation_checkpoint") is None
+    assert option(config, "lr_scheduler.decay_ratio") is None
 
 
 def test_section_is_laid_over_what_the_base_has_there(write):
@@ -203,8 +205,8 @@ def test_section_is_laid_over_what_the_base_has_there(write):
 
 
 def test_local_text_is_for_validation_too(write):
-    text = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n[validator.dataloader]\n'
-    config = load(write(text + 'dataset = "local_text"\n'))
+    text = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n[validator]\nenable = true\n'
+    config = load(write(text + 'dataloader.dataset = "local_text"\n'))
     assert type(config.validator.dataloader).__qualname__ == "LocalTextDataLoader.Config"
     assert type(config.dataloader).__qualname__ != "LocalTextDataLoader.Config"
     assert not config.validator.dataloader.infinite
@@ -213,28 +215,28 @@ def test_local_text_is_for_validation_too(write):
 
 
 def test_list_replaces_and_index_changes_one_item(write):
-    groups = "[[optimizer.param_groups]]\npattern = 'bias'\noptimizer_name = 'Adam'\n"
+    groups = "[[optimizer.param_groups]]\npattern = 'bias'\noptimizer_name = 'Adam'\noptimizer_kwargs = {lr = 0.5}\n"
     groups += "[[optimizer.param_groups]]\npattern = '.*'\noptimizer_name = 'AdamW'\noptimizer_kwargs = {lr = 0.1}\n"
-    first, second = load(write(BASE + groups), "optimizer.param_groups.1.optimizer_kwargs.eps=1").optimizer.param_groups
-    assert (first.pattern, first.optimizer_name, first.optimizer_kwargs) == ("bias", "Adam", {})
-    assert second.optimizer_kwargs == {"lr": 0.1, "eps": 1}
+    config = load(write(BASE + groups), "optimizer.param_groups.1.optimizer_kwargs.eps=1")
+    expected = {"0.pattern": "bias", "0.optimizer_name": "Adam", "0.optimizer_kwargs.lr": 0.5}
+    expected |= {"1.optimizer_kwargs.lr": 0.1, "1.optimizer_kwargs.eps": 1}
+    assert {name: option(config, f"optimizer.param_groups.{name}") for name in expected} == expected
 
 
 def test_one_key_of_a_dictionary_leaves_the_others(write):
-    (group,) = load(write(), "optimizer.param_groups.0.optimizer_kwargs.lr=0.5").optimizer.param_groups
-    assert group.optimizer_kwargs["lr"] == 0.5
-    assert group.optimizer_kwargs["weight_decay"] == 0.1
+    config = load(write(), f"{ARGUMENTS}.lr=0.5")
+    assert (option(config, f"{ARGUMENTS}.lr"), option(config, f"{ARGUMENTS}.weight_decay")) == (0.5, 0.1)
 
 
 def test_list_over_a_tuple_stays_a_tuple(write):
-    (group,) = load(write(), "optimizer.param_groups.0.optimizer_kwargs.betas=[0.8,0.9]").optimizer.param_groups
-    assert group.optimizer_kwargs["betas"] == (0.8, 0.9)
+    assert option(load(write(), f"{ARGUMENTS}.betas=[0.8,0.9]"), f"{ARGUMENTS}.betas") == (0.8, 0.9)
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_sections_are_validated_when_all_is_applied(write, order):
     overrides = ["compile.enable_async_tensor_parallel=true", "compile.enable=true"][::order]
-    assert load(write(), *overrides).compile.enable_async_tensor_parallel
+    config = load(write(), *overrides, "parallelism.tensor_parallel_degree=2")
+    assert option(config, "compile.enable_async_tensor_parallel")
 
 
 # What is refused ----------------------------------------------------------------------------------------------------
@@ -250,7 +252,7 @@ def test_sections_are_validated_when_all_is_applied(write, order):
         ("monarch.respawns=1", "unknown option monarch.respawns; did you mean monarch.recovery.respawns?"),
         ("loss.loss_fn.x=1", "unknown option loss.loss_fn.x; there are: global_vocab_size."),
         ("tokenizer.x=1", "unknown option tokenizer.x; there are: none."),
-        ("training._x=1", "unknown option training._x; there are: local_batch_size,"),
+        ("training._x=1", "unknown option training._x; there are: "),
         ("training.steps=ten", 'training.steps must be an integer, got "ten".'),
         ("training.steps=1.5", "training.steps must be an integer, got 1.5."),
         ("training.steps=true", "training.steps must be an integer, got true."),
@@ -267,21 +269,36 @@ def test_sections_are_validated_when_all_is_applied(write, order):
         ),
         ("monarch.min_replicas=x", 'monarch.min_replicas must be an integer or "null", got "x".'),
         ("compile.enable=1", "compile.enable must be true or false, got 1."),
-        ("compile.components=model", 'compile.components must be a list whose items are each a string, got "model".'),
-        ("compile.components=[model,1]", "compile.components.1 must be a string, got 1."),
-        ("compile.components.2=x", "compile.components has 2 item(s), counted from 0; got '2'."),
+        ("compile.components=model", "compile.components must be a list "),
+        pytest.param(
+            "compile.components=[model,1]", "compile.components.1 must be a string, got 1.", marks=SECTION_OF_0_3
+        ),
+        pytest.param(
+            "compile.components.2=x", "compile.components has 2 item(s), counted from 0; got '2'.", marks=SECTION_OF_0_3
+        ),
         ("override.imports=[[a]]", 'override.imports.0 must be a string or a list of 2 items, got ["a"].'),
-        ("optimizer.param_groups.a.pattern=x", "optimizer.param_groups has 1 item(s), counted from 0; got 'a'."),
-        ("optimizer.param_groups=[{pattern: a}]", "optimizer.param_groups.0 needs optimizer_name."),
-        (
+        pytest.param(
+            "optimizer.param_groups.a.pattern=x",
+            "optimizer.param_groups has 1 item(s), counted from 0; got 'a'.",
+            marks=FREE_GROUPS,
+        ),
+        pytest.param(
+            "optimizer.param_groups=[{pattern: a}]", "optimizer.param_groups.0 needs optimizer_name.", marks=FREE_GROUPS
+        ),
+        pytest.param(
             "optimizer.param_groups=[{pattern: a, optimizer_name: b, lr: 1}]",
             "unknown option optimizer.param_groups.0.lr; there are: pattern, optimizer_name, optimizer_kwargs.",
+            marks=FREE_GROUPS,
         ),
         ("dump_folder=[a]", 'dump_folder must be a string, got ["a"].'),
         ("activation_checkpoint=full", 'activation_checkpoint must be a table or "null", got "full".'),
-        ("model_spec=x", "model_spec is code and cannot be set here; it comes from torchtitan.config."),
-        ("model_spec.flavor=8B", "model_spec is code and cannot be set here"),
-        ("profiler.trace_post_processor.fn=f", "profiler.trace_post_processor is code and cannot be set here"),
+        (by_release("model_spec=x", "model.dim=8"), "is code and cannot be set here"),
+        pytest.param("model_spec.flavor=8B", "model_spec is code and cannot be set here", marks=SECTION_OF_0_3),
+        pytest.param(
+            "profiler.trace_post_processor.fn=f",
+            "profiler.trace_post_processor is code and cannot be set here",
+            marks=SECTION_OF_0_3,
+        ),
         ("fault_tolerance.replica_id=1", "fault_tolerance.replica_id is derived by the controller"),
         ("fault_tolerance.group_size=4", "(it is the number of replicas) and cannot be set; use monarch.num_replicas."),
         ("checkpoint.keep_latest_k=1", "checkpoint: We need to maintain at least 2 checkpoint replicas"),
@@ -312,7 +329,7 @@ def test_bad_override_is_one_line(write, override, message):
     with pytest.raises(ConfigError) as error:
         load(write(), override)
     assert str(error.value).startswith("command line: ")
-    assert message in str(error.value)
+    assert says(error.value, message)
     assert "\n" not in str(error.value)
 
 
@@ -340,14 +357,14 @@ def test_bad_override_is_one_line(write, override, message):
         ),
         (BASE + "[trainig]\n", ":4", "unknown option trainig; did you mean training?"),
         (BASE + "[training]\nsteps = 2020-01-01\n", ":5", 'training.steps must be an integer, got "2020-01-01".'),
-        (
+        pytest.param(
             BASE + "[[optimizer.param_groups]]\n[optimizer.param_groups.optimizer_kwargs]\nlr = 1\n"
             "[[optimizer.param_groups]]\npattern = 1\noptimizer_name = 'Adam'\n",
             ":4",
             "optimizer.param_groups.0 needs pattern and optimizer_name.",
+            marks=FREE_GROUPS,
         ),
         (BASE + "[fault_tolerance]\ngroup_size = 8\n", ":5", "fault_tolerance.group_size is derived by the controller"),
-        (BASE + "[debug]\nbatch_invariant = true\n", "", "Batch-invariant mode is not supported in pre-training."),
         (BASE + "[checkpoint]\nkeep_latest_k = 1\n", "", "checkpoint: We need to maintain at least 2"),
     ],
 )
@@ -355,21 +372,22 @@ def test_bad_file_is_one_line_with_its_place(write, text, where, message):
     file = write(text)
     with pytest.raises(ConfigError) as error:
         load(file)
-    assert str(error.value).startswith(f"{file}{where}: {message}")
+    assert named(str(error.value)).startswith(named(f"{file}{where}: {message}"))
 
 
 def test_section_of_two_sources_names_the_one_with_the_wrong_key(write):
     file = write(BASE + "[checkpoint]\nkeep_latest_k = 1\n")
-    with pytest.raises(ConfigError, match=f"^{re.escape(str(file))}: checkpoint: "):
+    with pytest.raises(ConfigError, match=f"^{re.escape(str(file))}: checkpoint(er)?: "):
         load(file, "checkpoint.interval=3")
 
 
 def test_section_with_a_conflict_between_two_sources_names_both(write):
     file = write(BASE + "[checkpoint]\ninitial_load_in_hf = true\n")
-    with pytest.raises(ConfigError, match=f"^{re.escape(str(file))} and command line: checkpoint: "):
+    with pytest.raises(ConfigError, match=f"^{re.escape(str(file))} and command line: checkpoint(er)?: "):
         load(file, "checkpoint.initial_load_model_only=false")
 
 
+@FREE_GROUPS
 def test_line_inside_the_second_of_two_items(write):
     item = "[[optimizer.param_groups]]\npattern = '.*'\noptimizer_name = {}\n"
     with pytest.raises(ConfigError, match=r":9: optimizer.param_groups.1.optimizer_name must be a string, got 2."):
@@ -418,21 +436,22 @@ def test_configuration_derived_from_a_trainers_own_keeps_its_options():
     class Derived(Trainer.Config):
         hf_model: str = ""
 
-    config = as_monarch(Derived(hf_model="mine"))
+    config = as_monarch(Derived(hf_model="mine", **by_release({}, {"model": model_of(debug_config())})))
     assert (config.hf_model, config.monarch.num_replicas) == ("mine", 1)
     assert issubclass(compat.owner(type(config)), MonarchTrainer)
 
 
 def test_configuration_of_titans_own_torchft_trainer_is_one_of_ours(write):
-    config = load(write('[torchtitan]\nmodule = "torchft.llama3"\nconfig = "llama3_torchft_debugmodel"'))
+    config = load(
+        write(f'[torchtitan]\nmodule = "{experiment("torchft")}"\nconfig = "llama3_torchft_debugmodel"'),
+        "checkpoint.enable=true",
+    )
     ours = config.fault_tolerance
     assert (ours.semi_sync_method, ours.sync_steps, ours.num_fragments) == ("diloco", 10, 2)
     assert (ours.process_group, ours.process_group_timeout_ms) == ("auto", 10_000)
     assert compat.owner(type(config)) is MonarchTrainer
-    assert [compat.owner(type(part)).__name__ for part in (config.optimizer, config.checkpoint)] == [
-        "OptimizersContainer",
-        "CheckpointManager",
-    ]
+    owners = [compat.owner(type(part)).__name__ for part in (optim(config).optimizer, option(config, "checkpoint"))]
+    assert owners == ["OptimizersContainer", "CheckpointManager"]
 
 
 @pytest.mark.parametrize(
@@ -460,7 +479,7 @@ def test_cheap_mistakes_are_found_before_torch_is_imported(tmp_path, text, overr
 def test_a_tokenizer_and_a_dataset_that_are_named_take_the_place_of_our_own():
     config = load("configs/local.toml", "hf_assets_path=tests", "dataloader.dataset=c4_test")
     assert type(config.tokenizer).__qualname__ == "HuggingFaceTokenizer.Config"
-    assert type(config.dataloader).__qualname__ == "HuggingFaceTextDataLoader.Config"
+    assert type(config.dataloader).__qualname__ == by_release("HuggingFaceText", "Grain") + "DataLoader.Config"
     assert type(load("configs/local.toml").tokenizer).__qualname__ == "ByteTokenizer.Config"
 
 

@@ -25,8 +25,6 @@ from monarch_titan.training.callbacks import build_callbacks
 from tests.support.checkpoints import seal
 from tests.support.programs import own_jobs
 
-pytestmark = pytest.mark.both_versions
-
 STOCK = (f"torchtitan.module={own_jobs.__name__}", "torchtitan.config=stock", "fault_tolerance.enable=true")
 JOB = (
     *("hf_assets_path=byte_tokenizer", "parallelism.data_parallel_shard_degree=2", "monarch.scheduler=slurm"),

@@ -20,7 +20,7 @@ from monarch_titan.titan.configuration.names import RATE as LR
 from tests.support.checkpoints import seal
 from tests.support.published import edit_config, save_model
 
-pytestmark = [pytest.mark.slow, pytest.mark.both_versions]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

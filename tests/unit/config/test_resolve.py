@@ -27,8 +27,6 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.changed_defaults import MOMENTUM, RAMP
 from tests.support.published import save_model
 
-pytestmark = pytest.mark.both_versions
-
 RECOVERY = "monarch.recovery"
 FAILURES = f"{RECOVERY}.max_failures"
 BACKOFF = f"{RECOVERY}.backoff_seconds"
@@ -135,7 +133,7 @@ def one_replica():
     return changed(loaded({SHARDS: 2}), {"monarch.num_replicas": 1, SHARDS: 4})
 
 
-@pytest.mark.titan3_only  # only 0.3 builds the configuration again
+@pytest.mark.until(3, "only 0.3 builds the configuration again")
 def test_origins_outlast_the_parser_of_torchtitan(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["train.py", "--module", __name__, "--config", "one_replica"])
     config = resolve(torchtitan.config.ConfigManager().parse_args(sys.argv[1:])).config

@@ -5,12 +5,13 @@ import re
 import pytest
 import tomli
 from torchtitan.components.loss import MSELoss
-from torchtitan.distributed.activation_checkpoint import FullAC
-from torchtitan.models.llama3 import model_registry
 
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
+from tests.support.titan import by_release, debug_config, model_of, option, set_model, set_option
+
+FREE_GROUPS = pytest.mark.until(3, "later releases have a class for each optimizer, with its own fields")
 
 BASE = '[torchtitan]\nmodule = "{}"\nconfig = "{}"\n'
 
@@ -47,9 +48,21 @@ def comparable(config):
         ("llama3", "llama3_debugmodel", ["activation_checkpoint=null", "training.max_norm=inf"]),
         ("llama3", "llama3_debugmodel", ["override.imports=[a.b,[c.d,{x:{y:null}}]]", "dump_folder='quotes \" and é'"]),
         ("llama3", "llama3_debugmodel", ["parallelism.module_fqns_per_model_part=[[a,b],[]]", "compile.components=[]"]),
-        ("llama3", "llama3_debugmodel", ["optimizer.param_groups=[{pattern: a, optimizer_name: Adam}]"]),
-        ("llama3", "llama3_debugmodel", ["optimizer.param_groups=[]", "optimizer.param_groups=[]"]),
-        ("llama3", "llama3_debugmodel", ["optimizer.optimizer_factory_kwargs_by_name={AdamW: {a: {b: 1e-30}}}"]),
+        pytest.param(
+            "llama3",
+            "llama3_debugmodel",
+            ["optimizer.param_groups=[{pattern: a, optimizer_name: Adam}]"],
+            marks=FREE_GROUPS,
+        ),
+        pytest.param(
+            "llama3", "llama3_debugmodel", ["optimizer.param_groups=[]", "optimizer.param_groups=[]"], marks=FREE_GROUPS
+        ),
+        pytest.param(
+            "llama3",
+            "llama3_debugmodel",
+            ["optimizer.optimizer_factory_kwargs_by_name={AdamW: {a: {b: 1e-30}}}"],
+            marks=FREE_GROUPS,
+        ),
         ("gpt_oss", "gpt_oss_debugmodel", ["optimizer.param_groups.0.optimizer_kwargs.lr=1e-9"]),
         ("qwen3", "qwen3_debugmodel", []),
     ],
@@ -62,7 +75,7 @@ def test_round_trip(tmp_path, resolve, module, config, overrides):
 def test_round_trip_of_what_was_changed_in_python(tmp_path, resolve):
     before = resolve("llama3", "llama3_debugmodel")
     before.training.steps = 7
-    before.lr_scheduler.decay_ratio = None
+    set_option(before, "lr_scheduler.decay_ratio", None)
     before.monarch.recovery.respawns = 2
     assert comparable(reload(tmp_path, to_toml(before))) == comparable(before)
 
@@ -70,19 +83,19 @@ def test_round_trip_of_what_was_changed_in_python(tmp_path, resolve):
 def test_base_is_the_first_table(resolve):
     text = to_toml(resolve("monarch_titan", "llama3_debug_diloco"))
     assert re.search(r"^\[.*", text, re.M)[0] == "[torchtitan]"
-    assert list(tomli.loads(text))[:3] == ["hf_assets_path", "dump_folder", "torchtitan"]
+    assert list(tomli.loads(text))[:2] == ["hf_assets_path", "dump_folder"]
 
 
 def test_none_is_said_only_where_the_base_says_otherwise(resolve):
     content = tomli.loads(to_toml(resolve("llama3", "llama3_debugmodel", "lr_scheduler.decay_ratio=null")))
-    assert content["lr_scheduler"]["decay_ratio"] == "null"
-    assert "total_steps" not in content["lr_scheduler"]
+    assert option(content, "lr_scheduler")["decay_ratio"] == "null"
+    assert "total_steps" not in option(content, "lr_scheduler")
     assert "seed" not in content["debug"]
 
 
 def test_code_is_left_to_the_base(resolve):
     content = tomli.loads(to_toml(resolve("llama3", "llama3_debugmodel")))
-    assert "model_spec" not in content
+    assert "model_spec" not in content and "layers" not in content.get("model", {})
     assert "trace_post_processor" not in content["profiler"]
 
 
@@ -99,14 +112,20 @@ def test_configuration_without_a_base_is_shown_but_cannot_be_loaded(tmp_path, re
 def test_what_was_exchanged_in_python_is_named(resolve):
     config = resolve("llama3", "llama3_debugmodel")
     assert "exchanged" not in to_toml(config)
-    config.model_spec = model_registry("8B")
+    set_model(config, model_of(debug_config("qwen3")))
     config.loss = MSELoss.Config()
-    assert re.findall(r"# (\w+) was replaced in Python", to_toml(config)) == ["model_spec", "loss"]
+    assert re.findall(r"# (\w+) was replaced in Python", to_toml(config)) == [by_release("model_spec", "model"), "loss"]
 
 
 def test_policy_of_activation_checkpointing_is_said(tmp_path, resolve):
     config = resolve("llama3", "llama3_debugmodel")
-    config.activation_checkpoint = FullAC.Config(preserve_rng_state=False)
+    full = resolve(
+        "llama3",
+        "llama3_debugmodel",
+        "activation_checkpoint.mode=full",
+        "activation_checkpoint.preserve_rng_state=false",
+    )
+    set_option(config, "activation_checkpoint", option(full, "activation_checkpoint"))
     text = to_toml(config)
-    assert tomli.loads(text)["activation_checkpoint"]["mode"] == "full"
+    assert option(tomli.loads(text), "activation_checkpoint.mode") == "full"
     assert comparable(reload(tmp_path, text)) == comparable(config)

@@ -15,7 +15,7 @@ from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from tests.support.text_loaders import TOKENIZER, lists, loader
+from tests.support.text_loaders import TOKENIZER, build, lists, loader
 
 BOS, EOS = TOKENIZER.bos_id, TOKENIZER.eos_id
 
@@ -330,18 +330,15 @@ def test_position_of_another_reader_is_an_error(alphabet):
 
 
 def test_validator_gets_one_epoch(alphabet):
-    # The validator sets `infinite`, passes no `snapshot_every_n_steps` and builds a loader for each validation.
+    # The validator sets `infinite`, and builds a loader for each validation.
     config = dataclasses.replace(LocalTextDataLoader.Config(dataset_path=alphabet), infinite=False)
-    build = {"dp_world_size": 1, "dp_rank": 0, "tokenizer": TOKENIZER, "seq_len": 4, "local_batch_size": 2}
-    validations = [lists(config.build(**build)) for _ in range(2)]
+    validations = [lists(build(config, local_batch_size=2)) for _ in range(2)]
     assert validations[0] == validations[1]
     assert sum(len(inputs) for inputs, _, _ in validations[0]) == sum(n + 2 for n in range(12)) // 4
 
 
 def test_nothing_configured_reads_the_standard_library():
-    data = LocalTextDataLoader.Config().build(
-        dp_world_size=32, dp_rank=31, tokenizer=TOKENIZER, seq_len=64, local_batch_size=2
-    )
+    data = loader(None, dp_world_size=32, dp_rank=31, seq_len=64, local_batch_size=2)
     inputs, _ = next(iter(data))
     assert inputs["input"].shape == (2, 64)
 

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import io
+import json
 import logging
 import os
 import resource
@@ -12,29 +13,27 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
+from omegaconf import DictConfig
 from rich.console import Console
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import DTensor
-from torchtitan.components.optimizer.optimizer import ParamGroupConfig
-from torchtitan.distributed import parallel_dims
-from torchtitan.distributed import utils as dist_utils
-from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC
-from torchtitan.models.deepseek_v3 import model_registry
+from torch.distributed.tensor import DTensor, Shard
 
-from monarch_titan.config.loader import base_config
+from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import memory, throughput
 from monarch_titan.estimate.job import measure, render
-from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm
+from monarch_titan.options.sections import FaultTolerance, Float8Comm
+from monarch_titan.titan import MetaModel
 from monarch_titan.titan.model import model_size
 from monarch_titan.titan.model.model_parts import local
-from monarch_titan.titan.v3.meta_model import MetaModel
 from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.outer_optimizer import outer_optimizer
-from monarch_titan.training.trainer import as_monarch
 from tests.support.outer_steps import pseudo_gradient
+from tests.support.titan import by_release, mesh_state, model_of, optim, optimizers, says, set_option
+
+OPERATORS = pytest.mark.until(3, "later releases recompute named regions: see titan/v4/test_estimate.py")
 
 pytestmark = pytest.mark.slow
 
@@ -47,16 +46,11 @@ TOTAL = 6 * LAYER + 2 * WORDS + NORM
 
 def configure(base=LLAMA, *, ranks=8, layers=None, **options):
     """Return a configuration with the first ``layers`` layers. Options are given by path, with ``__`` for the dot."""
-    config = as_monarch(base_config(Base(module=base[0], config=base[1])))
-    config.monarch.procs_per_host = ranks
-    config.model_spec.model.layers = config.model_spec.model.layers[:layers]
-    config.training.local_batch_size, config.training.seq_len = 4, 1024
-    for path, value in options.items():
-        *sections, name = path.split("__")
-        section = config
-        for each in sections:
-            section = getattr(section, each)
-        setattr(section, name, value)
+    options = {"training__local_batch_size": 4, "training__seq_len": 1024} | options
+    arguments = [f"{path.replace('__', '.')}={json.dumps(value)}" for path, value in options.items()]
+    name = DictConfig({"torchtitan": {"module": base[0], "config": base[1]}, "monarch": {"procs_per_host": ranks}})
+    config = load(name, "torchtitan.attn_backend=flex", *arguments)
+    del model_of(config).layers[layers or 1000 :]
     return config
 
 
@@ -81,9 +75,8 @@ def plain():
 
 
 def test_deepseek_v3_671b_on_1024_ranks_is_measured_with_little_time_and_memory():
-    config = base_config(Base(module="deepseek_v3", config="deepseek_v3_671b"))
-    config.monarch.num_replicas, config.monarch.hosts_per_replica, config.monarch.procs_per_host = 4, 32, 8
-    config.parallelism.expert_parallel_degree = 8
+    layout = {"monarch__num_replicas": 4, "monarch__hosts_per_replica": 32}
+    config = configure(("deepseek_v3", "deepseek_v3_671b"), **layout, **degrees(ep=8))
     seconds, peak_kib = time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     estimate = measure(config)
     assert time.process_time() - seconds < 30
@@ -101,9 +94,7 @@ def test_deepseek_v3_671b_on_1024_ranks_is_measured_with_little_time_and_memory(
 
 @pytest.mark.parametrize(("flavor", "billions"), [("debugmodel", 0.0330), ("16B", 15.706), ("236B", 235.74)])
 def test_all_parameters_of_deepseek_v3_are_there(flavor, billions):
-    config = configure(MOE)
-    config.model_spec = model_registry(flavor)  # which knows more flavours than there are configurations
-    whole = MetaModel(config).whole
+    whole = MetaModel(configure(MOE, torchtitan__flavor=flavor)).whole
     assert sum(p.numel() for p in whole.parameters()) == pytest.approx(billions * 1e9, rel=1e-3)
     assert all(p.is_meta for p in whole.parameters())
 
@@ -121,8 +112,8 @@ def test_first_and_last_rank_hold_what_fully_shard_gives_them(ranks):
         dist.init_process_group("fake", rank=rank, world_size=ranks)
         try:
             mesh = init_device_mesh("cpu", (ranks,))
-            for layer in by_hand.layers.values():
-                fully_shard(layer, mesh=mesh)
+            for layer in by_hand.layers.values():  # stacked matrices are cut by their rows
+                fully_shard(layer, mesh=mesh, shard_placement_fn=lambda each: Shard(max(0, each.ndim - 2)))
             fully_shard(by_hand, mesh=mesh)
             assert ours == {name: p.to_local().shape for name, p in by_hand.named_parameters()}
         finally:
@@ -317,10 +308,12 @@ def test_what_an_option_changes(plain, options, changed):
 
 def test_each_parameter_goes_to_the_first_optimizer_whose_pattern_fits():
     config = configure()
-    muon = ParamGroupConfig(pattern="layers.*weight", optimizer_name="DistMuon", optimizer_kwargs={})
-    rest = ParamGroupConfig(pattern=".*", optimizer_name="AdamW", optimizer_kwargs={"amsgrad": True})
-    config.optimizer.param_groups = [muon, rest]
-    assert items(config)["optimizer states"] == 4 * (6 * LAYER + 3 * (2 * WORDS + NORM)) // 8
+    groups = (
+        ("layers.*weight", "DistMuon", by_release({}, {"compute_sharding_by_fqn": {}, "bucket_configs": ()})),
+        (".*", "AdamW", by_release({"amsgrad": True}, {})),
+    )
+    optim(config).optimizer = optimizers(*groups)
+    assert items(config)["optimizer states"] == 4 * (6 * LAYER + by_release(3, 2) * (2 * WORDS + NORM)) // 8
 
 
 def test_offloaded_state_is_in_the_hosts_memory(plain):
@@ -363,6 +356,7 @@ def count(base, index, *, sequence_parallel=True, **options):
         return model_size.block(part.modules[0].layers[str(index)], sequence_parallel=sequence_parallel)
 
 
+@OPERATORS
 def test_elements_of_a_llama_block_by_hand():
     d, heads, f = 256, 16, 768  # the debug model: 16 heads of 16, as many for keys and values
     kept = count(LLAMA, 0)
@@ -390,22 +384,24 @@ def test_tensor_parallelism_divides_a_block():
     # Without sequence parallelism every rank has the whole residual stream and the norms' results.
     uncut = count(LLAMA, 0, sequence_parallel=False, **degrees(tp=2))
     assert uncut.everything == whole.everything / 2 + 2 * d and uncut.input == d
-    experts = count(MOE, 1, **degrees(tp=2))
+    experts = count(MOE, 1, **degrees(tp=2, ep=by_release(1, 2)))
     assert count(MOE, 1).everything / 2 < experts.everything < count(MOE, 1).everything
 
 
+@OPERATORS
 def test_checkpointing_more_keeps_less(plain):
     tokens, size = 4 * 1024, 2
     kept = count(LLAMA, 0)
 
-    def found(policy):
-        return items(configure(activation_checkpoint=policy))["activations"]
+    def found(mode):
+        return items(configure(activation_checkpoint__mode=mode, compile__enable=mode == "memory_budget"))[
+            "activations"
+        ]
 
-    assert found(None) == 6 * kept.everything * tokens * size
-    assert found(FullAC.Config()) == (6 * kept.input + kept.everything) * tokens * size
+    assert found("none") == 6 * kept.everything * tokens * size
+    assert found("full") == (6 * kept.input + kept.everything) * tokens * size
     between = (kept.input + kept.everything) / 2
-    config = configure(activation_checkpoint=MemoryBudgetAC.Config(memory_budget=0.5))
-    assert items(config)["activations"] == (6 * between + kept.everything) * tokens * size
+    assert found("memory_budget") == (6 * between + kept.everything) * tokens * size
     assert plain.worst.memory.items["activations"] == (6 * kept.selected + kept.everything) * tokens * size
 
 
@@ -420,7 +416,7 @@ def test_micro_batches_in_flight(schedule, batch, in_flight):
     if schedule.startswith("Inter"):
         parts = [["layers.0"], ["layers.1"], ["layers.2"], ["layers.3"]]  # one layer a stage: halves of a rank's two
     config = configure(**degrees(pp=2), **options, activation_checkpoint=None)
-    config.parallelism.module_fqns_per_model_part = parts
+    set_option(config, "parallelism.module_fqns_per_model_part", parts)
     layer = count(LLAMA, 0).everything * 1024 * 2
     layers = 2 if schedule.startswith("Inter") else 3
     found = [group.memory.training["activations"] / layer / layers for group in measure(config).groups]
@@ -458,21 +454,21 @@ def test_micro_batches_in_flight(schedule, batch, in_flight):
             LLAMA,
             2,
             degrees(pp=2, pipeline_parallel_schedule="1F1B", pipeline_parallel_microbatch_size=4),
-            "training.local_batch_size must make at least 2 micro-batches of "
-            'parallelism.pipeline_parallel_microbatch_size (4) for 2 stages with "1F1B", got 4.',
+            by_release("training.local_batch_size", "num_pp_microbatches") + " must make at least 2 micro-batches",
         ),
         (
             LLAMA,
             2,
             degrees(pp=2, pipeline_parallel_microbatch_size=3),
-            "parallelism.pipeline_parallel_microbatch_size must be a positive divisor of training.local_batch_size "
-            "(4), got 3.",
+            by_release("must be a positive divisor of training.local_batch_size (4), got 3.", "must be a multiple of"),
         ),
         (
             LLAMA,
             2,
             degrees(pp=2, pipeline_parallel_schedule="2F2B"),
-            'parallelism.pipeline_parallel_schedule must be a schedule that torch knows, got "2F2B".',
+            by_release(
+                'must be a schedule that torch knows, got "2F2B".', "Invalid parallelism.pipeline_parallel_schedule"
+            ),
         ),
         (
             LLAMA,
@@ -485,7 +481,7 @@ def test_micro_batches_in_flight(schedule, batch, in_flight):
 def test_degrees_that_do_not_fit(base, ranks, options, message):
     with pytest.raises(ConfigError) as refused:
         measure(configure(base, ranks=ranks, **options))
-    assert str(refused.value) == message
+    assert says(refused.value, message)
 
 
 def test_degrees_are_checked_against_the_ranks_first():
@@ -500,16 +496,15 @@ def test_fewer_key_heads_than_attention_heads_are_a_rule_of_their_own():
 
 
 def test_what_only_torchtitan_knows_is_a_users_mistake_too():
-    with pytest.raises(ConfigError, match=r"llama3 debugmodel cannot be trained this way: .*maximum"):
+    with pytest.raises(ConfigError, match=by_release("trained this way: .*maximum", "exceeds max context length")):
         measure(configure(training__seq_len=10**6))
     assert not dist.is_initialized()
 
 
 def test_a_pipeline_that_must_idle_is_noted():
     config = configure(**degrees(pp=2), parallelism__pipeline_parallel_schedule="GPipe", training__local_batch_size=1)
-    assert measure(config).notes == [
-        "training.local_batch_size gives 1 micro-batches to 2 pipeline ranks: some always wait."
-    ]
+    option = by_release("training.local_batch_size", "parallelism.num_pp_microbatches")
+    assert measure(config).notes == [f"{option} gives 1 micro-batches to 2 pipeline ranks: some always wait."]
 
 
 # GPUs ----------------------------------------------------------------------------------------------------------------
@@ -584,8 +579,7 @@ def remembered():
 def state():
     return {
         "initialised": dist.is_initialized(),
-        "device": parallel_dims.device_type,
-        "backend": dist_utils.get_spmd_backend(),
+        "titan": mesh_state(),
         "logging": (logging.root.manager.disable, logging.root.level),
         "threads": threading.active_count(),
         "environment": dict(os.environ),
@@ -596,10 +590,10 @@ def state():
 
 def test_nothing_stays_behind_and_a_second_time_gives_the_same():
     config = configure(MOE, layers=2, **degrees(pp=2, ep=2))
-    before, said = state(), repr(config.model_spec.model)
+    before, said = state(), repr(model_of(config))
     first = measure(config)
     assert state() == before
-    assert repr(config.model_spec.model) == said
+    assert repr(model_of(config)) == said
     assert measure(config) == first
     assert state() == before and remembered() == 0
 

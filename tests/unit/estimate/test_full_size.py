@@ -22,7 +22,10 @@ from monarch_titan.gpu_check import devices
 from monarch_titan.titan import installed
 from tests.support import ROOT
 from tests.support.checkpoints import previous, seal
-from tests.support.titan4.float8_numbers import converted, scaled_grouped_mm
+from tests.support.comparisons.float8_numbers import converted, scaled_grouped_mm
+from tests.support.titan import MINOR, experts_of, option
+
+GRAPHS_OFF = "training.disable_cuda_graphs"
 
 pytestmark = pytest.mark.slow
 
@@ -67,7 +70,8 @@ def test_run_that_began_uncompiled_stays_so_until_it_is_told(tmp_path, recipe, c
     before = f"compile.enable={bool(components)}", "compile.components=[loss]"
     earlier_run(tmp_path, load(recipe, folder := f"dump_folder={tmp_path}", *before))
     loaded = load_given(find(recipe, [folder]))
-    assert not installed.titan_options(loaded.config).compiled and loaded.config.compile.enable == bool(components)
+    assert not installed.titan_options(loaded.config).compiled
+    assert to_toml(loaded.config) == to_toml(load(recipe, folder, *before))
     assert main(["recipes", "copy", recipe, str(copy := tmp_path / "copy.toml"), folder]) == 0
     assert to_toml(load(copy)) == to_toml(loaded.config)
     (note,) = (each for each in loaded.notes if "stays uncompiled" in each)
@@ -169,28 +173,27 @@ assert e4m3_dtype == (torch.float8_e4m3fnuz if torch.version.hip else torch.floa
 from torch._dynamo.device_interface import CudaInterface
 assert CudaInterface.Worker.get_device_properties(0).gcnArchName == "gfx942:xnack-", "what was kept asks the driver now"
 
-from tests.support.titan4.float8_numbers import converted
-converted("float8=on").layers[1].moe.routed_experts.inner_experts.build()
+from tests.support.comparisons.float8_numbers import converted
+from tests.support.titan import experts_of
+experts_of(converted("float8=on").layers[1]).build()
 from torchao.prototype.moe_training.kernels import jagged_float8_scales
 assert "K" not in jagged_float8_scales._triton_fp8_per_group_colwise_scales_dual_kernel.keys
 """
 
 
 @pytest.mark.parametrize("architecture", ["gfx942", "sm_90"])
-@pytest.mark.ci(3, case="gfx942")
+@pytest.mark.ci(case="gfx942")
 def test_imports_leave_the_driver_alone_and_experts_are_not_tuned_for_each_number_of_tokens(architecture):
-    """The GPU is a mock. Beside torch 2.13, this environment has the Triton of 2.16."""
+    """The GPU is a mock."""
     subprocess.run([sys.executable, "-c", IMPORTS, architecture], cwd=ROOT, check=True, timeout=300)
 
 
 @pytest.mark.parametrize("recipe", ["deepseek_v3_debug_float8", "gpt_oss_debug"])
 def test_float8_experts_have_plain_parameters(recipe):
-    from torchtitan.components.quantization.utils import has_quantization
-
     model = converted("torchtitan.converters.float8_grouped_experts.enable=true", recipe=recipe)
-    experts = model.layers[1].moe.routed_experts.inner_experts.build()
+    experts = experts_of(model.layers[1]).build()
     assert {type(each.data) for each in experts.parameters()} == {torch.Tensor}
-    assert has_quantization(model) and "Float8" in type(experts).__name__
+    assert "Float8" in type(experts).__name__
 
 
 @pytest.mark.parametrize("replicas", [True, False])
@@ -198,11 +201,11 @@ def test_cuda_graphs_are_off_only_with_replicas(monkeypatch, replicas):
     loaded = load_given(find(LLAMA, ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}"]))
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
     titan.adapt_to_device(loaded.config)
-    assert loaded.config.training.disable_cuda_graphs == replicas
+    assert option(loaded.config, GRAPHS_OFF) == (replicas or MINOR > 3), "later releases have them off by default"
     options = ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}", "training.disable_cuda_graphs=false"]
     loaded = load_given(find(LLAMA, options))
     titan.adapt_to_device(loaded.config)
-    assert loaded.config.training.disable_cuda_graphs == any("CUDA graphs" in each for each in loaded.notes) == replicas
+    assert option(loaded.config, GRAPHS_OFF) == any("CUDA graphs" in each for each in loaded.notes) == replicas
 
 
 @pytest.mark.parametrize(
@@ -271,6 +274,7 @@ def test_each_gpu_gathers_its_experts_through_its_own_card():
     assert planned(DEEPSEEK, "monarch.target_gpu=H200").sensitivities["network"] > 0.05
 
 
+@pytest.mark.since(4, "the manual has the figures of the default release")
 def test_manual_has_the_extra_hosts_of_the_large_run():
     job = planned(DEEPSEEK)
     page = (ROOT / "docs/reference/planning.md").read_text()

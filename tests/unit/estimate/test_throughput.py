@@ -7,21 +7,21 @@ import statistics
 from dataclasses import dataclass, replace
 
 import pytest
+from omegaconf import DictConfig
 
 import monarch_titan as mt
 from monarch_titan.cli import main
-from monarch_titan.config.loader import base_config
+from monarch_titan.config.loader import load
 from monarch_titan.estimate.overheads import count_exchange
 from monarch_titan.estimate.plan import Assumptions
 from monarch_titan.estimate.plan import plan as plan_of
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import GPUS, Gpu, Layout, routed_matrices, sensitivity, step
-from monarch_titan.options.sections import Base
+from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Costs
 from monarch_titan.titan.model.model_size import costs
-from monarch_titan.titan.v3.meta_model import MetaModel
-from monarch_titan.training.trainer import as_monarch
 from tests.support import ROOT
+from tests.support.titan import by_release
 
 
 def dense(
@@ -300,7 +300,7 @@ def test_exchange_of_replicas_takes_what_its_bytes_take():
     ],
 )
 def test_costs_of_titans_models_are_counted(module, config, ours):
-    found = costs(MetaModel(as_monarch(base_config(Base(module=module, config=config)))).whole)
+    found = costs(installed.meta_model(load(DictConfig({"torchtitan": {"module": module, "config": config}}))).whole)
     assert (found.layers, found.hidden, found.vocabulary, found.top_k) == (
         ours.layers,
         ours.hidden,
@@ -322,7 +322,9 @@ def test_plan_of_a_recipe(capsys, other_layouts):
         exchanges.append(
             float(re.search(r"4 replicas average their models every \d+ steps, and wait ([\d.]+) s", told)[1])
         )
-    on_gpu = 227 * 17 * 25e-6  # the launches of the outer optimizer and the checks, which outlast their kernels
+    on_gpu = (
+        by_release(227, 195) * 17 * 25e-6
+    )  # the launches of the outer optimizer and the checks, which outlast their kernels
     assert exchanges[1] - on_gpu == pytest.approx(50 * (exchanges[0] - on_gpu), rel=0.01)
     assert re.search(r"2 x 2 +[\d,]+ +\d+ GiB\n4 x 1, current", told)
     # Over 1 Gbit/s they mostly wait for each other, and so gain most from a faster network.

@@ -66,7 +66,6 @@ def test_no_rocm_gets_expandable_segments_and_check_lists_its_faults(properties,
 
 
 @pytest.mark.slow
-@pytest.mark.both_versions
 def test_triton_and_inductor_read_the_repairs_of_an_mi325x(properties):
     properties.write_text("gfx_target_version 90402\n")
     set_gpu_environment()

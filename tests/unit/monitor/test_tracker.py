@@ -4,13 +4,11 @@ import json
 import time
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import psutil
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import SCALARS, EventAccumulator
 
-from monarch_titan.config.loader import load
 from monarch_titan.control.events import (
     Metrics,
     OuterStep,
@@ -23,10 +21,8 @@ from monarch_titan.control.events import (
     Validation,
     to_json,
 )
-from monarch_titan.control.sources import Sources
 from monarch_titan.monitor.trackers import LOSS, Tracker
 from monarch_titan.training.rank import Rank
-from monarch_titan.training.trainer import rank_of
 from tests.support.faulty_run import START, run_with_a_fault, with_a_repeat
 from tests.support.outlier_run import left_out, undone, with_averaged_gradients
 
@@ -276,35 +272,6 @@ def wait_for_exits(children):
         time.sleep(0.05)
 
 
-@pytest.mark.parametrize("replicas", [True, False])
-def test_replica_logs_by_itself_on_request_only(replicas, monkeypatch):
-    from torchtitan.components.metrics import MetricsProcessor
-    from torchtitan.trainer import Trainer
-
-    from monarch_titan.training.trainer import MonarchTrainer
-
-    def build(trainer, config):
-        trainer.config = config
-        rank_of(trainer)._become_replica()
-        rank_of(trainer)._open_data(Mock())
-        assert not config.metrics.enable_tensorboard, "not before the replica's folder is known"
-        trainer.optimizers = trainer.dataloader = trainer.checkpointer = trainer.tokenizer = Mock(optimizers=[])
-        trainer.metrics_processor, trainer.parallel_dims = Mock(), Mock(pp_enabled=False)
-
-    started = []
-    monkeypatch.setattr(Trainer, "__init__", build)
-    monkeypatch.setattr(Rank, "reports_loss", lambda self: False)
-    monkeypatch.setattr(
-        MetricsProcessor.Config,
-        "build",
-        lambda self, dump_folder, **_: started.append((self.enable_tensorboard, dump_folder)) or Mock(),
-    )
-    config = load("llama3_debug", "metrics.enable_tensorboard=true", f"monarch.tracker.replicas={replicas}")
-    config.fault_tolerance.enable = False
-    MonarchTrainer(config, place=Mock(wait=lambda: Mock(dump_folder="replica_1", sources=Sources())))
-    assert started == [(True, "replica_1")] * replicas
-
-
 def test_trainer_logs_numbers_of_its_own():
 
     told = []
@@ -343,3 +310,10 @@ def test_first_repeat_is_an_alert_also_before_the_first_step(folder, wandb, has_
     assert text.endswith("gives up in 58 minutes. The error: killed by SIGKILL")
     (log := EventAccumulator(str(folder / "tb"))).Reload()
     assert [each.tensor_proto.string_val for each in log.Tensors("alerts/text_summary")] == [[text.encode()]]
+
+
+@pytest.mark.parametrize("replicas", [True, False])
+def test_replica_logs_by_itself_on_request_only(run, replicas):
+    run.train("metrics.enable_tensorboard=true", f"monarch.tracker.replicas={replicas}", "training.steps=1")
+    folders = {path.relative_to(run.folder).parts[0] for path in run.folder.rglob("events.out.*")}
+    assert folders - {"tb"} == ({"replica_0", "replica_1"} if replicas else set())

@@ -8,6 +8,7 @@ import sys
 import pytest
 import yaml
 
+from monarch_titan.titan_releases import DEFAULT, RELEASES
 from tests.support import ROOT
 from tests.support.selection import EXPECTED_SKIPS
 from tests.support.shell_blocks import write_program
@@ -17,18 +18,20 @@ import pytest
 
 def test_unit(): pass
 
-@pytest.mark.ci()
+@pytest.mark.not_in_ci
 def test_too_slow(): pass
 
 @pytest.mark.integration
 def test_corner(): pass
 
-@pytest.mark.integration
-@pytest.mark.ci(4)
-def test_other_version(): pass
+@pytest.mark.until(2, "it is too old")
+def test_skip_by_release(): pass
+
+@pytest.mark.since(3, "all have it")
+def test_since(): pass
 
 @pytest.mark.integration
-@pytest.mark.ci(3, case="main")
+@pytest.mark.ci(case="main")
 @pytest.mark.parametrize("case", ["main", "rare"])
 def test_run(case): pass
 
@@ -47,7 +50,7 @@ def outcomes(folder, *options, expected_skips=""):
 
 
 @pytest.mark.parametrize(
-    ("runs", "names"), [("ci", {"unit", "run[main]"}), ("rest", {"too_slow", "corner", "other_version", "run[rare]"})]
+    ("runs", "names"), [("ci", {"unit", "since", "run[main]"}), ("rest", {"too_slow", "corner", "run[rare]"})]
 )
 def test_ci_has_the_unit_tests_without_a_mark_and_what_the_marks_name(tmp_path, runs, names):
     assert outcomes(tmp_path, f"--runs={runs}", "-k", "not skip").keys() == names
@@ -55,7 +58,8 @@ def test_ci_has_the_unit_tests_without_a_mark_and_what_the_marks_name(tmp_path, 
 
 @pytest.mark.parametrize(("expected", "outcome"), [("", "SKIPPED"), ("needs GPU", "FAILED")])
 def test_unexpected_skip_fails(tmp_path, expected, outcome):
-    assert outcomes(tmp_path, "-k", "skip", expected_skips=expected) == {"skip[GPU]": "SKIPPED", "skip[SLURM]": outcome}
+    found = outcomes(tmp_path, "-k", "skip", expected_skips=expected)
+    assert found == {"skip[GPU]": "SKIPPED", "skip[SLURM]": outcome, "skip_by_release": "SKIPPED"}
 
 
 def test_all_stages_of_the_workflow_run_although_one_fails(tmp_path):
@@ -75,6 +79,16 @@ def test_make_passes_over_python_3_14(tmp_path):
     variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     command = ["make", "--dry-run", f"VENV={tmp_path}/venv", "venv"]
     assert "python3.12 -m venv" in subprocess.check_output(command, cwd=ROOT, env=variables, text=True, timeout=60)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
+def test_titan_chooses_the_environment_with_its_pins(tmp_path, release):
+    command = ["make", "--dry-run", f"VENV={tmp_path}/venv", f"TITAN=0.{release.minor}", "test"]
+    text = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True, timeout=60)
+    suffix = "" if release is DEFAULT else f"-0.{release.minor}"
+    assert text.splitlines()[-1].startswith(f"{tmp_path}/venv{suffix}/bin/python -m pytest")
+    pins = f".ci/constraints/titan{release.minor}.txt"
+    assert f"--requirement {pins}" in text and f"torchtitan=={release.version}" in (ROOT / pins).read_text().split()
 
 
 def test_help_lists_a_few_targets_with_their_purposes():

@@ -225,7 +225,7 @@ def test_only_one_folder_knows_torchtitan(uses):
         (torchtitan_options, "config.training.steps"),
         (torchtitan_options, "job.training.steps"),
         (torchtitan_options, "degrees = self._config.parallelism"),
-        (torchtitan_options, "getattr(config, 'model_spec', None)"),
+        (torchtitan_options, "getattr(config, 'parallelism', None)"),
         (torchtitan_keys, "stored['checkpoint']"),
         (torchtitan_keys, "stored.get('checkpointer', {})"),
         (torchtitan_keys, "'training.steps' in given"),

@@ -86,7 +86,7 @@ def test_installation_from_source_replaces_neither_torch_nor_torchtitan(home, tm
     assert chosen(home, tmp_path, present, home / "clone") == expected
 
 
-@pytest.mark.ci()
+@pytest.mark.not_in_ci
 def test_wheel_from_a_full_environment_brings_a_tested_torchtitan_to_an_empty_one(home, tmp_path):
     present = [("torch", ROCM), ("torchtitan", "0.99.0")]
     done = pip(home, tmp_path / "full", present, "wheel", "--no-deps", "--wheel-dir", tmp_path, home / "clone")

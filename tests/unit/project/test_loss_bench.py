@@ -7,7 +7,7 @@ import pytest
 from tests.bench import loss, loss_tasks
 from tests.bench.loss_training import loss_of, train
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci()]
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 
 @pytest.fixture(autouse=True)

@@ -14,8 +14,6 @@ from monarch_titan.titan_releases import RELEASES, titan_requirement
 from tests.support import ROOT
 from tests.tools.titan_release import record
 
-pytestmark = pytest.mark.both_versions
-
 
 def test_each_row_has_its_requirement_its_extra_and_its_records():
     """uv reads pyproject.toml without building, so that file has to repeat the table."""
@@ -27,7 +25,6 @@ def test_each_row_has_its_requirement_its_extra_and_its_records():
     assert all(record.path_of(each).exists() for each in RELEASES)
 
 
-@pytest.mark.ci(5)
 def test_every_option_of_an_earlier_release_with_this_adapter_can_still_be_set():
     now = record.read(moves.release())["options"]
     earlier = [each for each in RELEASES if each.adapter == moves.release().adapter and moves.since(each.minor)]
@@ -44,9 +41,8 @@ EDITS = {
 }
 
 
-@pytest.mark.ci(5)
 @pytest.mark.slow
-@pytest.mark.skipif(moves.release() != RELEASES[-1], reason="the command compares with the newest release")
+@pytest.mark.since(RELEASES[-1].minor, "the command compares with the newest release")
 def test_command_names_each_change_in_a_copy_and_nothing_else(tmp_path):
     copy = shutil.copytree(versions.torchtitan_folder(), tmp_path / "torchtitan")
     for name, (old, new, _) in EDITS.items():

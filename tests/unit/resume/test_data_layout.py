@@ -80,7 +80,14 @@ def test_data_is_not_resharded_without_the_position_of_each_shard(start):
         start("monarch.num_replicas=3", damage=forget)
 
 
-@pytest.mark.parametrize("change", ["monarch.num_replicas=3", "monarch.procs_per_host=2", "dataloader.num_workers=2"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        "monarch.num_replicas=3",
+        "monarch.procs_per_host=2",
+        pytest.param("dataloader.num_workers=2", marks=pytest.mark.until(3, "Grain has no worker processes")),
+    ],
+)
 def test_other_readers_are_refused_with_the_ways_out(tmp_path, change):
     options = "torchtitan.module=llama3", "torchtitan.config=llama3_debugmodel", "checkpoint.enable=true"
     options += "monarch.num_replicas=2", "monarch.procs_per_host=1", "training.steps=40", f"dump_folder={tmp_path}"

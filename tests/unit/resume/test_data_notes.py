@@ -65,7 +65,6 @@ def test_other_keys_beside_a_text_are_named(tmp_path, key, warns):
     assert f'without "{key}";' in [*data.lines, *data.warnings][-1] and bool(data.warnings) == warns
 
 
-@pytest.mark.both_versions
 @pytest.mark.parametrize(("rank", "stops", "warns"), [(4, TURN, True), (4, [TURN, END], False), (0, TURN, False)])
 def test_lora_on_a_model_that_has_never_ended_an_answer_gets_a_warning(tmp_path, rank, stops, warns):
     model = save_model(tmp_path / "model", "llama_tied")

@@ -164,7 +164,9 @@ def test_run_refuses_another_model_of_the_same_shape_and_accepts_its_own_elsewhe
 
 
 def test_schedule_that_starts_again_gets_a_note():
-    config = load("llama3_debug", "training.steps=80", "checkpoint.exclude_from_loading=[lr_scheduler]")
+    config = load(
+        "llama3_debug", "training.steps=80", "checkpoint.enable=true", "checkpoint.exclude_from_loading=[lr_scheduler]"
+    )
     assert (
         "the 40 steps that remain cover only its beginning" in titan.change_notes({}, config, ResumePoint(step=40))[1]
     )

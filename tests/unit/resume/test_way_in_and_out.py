@@ -21,6 +21,7 @@ from tests.support.threads.actions import kill, kill_for
 from tests.support.threads.model import NumberedBatches, batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
+from tests.support.titan import says
 
 pytestmark = pytest.mark.slow
 
@@ -145,7 +146,12 @@ def test_count_of_tokens_continues(run, plain):
     [
         ("optimizer", (), "the optimizer's exp_avg"),
         ("lr_scheduler", (), "a learning-rate schedule"),
-        ("nothing", ("optimizer.param_groups.0.optimizer_kwargs.amsgrad=true",), "the optimizer's max_exp_avg_sq"),
+        pytest.param(
+            "nothing",
+            ("optimizer.param_groups.0.optimizer_kwargs.amsgrad=true",),
+            "the optimizer's max_exp_avg_sq",
+            marks=pytest.mark.until(3, "later releases have no amsgrad and no DistMuon in a file"),
+        ),
     ],
 )
 def test_step_that_lacks_what_the_job_loads_is_refused_with_the_option_that_then_works(
@@ -190,7 +196,7 @@ def test_newest_step_that_torchrun_could_not_resume_is_refused_and_load_step_tak
         shutil.copytree(plain, newest)
         file = newest / ("linked__0_0.distcp" if fault == "cut" else ".metadata")
         file.write_bytes(file.read_bytes()[:-20])
-    with pytest.raises(ConfigError, match=f"step-6.*{told}.*checkpoint.load_step"):
+    with pytest.raises(ConfigError, match=f"step-6.*{told}.*checkpoint(er)?.load_step"):
         run.train(*SAVING)
     run.train(*SAVING, SYNCHRONOUS, "checkpoint.load_step=4")
     run.assert_weights(Reference().synchronous_steps(8))
@@ -272,7 +278,7 @@ def test_run_beside_an_unrelated_later_step_goes_on_and_names_it(run, tmp_path_f
     run.train(*SAVING, SYNCHRONOUS, "training.steps=4")
     go_on_under_torchrun(run, tmp_path_factory, 6)
     run.train(*SAVING, SYNCHRONOUS, "training.steps=5")
-    assert run.events(Resumed, "step") == [4] and "checkpoint.load_step = 6" in notes(run)
+    assert run.events(Resumed, "step") == [4] and says(notes(run), "checkpoint.load_step = 6")
     assert export(run) == 0
     run.train(*SAVING, SYNCHRONOUS, "training.steps=5")
     assert run.events(Resumed, "step") == [5], "step 6 was there before the export"

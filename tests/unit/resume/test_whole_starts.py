@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import shlex
 import shutil
 
@@ -26,6 +27,7 @@ from tests.support.checkpoints import flip, save
 from tests.support.threads.actions import fall_behind, kill
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG
+from tests.support.titan import says
 
 pytestmark = pytest.mark.slow
 
@@ -165,8 +167,9 @@ def test_experiment_does_not_take_the_url_of_a_stopped_run(run, bucket, store, o
     home = run.folder
     run.folder = home.with_name("trial")
     store.changes.clear()
-    with pytest.raises(ConfigError, match=f"belongs to the run in {home}, and this start has another {option[:15]}"):
+    with pytest.raises(ConfigError, match=f"belongs to the run in {home}, ") as error:
         run.train(ALONE, *SAVING, URL, option)
+    assert says(error.value, f"this start has another {re.split('=|.0.', option)[0]}")
     assert not run.folder.exists()
     assert main(["chaos", str(CONFIG), f"dump_folder={run.folder}", "monarch.fork_server=false", *SAVING, URL]) == 2
     assert store.changes == []

@@ -21,8 +21,6 @@ from monarch_titan.titan.text.local_text import SPECIAL_INPUTS, input_record, op
 from tests.support.checkpoints import previous, seal
 from tests.support.published import edit_config, save_model
 
-pytestmark = pytest.mark.both_versions
-
 END = 256
 
 

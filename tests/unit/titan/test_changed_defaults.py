@@ -31,6 +31,7 @@ from monarch_titan.titan.configuration.changed_defaults import (
 from tests.support import RELEASED_RUNS
 from tests.support.checkpoints import previous, seal
 from tests.support.runs.released import unpack
+from tests.support.titan import option
 
 pytestmark = pytest.mark.slow
 
@@ -177,13 +178,13 @@ def test_gloo_and_an_uncompiled_model_travel_with_the_step(commit, version, grou
     monkeypatch.setattr(torch, "__version__", type(torch.__version__)(version))
     start(run := released(commit, tmp_path), file=GPU_RECIPE, saves=16)
     config, _ = start(alone(run, 16), file=GPU_RECIPE)
-    assert (config.fault_tolerance.process_group, config.compile.enable) == (group, False)
+    assert (config.fault_tolerance.process_group, option(config, "compile.enable")) == (group, False)
 
 
 def test_compiled_run_stays_compiled_in_a_copy_of_its_step(tmp_path):
     start(run := tmp_path / "run", "fault_tolerance.process_group=nccl", file=GPU_RECIPE, saves=16)
     config, notes = start(alone(run, 16), file=GPU_RECIPE)
-    assert (config.fault_tolerance.process_group, config.compile.enable, notes) == ("auto", True, [])
+    assert (config.fault_tolerance.process_group, option(config, "compile.enable"), notes) == ("auto", True, [])
 
 
 def test_new_entries_are_no_changed_options(tmp_path):

@@ -20,7 +20,7 @@ from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.text.tokenizer import configured_template, tokenizer_config
 from tests.support.published import save_model
 
-pytestmark = pytest.mark.both_versions
+REFUSED_LATER = pytest.mark.until(3, "later releases refuse such a choice, which 0.3 has ignored")
 
 VALUES = {
     "module": ("llama3", "qwen3"),
@@ -142,7 +142,7 @@ def test_recipe_gets_the_attention_that_is_chosen(recipe):
         ("own model", "attn_backend", "varlen", "the model was built without it"),
         ("own model", "attn_backend", "fast", "Unknown backend: fast"),
         ("function", "converters.float8_grouped_experts", "{}", "the model has none of TorchTitan's experts"),
-        pytest.param("function", "attn_backend", "sdpa", "sdpa is no longer", marks=pytest.mark.titan3_only),
+        pytest.param("function", "attn_backend", "sdpa", "sdpa is no longer", marks=REFUSED_LATER),
     ],
 )
 def test_start_names_a_kernel_that_the_model_will_not_use(base, option, value, reason):
@@ -151,13 +151,13 @@ def test_start_names_a_kernel_that_the_model_will_not_use(base, option, value, r
     assert any(note.startswith(f"torchtitan.{option} has no effect here: {reason}") for note in result.notes)
 
 
-@pytest.mark.titan3_only
+@REFUSED_LATER
 def test_unknown_choice_leaves_the_other_one_alone():
     result = loaded("deepseek_v3_debug", "torchtitan.moe_comm_backend=fast", "torchtitan.attn_backend=varlen")
     assert counts_as_applied(result, "attn_backend") and not counts_as_applied(result, "moe_comm_backend")
 
 
-@pytest.mark.titan3_only
+@REFUSED_LATER
 def test_dispatcher_without_expert_parallelism_gets_a_note_and_stops_no_export(tmp_path):
     """Release 0.4.0 has ignored it, and has trained."""
     job = "deepseek_v3_debug", "torchtitan.moe_comm_backend=deepep"

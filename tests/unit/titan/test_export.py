@@ -13,10 +13,6 @@ import torch.distributed.checkpoint as dcp
 import transformers
 from safetensors.torch import load_file, save
 from torch.distributed.checkpoint.api import CheckpointException
-from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
-from torchtitan.models.gpt_oss.config_registry import gpt_oss_debugmodel
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
-from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder import files as checkpoint_files
@@ -27,12 +23,15 @@ from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.cli import main
 from monarch_titan.config import writer
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.hf import export
 from monarch_titan.titan.hf.export import Export, require_exportable
 from monarch_titan.titan.hf.hugging_face import find_experts, for_transformers
 from monarch_titan.titan.hf.safetensors_writer import write_safetensors
 from tests.support import RELEASED_RUNS
+from tests.support.threads.model import on_numbers
+from tests.support.titan import DEBUG_MODELS, debug_config, hf_adapter, model_of, narrow
 
 RELEASED = RELEASED_RUNS[3] / "released_run.tar.xz"
 
@@ -70,25 +69,17 @@ def assert_same(found, expected):
         assert found[name].dtype == tensor.dtype and torch.equal(found[name], tensor), name
 
 
-@pytest.mark.parametrize(
-    "make", [llama3_debugmodel, qwen3_debugmodel, qwen3_moe_debug, deepseek_v3_debugmodel, gpt_oss_debugmodel]
-)
-def test_weights_are_those_that_the_adapter_gives_for_all_at_once(tmp_path, make, monkeypatch):
-    monkeypatch.setattr(export, "FILE_BYTES", 2**20)
-    spec = make().model_spec
-    spec.model.layers = spec.model.layers[:2]
-    for layer in spec.model.layers:
-        if getattr(layer, "moe", None) is not None:
-            experts = layer.moe.routed_experts.inner_experts
-            experts.hidden_dim = 16
-            experts.num_experts = layer.moe.num_experts = layer.moe.router.num_experts = 8
+@pytest.mark.parametrize(("family", "function"), DEBUG_MODELS)
+def test_weights_are_those_that_the_adapter_gives_for_all_at_once(tmp_path, family, function, monkeypatch):
+    monkeypatch.setattr(export, "FILE_BYTES", 2**18)
+    config = narrow(debug_config(family, function, layers=2))
     with torch.device("meta"):
-        model = spec.model.build()
+        model = model_of(config).build()
     state = {name: torch.rand(tensor.shape) for name, tensor in model.state_dict().items()}
-    adapter = spec.state_dict_adapter(spec.model, None)
+    adapter = hf_adapter(config)
     find_experts(adapter)
-    found, files = write(tmp_path, state, adapter, spec.model, "bfloat16", ranks=2)
-    exact = ("expert_bias_E", "router.gate.weight") if make is deepseek_v3_debugmodel else ()
+    found, files = write(tmp_path, state, adapter, model_of(config), "bfloat16", ranks=2)
+    exact = ("expert_bias_E", "router.gate.weight") if family == "deepseek_v3" else ()
     given = {name: tensor if name.endswith(exact) else tensor.bfloat16() for name, tensor in state.items()}
     assert_same(found, for_transformers(adapter).to_hf(given))
     assert len(files) > 1
@@ -98,7 +89,7 @@ def test_tensors_that_are_joined_are_read_together(tmp_path):
     state = {f"layers.{layer}.{part}": torch.randn(2, 3) for layer in range(2) for part in "ab"} | {
         "norm": torch.ones(3)
     }
-    found, _ = write(tmp_path, state, Joining())
+    found, _ = write(tmp_path, state, Joining(), SimpleNamespace(build=torch.nn.Module))
     assert_same(found, Joining().to_hf(state))
 
 
@@ -189,9 +180,8 @@ def test_command_takes_the_folder_of_one_step_and_syncs_its_files(run, tmp_path,
 
 
 def test_model_without_an_adapter_is_refused():
-    spec = SimpleNamespace(state_dict_adapter=None, name="mine", flavor="7B")
-    with pytest.raises(ConfigError, match="that TorchTitan has a Hugging Face adapter for, got mine 7B"):
-        require_exportable(SimpleNamespace(model_spec=spec))
+    with pytest.raises(ConfigError, match="that TorchTitan has a Hugging Face adapter for, got "):
+        require_exportable(on_numbers())
 
 
 def test_damaged_part_is_left_for_another_replicas(run):
@@ -235,7 +225,7 @@ def test_file_is_that_of_the_library_for_any_types_and_shapes(tmp_path):
 
 
 def test_steps_file_comes_first_and_the_runs_file_can_name_a_renamed_module(tmp_path, monkeypatch):
-    with tarfile.open(RELEASED.with_name("released_format_4_jobs.tar.xz")) as archive:
+    with tarfile.open(RELEASED_RUNS[installed.weights_layout()] / "released_format_4_jobs.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     monkeypatch.chdir(next(tmp_path.rglob("chats")))
     loaded = []

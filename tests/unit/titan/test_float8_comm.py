@@ -1,17 +1,17 @@
 """Where [float8_comm] reaches into a trainer."""
 
 import torch
-from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
 
 from monarch_titan.config.loader import base_config
 from monarch_titan.float8.counters import counter
 from monarch_titan.options.sections import Base, Float8Comm
-from monarch_titan.titan.v3.trainer import adapt_float8_comm
+from monarch_titan.titan import installed
+from monarch_titan.titan.trainer import adapt_float8_comm
 from monarch_titan.training.metrics import Traffic
 
 
 def config(**options):
-    config = base_config(Base(module="deepseek_v3", config=deepseek_v3_debugmodel.__name__))
+    config = base_config(Base(module="deepseek_v3", config="deepseek_v3_debugmodel"))
     config.float8_comm = Float8Comm(**options)
     return config
 
@@ -24,7 +24,7 @@ def test_dispatchers_are_swapped_once():
     adapt_float8_comm(built)
     assert built.override.imports == [
         *before,
-        ("monarch_titan.titan.v3.float8_dispatch.float8_dispatch", {"element": "int8"}),
+        (f"monarch_titan.titan.{installed.version()}.float8_dispatch.float8_dispatch", {"element": "int8"}),
     ]
 
 

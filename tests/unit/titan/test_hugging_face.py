@@ -10,66 +10,43 @@ from safetensors.torch import save_file
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers, processors
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from torchtitan.config.override import apply_overrides
-from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
-from torchtitan.models.gpt_oss.config_registry import gpt_oss_debugmodel
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
-from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
 
+from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.checks.common_rules import tokenizer_notes
 from monarch_titan.titan.hf.hugging_face import complete, find_experts, for_transformers
 from monarch_titan.titan.hf.transformers_config import describe
-from monarch_titan.titan.v3 import cpu
 from monarch_titan.training.trainer import as_monarch
-from tests.integration.tiny import shrink
+from tests.support.titan import DEBUG_MODELS, MINOR, by_release, debug_config, hf_adapter, logits, model_of, shrink
 
 TEXT = "d\u00e9j\u00e0 vu \U0001f642\n"
 
 
-def small(make):
-    """A debug model of two layers, as this machine trains it."""
-    config = as_monarch(make())
-    model = config.model_spec.model
-    model.layers = model.layers[:2]
-    for layer in model.layers:
-        if getattr(layer, "moe", None) is not None and make is deepseek_v3_debugmodel:
-            layer.moe.router = dataclasses.replace(layer.moe.router, score_func="sigmoid")
-    cpu.adapt_to_device(config)
-    apply_overrides(config.override, config)
-    return config
-
-
-def llama3_unfused():
-    """One projection for each of queries, keys and values, as some of Qwen3's have it."""
-    config = llama3_debugmodel()
-    shrink(config.model_spec.model, layers=2, dim=64)
-    return config
-
-
-@pytest.mark.parametrize(
-    "make",
-    [
-        *(llama3_debugmodel, llama3_unfused, qwen3_debugmodel, qwen3_moe_debug, deepseek_v3_debugmodel),
-        gpt_oss_debugmodel,
-    ],
-)
+@pytest.mark.parametrize(("family", "function"), [*DEBUG_MODELS, ("llama3", "unfused")])
 @pytest.mark.slow
-def test_exported_folder_is_the_same_model(tmp_path, make):
-    config = small(make)
+def test_exported_folder_is_the_same_model(tmp_path, family, function):
+    config = as_monarch(debug_config(family, None if function == "unfused" else function, layers=2))
+    if function == "unfused":  # on TorchTitan 0.3, one projection for each of queries, keys and values
+        shrink(model_of(config), layers=2, dim=64)
+    if family == "deepseek_v3" and MINOR == 3:  # transformers has no other, and later releases choose it
+        moe = model_of(config).layers[1].moe
+        moe.router = dataclasses.replace(moe.router, score_func="sigmoid")
+    installed.cpu().adapt_to_device(config)
+    apply_overrides(config.override, config)
     torch.manual_seed(0)
-    model = config.model_spec.model.build()
+    model = model_of(config).build()
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.normal_(std=0.05)
         for name, buffer in model.named_buffers():
-            if "expert_bias" in name and make is not gpt_oss_debugmodel:  # transformers has no place for it there
+            if "expert_bias" in name and family != "gpt_oss":  # transformers has no place for it there
                 buffer.normal_(std=0.05)
-    adapter = config.model_spec.state_dict_adapter(config.model_spec.model, None)
+    adapter = hf_adapter(config)
     find_experts(adapter)
     adapter = for_transformers(adapter)
     weights = {name: tensor.contiguous().clone() for name, tensor in adapter.to_hf(model.state_dict()).items()}
     save_file(weights, tmp_path / "model.safetensors", {"format": "pt"})
-    assert complete(tmp_path, config.model_spec.model, ByteTokenizer(), "none")
+    assert complete(tmp_path, model_of(config), ByteTokenizer(), "none")
 
     loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, dtype=torch.float32)
     tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path)
@@ -77,17 +54,16 @@ def test_exported_folder_is_the_same_model(tmp_path, make):
     assert ids == ByteTokenizer().encode(TEXT, add_eos=False)
     assert tokenizer.decode(ids, skip_special_tokens=True) == TEXT
     tokens = torch.tensor([ids])
-    positions = torch.arange(len(ids))[None]
     with torch.no_grad():
-        masks = model.get_attention_masks(positions=positions)
-        ours, theirs = model(tokens, positions=positions, attention_masks=masks), loaded(tokens).logits
-    bfloat16 = any(getattr(layer, "moe", None) is not None for layer in config.model_spec.model.layers)
+        ours, theirs = logits(model.eval(), tokens[0]), loaded(tokens).logits[0]
+    bfloat16 = any("experts" in name for name in weights)
     assert (theirs - ours).norm() < (2e-2 if bfloat16 else 1e-5) * ours.norm()
 
 
 def test_llama_is_made_for_as_many_positions_as_its_published_models():
-    model = llama3_debugmodel().model_spec.model
-    model.layers[0].attention.rope.max_seq_len = 64  # as TorchTitan has it where sequences are so short
+    model = model_of(debug_config())
+    # As TorchTitan has it where sequences are so short.
+    setattr(model.layers[0].attention.rope, by_release("max_seq_len", "max_context_length"), 64)
     assert describe(model)["max_position_embeddings"] == 131_072
 
 
@@ -119,12 +95,12 @@ BYTES = sorted(pre_tokenizers.ByteLevel.alphabet())
 BEGIN, END = 256, 257
 
 
-def exported(tmp_path, assets, make=llama3_debugmodel, **options):
+def exported(tmp_path, assets, family="llama3", **options):
     """What transformers reads of an export: configuration, settings of ``generate`` and tokenizer."""
     folder = tmp_path / "model"
     folder.mkdir()
     tokenizer = HuggingFaceTokenizer(tokenizer_path=str(assets))
-    complete(folder, make().model_spec.model, tokenizer, str(assets), **options)
+    complete(folder, model_of(debug_config(family)), tokenizer, str(assets), **options)
     return (
         transformers.AutoConfig.from_pretrained(folder),
         transformers.GenerationConfig.from_pretrained(folder),
@@ -132,18 +108,18 @@ def exported(tmp_path, assets, make=llama3_debugmodel, **options):
     )
 
 
-@pytest.mark.parametrize("make", [llama3_debugmodel, qwen3_debugmodel, gpt_oss_debugmodel])
+@pytest.mark.parametrize("family", ["llama3", "qwen3", "gpt_oss"])
 @pytest.mark.parametrize(
     ("template", "files"),
     [
         ("$A", {"tokenizer_config": NAMES}),
         ("$A", {"special_tokens_map": NAMES}),
         ("<begin> $A", {"tokenizer_config": NAMES | {"tokenizer_class": "PreTrainedTokenizerFast"}}),
-        ("<begin> $A <end>", {}),
+        pytest.param("<begin> $A <end>", {}, marks=pytest.mark.until(3, "later tokenizers do not infer these tokens")),
     ],
 )
-def test_generation_stops_at_the_token_that_ends_documents(tmp_path, assets, make, template, files):
-    config, generation, tokenizer = exported(tmp_path, assets(template, **files), make)
+def test_generation_stops_at_the_token_that_ends_documents(tmp_path, assets, family, template, files):
+    config, generation, tokenizer = exported(tmp_path, assets(template, **files), family)
     for known in (config, generation, tokenizer):
         assert (known.bos_token_id, known.eos_token_id) == (BEGIN, END)
     # transformers 4 would add token_type_ids, which generate refuses.
@@ -160,7 +136,7 @@ def test_no_end_is_made_up_for_a_tokenizer_without_one(tmp_path, assets):
 
 def test_missing_end_is_told_before_a_run(assets):
     folder = assets()
-    config = as_monarch(llama3_debugmodel())
+    config = as_monarch(debug_config())
     config.hf_assets_path = str(folder)
     (note,) = tokenizer_notes(config)
     assert note.endswith(f"give {folder / 'tokenizer_config.json'} an eos_token")
@@ -187,9 +163,9 @@ def test_configuration_says_nothing_of_published_weights(tmp_path, assets):
         "attention_dropout": 0.25,
     }
     folder = assets(tokenizer_config=NAMES, config=published)
-    config, _, _ = exported(tmp_path, folder, qwen3_debugmodel, dtype="float16")
+    config, _, _ = exported(tmp_path, folder, "qwen3", dtype="float16")
     assert not hasattr(config, "quantization_config")
-    assert len(config.layer_types) == config.num_hidden_layers == len(qwen3_debugmodel().model_spec.model.layers)
+    assert len(config.layer_types) == config.num_hidden_layers == len(model_of(debug_config("qwen3")).layers)
     assert (config.dtype, config.pad_token_id) == (torch.float16, None)
     assert (config.max_position_embeddings, config.attention_dropout) == (40960, 0.25)
 

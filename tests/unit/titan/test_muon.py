@@ -17,8 +17,6 @@ from monarch_titan.titan import installed, moves
 from monarch_titan.titan.stepping import muon
 from tests.bench import loss_muon
 
-pytestmark = pytest.mark.both_versions
-
 MUON = "torchtitan.optimizer=muon"
 GROUPS = "optimizer.param_groups=[{{pattern:'{}',optimizer_name:AdamW,optimizer_kwargs:{{lr:0.1}}}},{}]"
 REST = "{pattern:'.*',optimizer_name:AdamW,optimizer_kwargs:{lr:0.01}}"

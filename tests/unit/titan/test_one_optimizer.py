@@ -10,7 +10,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from tests.support import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.both_versions]
+pytestmark = pytest.mark.slow
 
 LONG = "optimizer.param_groups.0.optimizer_kwargs.lr"
 BASE = 'torchtitan = { module = "llama3", config = "llama3_debugmodel" }\n'
@@ -77,7 +77,7 @@ def job():
 """
 
 
-@pytest.mark.titan3_only  # 0.4 has no section of that name
+@pytest.mark.until(3, "later releases have no section of that name")
 def test_users_own_field_of_that_name_is_another_option(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     write(OWN_RATE, "own_rate.py")

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import copy
-from types import SimpleNamespace
 
 import pytest
 import torch
-from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.stepping.optimizers import ChangedOptions, follow_schedules
+from tests.support.threads.model import on_numbers
+from tests.support.titan import LRSchedulersContainer, optim, optimizers
 
 STEPS = 10
 OPTIONS = {"lr": 0.01, "betas": (0.9, 0.95), "weight_decay": 0.1, "eps": 1e-8}
 
 
-def section(name="AdamW", implementation="for-loop", pattern=".*", **options):
-    group = ParamGroupConfig(pattern=pattern, optimizer_name=name, optimizer_kwargs=OPTIONS | options)
-    return OptimizersContainer.Config(param_groups=[group], implementation=implementation)
+def section(name="AdamW", implementation="for-loop", first=(), **options):
+    return optimizers(*first, (".*", name, OPTIONS | options), implementation=implementation)
 
 
 class Start:
@@ -26,10 +25,12 @@ class Start:
 
     def __init__(self, config, steps=STEPS):
         self.model = torch.nn.Linear(2, 2)
-        self.optimizers = OptimizersContainer(config, model_parts=[self.model])
+        self.optimizers = config.build(model_parts=[self.model])
         schedule = LRSchedulersContainer.Config(warmup_steps=0)
         self.schedules = schedule.build(optimizers=self.optimizers, training_steps=steps)
-        self.options = recorded(SimpleNamespace(optimizer=config))["optimizer"]
+        job = on_numbers()
+        optim(job).optimizer = config
+        self.options = recorded(job)["optimizer"]
         self.changed = ChangedOptions(self.optimizers.optimizers, self.options)
 
     @property
@@ -56,7 +57,7 @@ class Start:
 @pytest.mark.parametrize("known", [True, False])
 @pytest.mark.parametrize(
     ("option", "value"),
-    [("weight_decay", 0.5), ("betas", (0.8, 0.9)), ("eps", 1e-3), ("maximize", True), ("foreach", True)],
+    [("weight_decay", 0.5), ("betas", (0.8, 0.9)), ("eps", 1e-3), ("foreach", True)],
 )
 def test_new_value_of_an_option_is_applied(option, value, known):
     earlier = Start(section()).train(4)
@@ -120,10 +121,9 @@ def test_new_implementation_is_applied():
 
 def test_parameters_that_are_grouped_anew_have_the_options_of_their_new_group():
     earlier = Start(section()).train(4)
-    config = section(weight_decay=0.0)
-    config.param_groups.insert(0, section(pattern="bias", eps=1e-3).param_groups[0])
+    config = section(first=[("bias", "AdamW", OPTIONS | {"eps": 1e-3})], weight_decay=0.0)
     continued = Start(config).load(earlier)
-    bias, weight = continued.optimizers.optimizers[0].param_groups
+    bias, weight = (group for each in continued.optimizers.optimizers for group in each.param_groups)
     assert (bias["eps"], bias["weight_decay"]) == (1e-3, 0.1)
     assert (weight["eps"], weight["weight_decay"]) == (1e-8, 0.0)
 

@@ -22,8 +22,7 @@ from monarch_titan.titan.hf.backend import REPLACED_EXPERTS
 from monarch_titan.titan.hf.export import NO_EXPORT, Export, is_exportable
 from monarch_titan.titan.user_code.inspection import builds_stock
 from tests.support import own_models
-
-pytestmark = pytest.mark.both_versions
+from tests.support.titan import MINOR
 
 EXPORTS = "checkpoint.last_save_in_hf=true"
 
@@ -142,7 +141,7 @@ def test_transformers_gives_the_logits_of_its_backend(family, fields):
     initialize = transformers.PreTrainedModel._init_weights
     result = validate_options(given("backend", EXPORTS))
     assert result.errors == []
-    assert result.estimate or own_models.IS_0_3  # there, the backend shards only with torch 2.14 or newer
+    assert result.estimate or MINOR == 3  # there, the backend shards only with torch 2.14 or newer
     assert is_exportable(result.config)
     assert transformers.PreTrainedModel._init_weights is initialize
 
@@ -157,7 +156,7 @@ def test_transformers_gives_the_logits_of_its_backend(family, fields):
     model.model.config._attn_implementation = "sdpa"  # flex attention would be compiled
     tokens = torch.arange(12).unsqueeze(0)
     causal = torch.ones(1, 1, 12, 12, dtype=torch.bool).tril()
-    if own_models.IS_0_3:
+    if MINOR == 3:
         expected = model(tokens, positions=tokens, attention_masks=causal)[0]
     else:
         expected = model(tokens[0], attention_metadata=causal)

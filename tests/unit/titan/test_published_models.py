@@ -19,8 +19,6 @@ from monarch_titan.titan.hf.hub import INDEX
 from tests.support import published
 from tests.support.published import MODELS, edit_config, reference_logits, save_model, titan_logits, titan_model
 
-pytestmark = pytest.mark.both_versions
-
 
 @pytest.fixture
 def float32_experts(monkeypatch):

@@ -15,8 +15,6 @@ from monarch_titan.titan.model.routing import LOSS_WEIGHT, check_routing, record
 from tests.support import ROOT
 from tests.support.published import save_model
 
-pytestmark = pytest.mark.both_versions
-
 
 @pytest.mark.parametrize("recipe", sorted(path.stem for path in (ROOT / "recipes").glob("*.yaml")))
 @pytest.mark.slow
@@ -66,7 +64,7 @@ def test_routers_that_a_program_has_changed_stay():
     assert moe_of(with_routers(config).layers[0]).load_balance_coeff == 0.05
 
 
-@pytest.mark.titan3_only  # 0.4 has its own loss
+@pytest.mark.until(3, "later releases have their own auxiliary loss")
 @pytest.mark.parametrize("compiled", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_gradient_of_the_auxiliary_loss_is_that_of_transformers(compiled):
     from transformers.models.gpt_oss.modeling_gpt_oss import load_balancing_loss_func

@@ -4,15 +4,11 @@ import ast
 import typing
 from pathlib import Path
 
-import pytest
-
 from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.released import TITAN_NAMES
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TitanOptions
-
-pytestmark = pytest.mark.both_versions
 
 
 def test_type_checker_sees_the_names_that_exist():

@@ -16,8 +16,6 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import complete
 from monarch_titan.titan.text.tokenizer import tokenizer_config
 
-pytestmark = pytest.mark.both_versions
-
 TEXTS = ["a", " Two  words\n", "# include <s> it</s>", "caf\u00e9 \u4f60\u597d 12345 " * 30, "<s>"]
 SPECIAL = ["<s>", "</s>", "<unk>", "<pad>", "<cls>"]
 

@@ -11,9 +11,8 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.configuration import torchft_trainer
 from monarch_titan.training.trainer import _inherited_build, as_monarch
+from tests.support import titan
 from tests.support.parity import kit
-
-pytestmark = pytest.mark.both_versions
 
 
 def converted(config, kind):
@@ -23,7 +22,7 @@ def converted(config, kind):
 @pytest.fixture
 def config():
     config = converted(kit.stock(), FaultTolerantTrainer.Config)
-    kit.optim(config).optimizer = converted(kit.optim(config).optimizer, TorchFTOptimizersContainer.Config)
+    titan.optim(config).optimizer = converted(titan.optim(config).optimizer, TorchFTOptimizersContainer.Config)
     config.fault_tolerance.sync_steps = 7
     return config
 
@@ -41,15 +40,15 @@ def test_subclass_of_the_config_keeps_its_fields_and_its_build(config, convert):
     ours = convert(config)
     assert _inherited_build(type(ours))(ours) == 8
     assert ours.fault_tolerance.sync_steps == 7
-    assert not any(map(torchft_trainer.is_part, [*owner(type(ours)).__mro__, type(kit.optim(ours).optimizer)]))
+    assert not any(map(torchft_trainer.is_part, [*owner(type(ours)).__mro__, type(titan.optim(ours).optimizer)]))
     installed.options().complete_components(ours, checkpoints=True)
-    assert not torchft_trainer.is_part(type(getattr(ours, "checkpointer" if kit.TITAN4 else "checkpoint")))
+    assert not torchft_trainer.is_part(type(getattr(ours, titan.CHECKPOINTER)))
 
 
 def test_users_optimizer_stays(config):
-    own = kit.extended(kit.optim(kit.stock()).optimizer, type("Own", (), {}))
-    kit.optim(config).optimizer = own
-    assert kit.optim(as_monarch(config)).optimizer is own
+    own = kit.extended(titan.optim(kit.stock()).optimizer, type("Own", (), {}))
+    titan.optim(config).optimizer = own
+    assert titan.optim(as_monarch(config)).optimizer is own
 
 
 def test_subclass_of_the_trainer_is_refused(config):
@@ -58,7 +57,7 @@ def test_subclass_of_the_trainer_is_refused(config):
 
 
 def test_subclass_of_its_optimizers_is_refused(config):
-    kit.optim(config).optimizer = kit.extended(kit.optim(config).optimizer, type("Own", (), {}))
+    titan.optim(config).optimizer = kit.extended(titan.optim(config).optimizer, type("Own", (), {}))
     with pytest.raises(ConfigError, match=r"\.Own extends a class .*OptimizersContainer"):
         as_monarch(config)
 

@@ -9,7 +9,7 @@ from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError, UnknownOption
 
-pytestmark = [pytest.mark.slow, pytest.mark.both_versions]
+pytestmark = pytest.mark.slow
 
 NEW = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -53,7 +53,7 @@ def test_a_key_without_a_near_name_lists_those_of_its_table(write, table):
         load(write(NEW), f"{table}xyzzy=1")
 
 
-@pytest.mark.titan3_only
+@pytest.mark.until(3, "later releases have a class for each optimizer")
 @pytest.mark.parametrize(
     "text",
     [
@@ -80,7 +80,6 @@ def test_a_mistake_in_a_class_or_a_type_has_its_file_and_line(write, text):
         load(write(NEW + text))
 
 
-@pytest.mark.ci(4)
 def test_a_new_process_prints_nothing_but_the_line(write):
     file = write(NEW + "[training]\nstepz = 5\n")
     command = [sys.executable, "-m", "monarch_titan", "train", str(file)]

@@ -21,7 +21,7 @@ from monarch_titan.titan.user_code.agreement import FileScan, FileVersions, OwnV
 from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_replica, from_entry_point
 from monarch_titan.titan.user_code.unpacking import check_patches, unpack
 
-pytestmark = [pytest.mark.slow, pytest.mark.both_versions]
+pytestmark = pytest.mark.slow
 
 MODULE = """
 import dataclasses, os, signal, threading, typing

@@ -25,7 +25,7 @@ from monarch_titan.titan.model.trained_model import model_record
 from tests.support.initial_weights import configured
 from tests.support.published import edit_config, reference_logits, save_model, titan_logits, titan_model
 
-pytestmark = [pytest.mark.slow, pytest.mark.both_versions]
+pytestmark = pytest.mark.slow
 
 
 def edit_weights(folder, change):

@@ -9,6 +9,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.checks.weight_checks import check_weights
 from monarch_titan.titan.hf.transformers_config import describe
+from tests.support.titan import model_of
 
 BASES = {
     "llama3": ("llama3", "llama3_debugmodel"),
@@ -28,7 +29,7 @@ def begin(tmp_path):
         path = f"checkpoint.initial_load_path={folder}"
         own = (f"dump_folder={tmp_path / 'run'}", "checkpoint.enable=true", path, "checkpoint.initial_load_in_hf=true")
         config = load(file, *own, *options)
-        config.model_spec.model.layers = config.model_spec.model.layers[:2]
+        del model_of(config).layers[2:]
         check_weights(config)
         return config
 
@@ -37,7 +38,7 @@ def begin(tmp_path):
 
 def published(folder, config, max_shard_size="1GB", **other):
     """A folder as ``transformers`` saves a model like this one, or another."""
-    described = describe(config.model_spec.model) | other
+    described = describe(model_of(config)) | other
     shape = transformers.AutoConfig.for_model(described.pop("model_type"), **described)
     with torch.device("meta"):  # only names and shapes are checked
         model = transformers.AutoModelForCausalLM.from_config(shape)
@@ -59,7 +60,7 @@ def test_those_of_another_are_refused(begin, tmp_path):
         published(tmp_path / "b", config, num_hidden_layers=1),
     )
     with pytest.raises(
-        ConfigError, match=r"llama3 debugmodel, got '.*/a', where \S+embed_tokens.weight is \[99, 256\]"
+        ConfigError, match=r"weights of llama3 .*, got '.*/a', where \S+embed_tokens.weight is \[99, 256\]"
     ):
         begin(smaller)
     with pytest.raises(ConfigError, match=r"where model.layers.1.\S+ is missing"):
@@ -76,7 +77,7 @@ def test_shard_that_was_not_downloaded_is_named(begin, tmp_path):
 
 
 def test_folder_without_them(begin, tmp_path):
-    with pytest.raises(ConfigError, match=r"^checkpoint.initial_load_path must be a folder with safetensors, got"):
+    with pytest.raises(ConfigError, match=r"^checkpoint(er)?.initial_load_path must be a folder with safetensors, got"):
         begin(tmp_path / "nowhere")
     (tmp_path / "model.safetensors").write_bytes(b"cut short")
     with pytest.raises(ConfigError, match="initial_load_path must be readable"):

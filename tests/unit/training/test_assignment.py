@@ -28,6 +28,7 @@ from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.metrics import StepReporter, wandb_names
 from monarch_titan.training.progress import Phase, Progress
 from tests.simulators.histories.play import CONFIG
+from tests.support.titan import loader_arguments, rows_of
 
 
 def context(replica: int) -> ReplicaContext:
@@ -108,7 +109,7 @@ def test_place_in_the_data_is_exact_with_worker_processes(tmp_path):
     (tmp_path / "text.txt").write_text("A healed replica reads on where the others know that it was. " * 200)
     loader = LocalTextDataLoader.Config(dataset_path=str(tmp_path), num_workers=1)
     sharded = sharded_loader(loader, 1, lambda build: build(0))
-    options = {"tokenizer": ByteTokenizer(), "seq_len": 32, "local_batch_size": 1, "snapshot_every_n_steps": None}
+    options = {"tokenizer": ByteTokenizer(), **loader_arguments(32, 1, snapshot_every_n_steps=None)}
     read, again = (sharded.build(dp_world_size=1, dp_rank=0, **options) for _ in range(2))
     batches = iter(read)
     for _ in range(5):
@@ -116,7 +117,7 @@ def test_place_in_the_data_is_exact_with_worker_processes(tmp_path):
     place = read.state_dict()
     assert pickle.loads(place["dp_rank_0"])["_steps_since_snapshot"] == 0
     again.load_state_dict(place)
-    assert torch.equal(next(iter(again))[1], next(batches)[1])
+    assert torch.equal(rows_of(next(iter(again)))[1], rows_of(next(batches))[1])
 
 
 def test_whose_shard_it_is_is_asked_when_the_dataloader_is_built():

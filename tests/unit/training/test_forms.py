@@ -14,7 +14,7 @@ from tests.support.parity import forms, kit, patterns
 from tests.support.threads.actions import kill
 from tests.support.threads.run import ThreadedRun
 
-pytestmark = [pytest.mark.slow, pytest.mark.both_versions, pytest.mark.usefixtures("one_rank")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 
 PROJECTS = {
     "subclasses": """extended_step state_loaded_in_place registered_state wrapped_generator own_build own_loss
@@ -89,9 +89,8 @@ def trained(tmp_path_factory):
 
 @pytest.mark.parametrize("form", forms.FORMS, ids=lambda form: form.__name__)
 @pytest.mark.parametrize("name", PROJECTS)
-@pytest.mark.ci(3, case="subclasses-decorated]")
-@pytest.mark.ci(4, case="subclasses")
-@pytest.mark.ci(4, case="through_a_mixin")
+@pytest.mark.ci(case="subclasses")
+@pytest.mark.ci(case="through_a_mixin")
 def test_plain_trainer(trained, name, form):
     expected = trained(forms.as_written, PROJECTS[name], for_monarch=False)
     assert ("refusal" in expected) == (name == "refused")
@@ -101,9 +100,8 @@ def test_plain_trainer(trained, name, form):
 
 @pytest.mark.parametrize("form", forms.FORMS, ids=lambda form: form.__name__)
 @pytest.mark.parametrize("name", FOR_MONARCH)
-@pytest.mark.ci(3, case="subclasses-decorated]")
-@pytest.mark.ci(4, case="subclasses")
-@pytest.mark.ci(4, case="through_a_mixin")
+@pytest.mark.ci(case="subclasses")
+@pytest.mark.ci(case="through_a_mixin")
 def test_subclass_of_monarch_trainer(trained, name, form):
     expected = trained(forms.as_written, FOR_MONARCH[name], for_monarch=True)
     assert expected["warnings"] == []

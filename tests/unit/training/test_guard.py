@@ -163,7 +163,7 @@ def test_batches_that_make_two_outliers_are_skipped(run):
 
 def train_through_spike(run, *options):
     """Give all replicas huge gradients in steps 3 and 4, and check that nothing happens twice at step 2."""
-    validation = "validator.enable=true", "validator.freq=2", "validator.steps=1"
+    validation = "torchtitan.config=validating", "validator.freq=2", "validator.steps=1"
     run.train(
         SHORT_WINDOWS,
         SKIP,

@@ -140,9 +140,7 @@ FOUND = {
 }
 
 
-@pytest.mark.both_versions
 @pytest.mark.parametrize("name", FOUND)
-@pytest.mark.ci(3)
 def test_history_that_has_broken_a_guarantee(name):
     holds(FOUND[name])
 
@@ -194,8 +192,8 @@ def test_spare_takes_over_at_any_moment(moment):
 
 
 @pytest.mark.parametrize("moment", TRAINING)
-@pytest.mark.ci(3, case="sum")
-@pytest.mark.ci(3, case="disk")
+@pytest.mark.ci(case="sum")
+@pytest.mark.ci(case="disk")
 def test_scaling_during_a_recovery(moment):
     scaling = Fault("scale", 5, "ReplicaFailed", replicas=2), Fault("scale", 10, replicas=4)
     result = holds(short(*kill_at(moment), *scaling, options={"monarch.max_replicas": 4}))
@@ -336,14 +334,14 @@ def know_only_the_last_dead_attempt(monkeypatch):
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-@pytest.mark.ci(3, case="stay_at_the_start")
+@pytest.mark.ci(case="stay_at_the_start")
 def test_oracle_notices_a_mistake(monkeypatch, mistake, history, kind):
     mistake(monkeypatch)
     broken = play(history).broken
     assert any(each.startswith(kind) for each in broken), broken
 
 
-@pytest.mark.ci()
+@pytest.mark.not_in_ci
 def test_shrinking_leaves_the_fault_that_matters_as_code(monkeypatch):
     stay_at_the_start_of_the_shard(monkeypatch)
     needless = Fault("freeze", 2, seconds=2), Fault("kill_lighthouse", 3), Fault("kill", 99)
@@ -353,7 +351,7 @@ def test_shrinking_leaves_the_fault_that_matters_as_code(monkeypatch):
     assert eval(repr(shrunk)) == shrunk
 
 
-@pytest.mark.ci()
+@pytest.mark.not_in_ci
 def test_seed_replays_in_another_process():
     command = [sys.executable, "-m", "tests.simulators.histories", "1"]
     printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "7"}, text=True)
@@ -452,7 +450,7 @@ def test_cause_that_passes_ends_nothing(history):
     ],
     ids=["at the first repeat", "too early", "too late", "in an outage"],
 )
-@pytest.mark.ci()
+@pytest.mark.not_in_ci
 def test_oracle_notices_a_wrong_end(monkeypatch, name, mistake, history, kind):
     monkeypatch.setattr(f"monarch_titan.control.{name}", mistake)
     assert kind in play(history).broken

@@ -27,6 +27,7 @@ from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.threads.actions import kill_for, request
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, SYNCHRONOUS, WITHOUT_PEERS
+from tests.support.titan import PASSES
 
 
 def test_diloco_weighs_replicas_by_their_tokens_and_ends_with_a_short_window(run):
@@ -165,7 +166,7 @@ def test_stop_saves_at_the_step_of_the_furthest_and_windows_return_to_their_step
 
 
 def test_shards_of_the_validation_follow_the_quorum(run):
-    run.train("training.steps=1", "validator.enable=true", "validator.steps=2", "monarch.shard_validation=true")
+    run.train("training.steps=1", "torchtitan.config=validating", "validator.steps=2", "monarch.shard_validation=true")
     assert sorted(run.events(Validation, "replica", "loss_tokens")) == [(0, 8 + 7), (1, 6 + 5)]
 
 
@@ -191,15 +192,16 @@ def test_further_replica_gets_its_own_seed_and_all_get_the_timeouts_of_training(
     assert Counter(calls) == {(1, 0): 1, 1: 2}
 
 
-@pytest.mark.parametrize("method", ["train_step", "forward_backward_step", "close"])
+@pytest.mark.parametrize("method", ["train_step", PASSES, "close"])
 def test_only_a_users_own_step_keeps_a_copy_from_overlapping_it(run, monkeypatch, method):
-    original = getattr(Trainer, method)
+    owner = Trainer if hasattr(Trainer, method) else Trainer.engine_cls
+    original = getattr(owner, method)
 
     @functools.wraps(original)
     def patched(*arguments, **keywords):
         return original(*arguments, **keywords)
 
-    monkeypatch.setattr(Trainer, method, patched)
+    monkeypatch.setattr(owner, method, patched)
     run.train("training.steps=1")
     assert run.replicas[0].trainer.membership.writer._overlaps == (method == "close")
 

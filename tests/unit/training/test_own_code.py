@@ -17,8 +17,23 @@ from tests.support.threads import model
 from tests.support.threads.actions import fall_behind, kill, wait_until
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
+from tests.support.titan import (
+    GENERATOR,
+    MINOR,
+    PASSES,
+    backward,
+    by_release,
+    core,
+    count_step,
+    current_step,
+    microbatch,
+    rows_of,
+    with_core,
+)
 
 pytestmark = pytest.mark.slow
+
+REQUIRED = by_release({}, {"model": model.Bigram.Config()})
 
 
 @pytest.fixture
@@ -31,6 +46,11 @@ def warnings(run):
     return " ".join(run.events(CodeWarning, "reason"))
 
 
+def holding(trainer, batch):
+    """Return an iterator with a batch. Since TorchTitan 0.4, a step that logs must draw from the generator."""
+    return iter([batch]) if MINOR == 3 else trainer.batch_generator([batch])
+
+
 class DrawsFirst(MonarchTrainer):
     """It neither loads nor saves."""
 
@@ -39,8 +59,8 @@ class DrawsFirst(MonarchTrainer):
     def train(self):
         batches = self.batch_generator(self.dataloader)
         while self.step < (self.last or self.config.training.steps):
-            self.step += 1
-            self.train_step(iter([next(batches)]))
+            count_step(self)
+            self.train_step(holding(self, next(batches)))
 
 
 def test_own_loop_saves_resumes_and_returns_from_a_copy_at_its_batch(run, subclass):
@@ -80,6 +100,7 @@ def test_replicas_end_with_equal_weights_if_only_one_loop_returns(run, subclass,
     assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
 
 
+@pytest.mark.until(3, "in later releases the engine counts the steps")
 def test_loop_that_counts_after_its_step_trains_all_steps_and_is_told(run, subclass):
     class CountsLate(MonarchTrainer):
         def train(self):
@@ -116,15 +137,31 @@ def test_subclass_that_replaces_the_step_and_takes_our_names_still_averages(run,
     run.assert_weights(Reference().synchronous_steps(8) if options else Reference().windows(2))
 
 
+def one_batch(shard):
+    tokens, labels = model.batch(shard, 0)
+    return microbatch(tokens[0], labels[0])
+
+
+def around_passes(function, base=MonarchTrainer):
+    """Return a trainer whose passes are ``function(its core, the inherited passes)``."""
+
+    def passes(self, **keywords):
+        return function(self, lambda: getattr(super(mixin, self), PASSES)(**keywords))
+
+    mixin = type("OwnPasses", (), {PASSES: passes})
+    return type("OwnPasses", (with_core(mixin), base), {})
+
+
 class OwnPass(MonarchTrainer):
-    def forward_backward_step(self, **keywords):
-        return Trainer.forward_backward_step(self, **keywords)
+    if MINOR == 3:
+
+        def forward_backward_step(self, **keywords):
+            return Trainer.forward_backward_step(self, **keywords)
 
 
 class OtherData(MonarchTrainer):
     def train_step(self, batches):
-        inputs, labels = model.batch(0, 0)
-        super().train_step(self.batch_generator([({"input": inputs}, labels)]))
+        super().train_step(self.batch_generator([one_batch(0)]))
 
 
 class Silent(MonarchTrainer):
@@ -135,7 +172,12 @@ class Silent(MonarchTrainer):
 @pytest.mark.parametrize(
     ("trainer", "options", "line"),
     [
-        (OwnPass, [SYNCHRONOUS], "the gradients are averaged after any clipping"),
+        pytest.param(
+            OwnPass,
+            [SYNCHRONOUS],
+            "the gradients are averaged after any clipping",
+            marks=pytest.mark.until(3, "later releases have no such method"),
+        ),
         (DrawsFirst, [SYNCHRONOUS], "a failure may repeat one batch"),
         (OtherData, [], "OtherData.train_step draws no batch from self.dataloader"),
         (Silent, [], "Silent.train_step has not stepped the trainer's optimizers"),
@@ -149,10 +191,7 @@ def test_hook_that_is_missed_gets_one_warning_in_the_first_window(run, subclass,
     assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
 
 
-class TwoPasses(MonarchTrainer):
-    def forward_backward_step(self, **keywords):
-        super().forward_backward_step(**keywords)
-        return super().forward_backward_step(**keywords)
+TwoPasses = around_passes(lambda _, passes: (passes(), passes())[1])
 
 
 class Sometimes(MonarchTrainer):
@@ -163,12 +202,27 @@ class Sometimes(MonarchTrainer):
 
 @pytest.mark.parametrize(
     ("trainer", "line"),
-    [(TwoPasses, "must compute the gradients once"), (Silent, "must compute the gradients once"), (Sometimes, "must")],
+    [
+        pytest.param(
+            TwoPasses,
+            "must compute the gradients once",
+            marks=pytest.mark.until(3, "later releases sum the gradients before the update"),
+        ),
+        (Silent, "must compute the gradients once"),
+        (Sometimes, "must"),
+    ],
 )
 def test_step_that_would_leave_synchronous_replicas_apart_ends_the_run(run, subclass, trainer, line):
     subclass(trainer)
     with pytest.raises(RunFailed, match=f"train_step {line}"):
         run.train(SYNCHRONOUS, survives=ConfigError)
+
+
+@pytest.mark.since(4, "0.3 sums the gradients after each call of its passes, and so refuses a second one")
+def test_engine_that_repeats_its_passes_trains_the_last_gradients_of_all_replicas(run, subclass):
+    subclass(TwoPasses)
+    run.train(SYNCHRONOUS)
+    run.assert_weights(Reference().synchronous_steps(8))
 
 
 def test_step_that_is_left_out_counts_in_the_window(run, subclass):
@@ -202,9 +256,9 @@ def test_based_on_keeps_both_trainers_and_their_fields():
         class Config(MonarchTrainer.Config):
             hours: float = 1.0
 
-    assert issubclass(owner(type(MonarchTrainer.Config.based_on(Plain.Config()))), Plain)
-    assert type(MonarchTrainer.Config.based_on(Ours.Config())) is Ours.Config
-    both = Ours.Config.based_on(Plain.Config(beta=0.5), hours=2.0)
+    assert issubclass(owner(type(MonarchTrainer.Config.based_on(Plain.Config(**REQUIRED)))), Plain)
+    assert type(MonarchTrainer.Config.based_on(Ours.Config(**REQUIRED))) is Ours.Config
+    both = Ours.Config.based_on(Plain.Config(beta=0.5, **REQUIRED), hours=2.0)
     assert (both.beta, both.hours) == (0.5, 2.0)
     assert {Plain, Ours} < set(owner(type(both)).__mro__)
 
@@ -215,7 +269,7 @@ def test_own_loop_whose_text_looks_like_a_wrapper_trains_its_last_step(run, subc
             self.model_parts[0].train()
             batches = self.batch_generator(self.dataloader)
             while self.step < self.config.training.steps:
-                self.step += 1
+                count_step(self)
                 self.train_step(batches)
             super().log(done=1.0)
 
@@ -235,8 +289,8 @@ def test_loop_that_draws_before_it_asks_can_end_early(run, subclass, options):
             for batch in self.batch_generator(self.dataloader):
                 if not self.should_continue_training():
                     break
-                self.step += 1
-                self.train_step(iter([batch]))
+                count_step(self)
+                self.train_step(holding(self, batch))
 
     subclass(AsksLate)
     run.train(*options, "training.steps=12")
@@ -258,7 +312,7 @@ def test_second_dataloader_from_the_configuration_leaves_the_first_in_charge(run
     run.train(ALONE, "training.steps=1")
     components = rank_of(run.replicas[0].trainer)._components()
     assert components.takes_over_shards
-    assert torch.equal(next(iter(components.loaders.open(0)))[1], model.batch(0, 0)[1])
+    assert torch.equal(rows_of(next(iter(components.loaders.open(0))))[1], model.batch(0, 0)[1])
 
 
 @pytest.mark.parametrize("options", [(ALONE,), WITHOUT_PEERS])
@@ -316,17 +370,17 @@ def test_batch_that_is_drawn_before_the_load_does_not_lose_the_initial_weights(r
 def test_short_hang_limit_covers_only_the_passes_and_the_update_of_a_plain_trainer(run, subclass):
     phases = []
 
-    class Evaluates(Trainer):
+    def noted_passes(_, passes):
+        run.replicas[0].trainer.note("passes")
+        return passes()
+
+    class Evaluates(around_passes(noted_passes, Trainer)):
         def train_step(self, batches):
             self.note("before")
             hook = self.optimizers.optimizers[0].register_step_pre_hook(lambda *_: self.note("update"))
             super().train_step(batches)
             hook.remove()
             self.note("after")
-
-        def forward_backward_step(self, **batch):
-            self.note("passes")
-            return super().forward_backward_step(**batch)
 
         def note(self, moment):
             phases.append((moment, rank_of(self).progress.heartbeat().phase.name))
@@ -359,7 +413,7 @@ def test_plain_trainer_may_take_a_step_in_its_constructor(run, subclass):
     subclass(type("Combined", (MonarchTrainer, WarmsUp), {}))
     run.train(ALONE, "training.steps=4")
     assert run.commits("step") == [4]
-    assert run.inputs[-1] == model.batch(0, 4)[0][0].tolist()
+    assert run.inputs[-1] == model.batch(0, by_release(4, 3))[0][0].tolist()  # an engine counts that step
 
 
 def test_second_call_of_train_ends_the_run_instead_of_hanging(run, subclass):
@@ -459,15 +513,8 @@ def test_update_before_the_loop_gets_a_warning(run, subclass):
     assert warnings(run).startswith("Prepares.train steps an optimizer outside")
 
 
-class Counts(Trainer):
-    """It requires every step number, and keeps its count in its state."""
-
+class KeepsCount:
     updates = 0
-
-    def train_step(self, batches):
-        self.updates += 1
-        assert self.updates == self.step
-        super().train_step(batches)
 
     def state_dict(self):
         return super().state_dict() | {"updates": self.updates}
@@ -475,6 +522,15 @@ class Counts(Trainer):
     def load_state_dict(self, state):
         self.updates = state["updates"]
         super().load_state_dict(state)
+
+
+class Counts(with_core(KeepsCount), Trainer):
+    """It requires every step number, and keeps its count in its state."""
+
+    def train_step(self, batches):
+        core(self).updates += 1
+        assert core(self).updates == current_step(self)
+        super().train_step(batches)
 
 
 @pytest.mark.parametrize(("replicas", "source"), [(2, "own copy"), (3, "outer step")])
@@ -509,7 +565,7 @@ class AfterWhile(Trainer):
         self.checkpointer.load()
         batches = self.batch_generator(self.dataloader)
         while self.step < self.config.training.steps:
-            self.step += 1
+            count_step(self)
             self.train_step(batches)
             self.checkpointer.save(self.step, last_step=self.step == self.config.training.steps)
         self.published = self.step
@@ -536,9 +592,8 @@ def test_stop_does_not_look_like_the_end_to_a_plain_trainer(run, subclass, train
 def test_backward_pass_before_super_is_not_the_steps(run, subclass, options):
     class Probes(MonarchTrainer):
         def train_step(self, batches):
-            inputs, labels = model.batch(9, 0)
             usage = self.model_parts[0].usage.clone()
-            self.forward_backward_step(input_dict={"input": inputs}, labels=labels, global_valid_tokens=torch.tensor(8))
+            backward(self, one_batch(9), owner=type(self))
             self.model_parts[0].usage.copy_(usage)
             super().train_step(batches)
 
@@ -576,7 +631,7 @@ def test_loop_over_the_dataloader_needs_its_load_only_after_a_restart(run, subcl
             if loads:
                 self.checkpointer.load()
             for batch in self.dataloader:
-                self.step += 1
+                count_step(self)
                 self.train_step(self.batch_generator([batch]))
                 if self.step == self.config.training.steps:
                     break
@@ -589,6 +644,20 @@ def test_loop_over_the_dataloader_needs_its_load_only_after_a_restart(run, subcl
     first_shard = [model.batch(0, number)[0][0].tolist() for number in range(9)]
     assert [first_shard.index(each) for each in run.inputs if each in first_shard] == list(numbers)
     assert warnings(run).startswith("Iterates.train reads self.dataloader before it loads") != loads
+
+
+@pytest.mark.parametrize("options", [(ALONE,), WITHOUT_PEERS])
+def test_generator_that_opens_the_dataloader_within_the_first_step_gets_its_batches(run, subclass, options):
+    class Lazy(Trainer):
+        def train(self):
+            batches = getattr(Trainer, GENERATOR)(self, self.dataloader)
+            while self.should_continue_training():
+                count_step(self)
+                self.train_step(batches)
+
+    subclass(plain(Lazy))
+    run.train(*options)
+    assert run.inputs == [model.batch(0, number)[0][0].tolist() for number in range(8)]
 
 
 def test_stop_does_not_look_like_the_end_to_a_users_checkpointer(run, monkeypatch):

@@ -83,7 +83,6 @@ def validated(path, rank):
     return [(each.labels if hasattr(each, "labels") else each[1]).flatten() for each in batches], validations.tokens
 
 
-@pytest.mark.both_versions
 @pytest.mark.parametrize("lengths", [[3], [20], [2, 50], [15, 15], [40, 1, 9]], ids=str)
 def test_validation_has_each_token_once_in_equally_many_whole_batches(on_two_ranks, tmp_path, lengths):
     texts = ["abc"[number] * length for number, length in enumerate(lengths)]
@@ -96,7 +95,6 @@ def test_validation_has_each_token_once_in_equally_many_whole_batches(on_two_ran
     assert tokens == len(expected)
 
 
-@pytest.mark.both_versions
 def test_validation_ends_on_all_ranks_if_one_cannot_read(on_two_ranks, tmp_path):
     (tmp_path / "rank_0.txt").write_text("text " * 20)
 

@@ -7,8 +7,9 @@ from tests.support.made_events import fold
 from tests.support.threads.model import NumberedBatches, batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import SYNCHRONOUS
+from tests.support.titan import microbatch
 
-VALIDATES = ("training.steps=3", "validator.enable=true")
+VALIDATES = ("training.steps=3", "torchtitan.config=validating")
 
 
 def read_in_validation(monkeypatch, batches):
@@ -24,7 +25,7 @@ def read_in_validation(monkeypatch, batches):
 
 def one_batch(shard):
     tokens, labels = batch(shard, 0)
-    yield {"input": tokens}, labels
+    yield microbatch(tokens[0], labels[0])
 
 
 @pytest.mark.parametrize("steps", [-1, 5])

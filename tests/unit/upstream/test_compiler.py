@@ -10,8 +10,6 @@ from torch._inductor.runtime.cache_dir_utils import cache_dir
 
 from monarch_titan import upstream
 
-pytestmark = pytest.mark.both_versions
-
 
 def test_torch_writes_its_default_cache_into_the_environment(environment, monkeypatch, tmp_path):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))

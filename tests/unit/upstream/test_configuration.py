@@ -1,13 +1,14 @@
 """Contracts with Hydra, and with the messages of TorchTitan's configurations."""
 
 import re
+from types import SimpleNamespace
 
 import hydra
 from hydra.experimental.callback import Callback
 from omegaconf import OmegaConf
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
 
 from monarch_titan import upstream
+from tests.support.titan import set_checkpoints
 
 
 def test_hydra_merges_files_before_any_public_hook_sees_them(tmp_path):
@@ -36,7 +37,7 @@ def test_omegaconf_does_not_tell_whether_a_configuration_is_part_of_another():
 def test_torchtitan_warns_about_its_own_default(caplog):
     def warns():
         caplog.clear()
-        type(llama3_debugmodel().checkpoint)(enable=True)
+        set_checkpoints(SimpleNamespace())
         return "initial_load_model_only=True has no effect" in caplog.text
 
     with upstream.quiet_libraries():

@@ -9,41 +9,11 @@ import torch.utils.data._utils.worker as torch_worker
 import torchdata.stateful_dataloader.worker as torchdata_worker
 from torch.utils.data._utils import signal_handling
 from torchdata.stateful_dataloader import StatefulDataLoader
-from torchtitan.hf_datasets import DatasetConfig, text_datasets
 
 from monarch_titan import upstream
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
 UNPATCHED_LOAD = datasets.IterableDataset.load_state_dict  # taken at collection, before any test builds a trainer
-
-
-def test_streamed_dataset_reports_a_loaded_position_only_with_the_patch(monkeypatch):
-    texts = [f"document {number} " * 5 for number in range(200)]
-    documents = datasets.Dataset.from_dict({"text": texts})
-    streamed = DatasetConfig("here", lambda _: documents.to_iterable_dataset(num_shards=4), lambda row: row["text"])
-    monkeypatch.setitem(text_datasets.DATASETS, "streamed", streamed)
-
-    def loader(state=None):
-        config = text_datasets.HuggingFaceTextDataLoader.Config(dataset="streamed")
-        built = config.build(dp_world_size=1, dp_rank=0, tokenizer=ByteTokenizer(), seq_len=32, local_batch_size=2)
-        if state is not None:
-            built.load_state_dict(state)
-        return built
-
-    def keeps_position():
-        """Return whether a position survives a loader that loads and saves it without reading."""
-        first = loader()
-        batches = iter(first)
-        for _ in range(40):
-            next(batches)
-        third = loader(loader(first.state_dict()).state_dict())
-        return next(iter(third))[1].tolist() == next(batches)[1].tolist()
-
-    monkeypatch.setattr(datasets.IterableDataset, "load_state_dict", UNPATCHED_LOAD)
-    assert not keeps_position(), "datasets reports a loaded position now: install_loaded_positions() can be deleted."
-    upstream.install_loaded_positions()
-    upstream.install_loaded_positions()
-    assert keeps_position()
 
 
 def test_dataloader_worker_installs_its_signal_handlers_through_the_module():
@@ -102,3 +72,35 @@ def test_dataset_states_are_those_of_the_batches_that_were_taken(workers, read):
     for _ in range(3):
         next(batches)
     assert upstream.dataset_states(loader.state_dict()) == [{"read": count} for count in read]
+
+
+@pytest.mark.until(3, "later releases read with Grain")
+def test_streamed_dataset_reports_a_loaded_position_only_with_the_patch(monkeypatch):
+    from torchtitan.hf_datasets import DatasetConfig, text_datasets
+
+    texts = [f"document {number} " * 5 for number in range(200)]
+    documents = datasets.Dataset.from_dict({"text": texts})
+    streamed = DatasetConfig("here", lambda _: documents.to_iterable_dataset(num_shards=4), lambda row: row["text"])
+    monkeypatch.setitem(text_datasets.DATASETS, "streamed", streamed)
+
+    def loader(state=None):
+        config = text_datasets.HuggingFaceTextDataLoader.Config(dataset="streamed")
+        built = config.build(dp_world_size=1, dp_rank=0, tokenizer=ByteTokenizer(), seq_len=32, local_batch_size=2)
+        if state is not None:
+            built.load_state_dict(state)
+        return built
+
+    def keeps_position():
+        """Return whether a position survives a loader that loads and saves it without reading."""
+        first = loader()
+        batches = iter(first)
+        for _ in range(40):
+            next(batches)
+        third = loader(loader(first.state_dict()).state_dict())
+        return next(iter(third))[1].tolist() == next(batches)[1].tolist()
+
+    monkeypatch.setattr(datasets.IterableDataset, "load_state_dict", UNPATCHED_LOAD)
+    assert not keeps_position(), "datasets reports a loaded position now: install_loaded_positions() can be deleted."
+    upstream.install_loaded_positions()
+    upstream.install_loaded_positions()
+    assert keeps_position()

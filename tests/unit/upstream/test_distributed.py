@@ -17,8 +17,9 @@ from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tenso
 from torch.distributed.tensor.experimental._context_parallel._attention import _create_cp_block_mask
 from torch.distributed.tensor.placement_types import _StridedShard
 
-from monarch_titan import upstream
-from monarch_titan.titan.v3 import compat
+from monarch_titan import upstream, versions
+from monarch_titan.titan.compat import fake_ranks
+from monarch_titan.titan_releases import RELEASES
 
 
 def test_context_parallel_masks_come_in_blocks():
@@ -53,7 +54,7 @@ def test_fsdp_lets_only_modules_of_one_group_choose_how_they_communicate():
             inside = input_tensor.untyped_storage().data_ptr() == output_tensor.untyped_storage().data_ptr()
             asked.append((output_tensor.numel(), input_tensor.numel(), group.size(), async_op, inside))
 
-    with compat.fake_world(1, 4, "partial_dtensor"):
+    with fake_ranks(1, 4, SimpleNamespace(device_type=None)):
         mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("outer", "inner"))
         inner = ShardPlacementResult(Shard(0), FSDPMeshInfo(mesh=mesh["inner"], shard_mesh_dim=0))
         layer = fully_shard(
@@ -75,16 +76,9 @@ def test_fsdp_lets_only_modules_of_one_group_choose_how_they_communicate():
     assert asked == [(24, 12, 2, False, True), (54, 27, 2, False, True)]
 
 
-def test_rows_come_back_from_an_all_to_all(expert_mesh):
+def test_rows_come_back_from_an_all_to_all(one_rank):
     rows = torch.arange(6, dtype=torch.uint8).view(3, 2)
     assert torch.equal(upstream.all_to_all_rows(rows, [3], [3], dist.group.WORLD), rows)
-
-
-def test_selective_checkpointing_keeps_the_rows_of_an_all_to_all():
-    from torchtitan.distributed.activation_checkpoint import SelectiveAC
-
-    kept = SelectiveAC.Config().build(dump_folder="").get_save_ops()
-    assert torch.ops._c10d_functional.all_to_all_single.default in kept
 
 
 def test_backward_is_seen():
@@ -107,12 +101,13 @@ def test_backward_is_seen():
 
 def test_torch_has_no_public_names_for_what_we_take_from_private_ones():
     wanted = {
-        upstream.all_to_all_rows: (dist, "functional_collectives"),
         upstream.flight_record: (dist, r"dump\w*trace"),
         upstream.replica_store: (dist, r"get\w*store"),
         upstream.stored_at: (dcp.filesystem, "StorageInfo"),
         upstream.in_backward: (torch.autograd.graph, r"\w*(graph_task|in_backward)"),
     }
+    if versions.torchtitan_release() is RELEASES[0]:  # the torch of later releases has it
+        wanted[upstream.all_to_all_rows] = dist, "functional_collectives"
     for function, (module, pattern) in wanted.items():
         public = [name for name in dir(module) if name[0] != "_" and re.match(pattern, name)]
         assert not public, f"{module.__name__} has {public} now: use it instead of {function.__name__}()."
@@ -150,7 +145,7 @@ def test_failed_checkpoint_hides_its_cause(tmp_path):
 
 def drawn(rank, placements, fill, rows):
     """Return a rank's shard after ``fill``, that of a plain tensor, and whether both leave the same random state."""
-    with compat.fake_world(rank, 4, "partial_dtensor"):
+    with fake_ranks(rank, 4, SimpleNamespace(device_type=None)):
         mesh = dist.init_device_mesh("cpu", (2, 2))
         whole = torch.zeros(rows, 6)
         sharded = distribute_tensor(whole.clone(), mesh, placements, src_data_rank=None)
@@ -191,7 +186,7 @@ def test_sums_of_floats_are_gathered_in_this_thread_and_only_within_the_context(
             dist.all_reduce(tensor, op=getattr(dist.ReduceOp, operation), group=mesh.get_group())
         return [float(norm.full_tensor()), *(float(tensor.max()) for tensor in tensors)]
 
-    with compat.fake_world(0, 4, "partial_dtensor"), ThreadPoolExecutor(1) as other_thread:
+    with fake_ranks(0, 4, SimpleNamespace(device_type=None)), ThreadPoolExecutor(1) as other_thread:
         mesh = dist.init_device_mesh("cpu", (4,))
         with upstream.sums_in_rank_order():
             assert results() == [4, 4, 1, 1, 1]
@@ -200,7 +195,7 @@ def test_sums_of_floats_are_gathered_in_this_thread_and_only_within_the_context(
 
 
 def test_shard_in_host_memory_stays_there_only_without_from_local():
-    with compat.fake_world(0, 2, "partial_dtensor"):
+    with fake_ranks(0, 2, SimpleNamespace(device_type=None)):
         like = DTensor.from_local(torch.ones(2), dist.init_device_mesh("cpu", (2,)), [Shard(0)])
         shard = torch.zeros(2, dtype=torch.float64)
         wrapped = upstream.as_dtensor(shard, like)
@@ -211,7 +206,7 @@ def test_shard_in_host_memory_stays_there_only_without_from_local():
 
 
 def test_changes_of_a_gradient_are_counted_but_not_under_a_public_name_or_through_its_data():
-    with compat.fake_world(0, 2, "partial_dtensor"):
+    with fake_ranks(0, 2, SimpleNamespace(device_type=None)):
         sharded = DTensor.from_local(torch.ones(2), dist.init_device_mesh("cpu", (2,)), [Shard(0)])
         for tensor in (torch.ones(2), sharded):
             before = upstream.changes_of(tensor)

@@ -31,7 +31,6 @@ KNOBS = {
 MONARCH_CONFIG = """
 import json, os
 from monarch_titan import upstream
-from monarch_titan.titan.v3 import compat
 upstream.set_monarch_environment()
 from monarch.config import get_global_config
 before = get_global_config()

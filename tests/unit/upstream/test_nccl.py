@@ -47,14 +47,10 @@ def test_torchtitan_makes_errors_fatal_for_all_later_groups(environment, monkeyp
     environment["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "3"
     with upstream.nonfatal_nccl_errors():
         assert environment == {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_BLOCKING_WAIT": blocking}
-        assert all(name in header("ProcessGroupNCCL.hpp") for name in environment)
     assert environment == {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3"}
 
 
-def test_all_groups_share_the_flag_that_makes_the_monitor_end_the_process(environment):
-    assert re.search(r"static std::atomic<bool> shouldDump_", header("ProcessGroupNCCL.hpp")), (
-        "The flag is no longer shared: disable_nccl_monitor() need not set TORCH_NCCL_ENABLE_MONITORING."
-    )
+def test_monitor_is_switched_off(environment):
     upstream.disable_nccl_monitor()
     assert environment == {"TORCH_NCCL_ENABLE_MONITORING": "0", "NCCL_RAS_ENABLE": "0"}
 
@@ -89,10 +85,19 @@ def test_torchft_does_not_bind_its_group_to_a_gpu(environment, monkeypatch):
 
 
 @pytest.mark.parametrize("functions", [["ncclGetErrorString"], ["ncclGetErrorString", "ncclCommRevoke"]])
-def test_torch_cannot_revoke_a_communicator(monkeypatch, functions):
-    assert "revoke" not in (header("ProcessGroupNCCL.hpp") + header("NCCLUtils.hpp")).lower(), (
-        "Torch can revoke a communicator now: see whether NcclHandle can go."
-    )
+def test_communicator_is_revoked_if_nccl_can(monkeypatch, functions):
     group = SimpleNamespace(_get_backend=lambda _: SimpleNamespace(_comm_ptr=lambda: 4096))
     monkeypatch.setattr(ctypes, "CDLL", lambda _: mock.Mock(spec=functions))
     assert upstream.NcclHandle(group).revoke() is ("ncclCommRevoke" in functions)
+
+
+@pytest.mark.until(3, "the torch of later releases has another NCCL backend")
+def test_old_backend_reads_our_variables_shares_the_monitors_flag_and_cannot_revoke():
+    backend = header("ProcessGroupNCCL.hpp")
+    assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" in backend and "TORCH_NCCL_BLOCKING_WAIT" in backend
+    assert re.search(r"static std::atomic<bool> shouldDump_", backend), (
+        "The flag is no longer shared: disable_nccl_monitor() need not set TORCH_NCCL_ENABLE_MONITORING."
+    )
+    assert "revoke" not in (backend + header("NCCLUtils.hpp")).lower(), (
+        "Torch can revoke now: see whether NcclHandle can go."
+    )

@@ -8,8 +8,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from monarch_titan import upstream
 
-pytestmark = pytest.mark.both_versions
-
 
 class Operators(TorchDispatchMode):
     def __init__(self):

@@ -8,8 +8,6 @@ from datasets.distributed import split_dataset_by_node
 
 from monarch_titan import upstream
 
-pytestmark = [pytest.mark.both_versions, pytest.mark.ci(3, 5)]
-
 UNPATCHED_LOAD = datasets.IterableDataset.load_state_dict  # taken at collection, before any test builds a trainer
 
 POSITION = {

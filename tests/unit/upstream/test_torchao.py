@@ -1,4 +1,4 @@
-"""Contracts with torchao's kernels, which it defines only on a GPU. ``tests/titan4/test_float8.py`` compiles them."""
+"""Contracts with torchao's kernels, which it defines only on a GPU. ``titan/v4/test_float8.py`` compiles them."""
 
 import ast
 import importlib

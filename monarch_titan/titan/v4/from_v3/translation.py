@@ -109,9 +109,12 @@ def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None
         item = with_value(item, values[value])
     _refuse_unknown(base, key, item)
     settings.put(key, path, item)
-    if key in names.REMOVED:
-        only, reason = names.REMOVED[key]
-        settings.require(value == only, path, f"be {json.dumps(only)} on {moves.release().name}, which {reason}")
+    if removed := next((each for each in names.REMOVED if is_within(key, each)), None):
+        only, reason = names.REMOVED[removed]
+        allowed = json.dumps(only) if key == removed else "left out"
+        settings.require(
+            key == removed and value == only, path, f"be {allowed} on {moves.release().name}, which {reason}"
+        )
         settings.drop(path, NO_EFFECT)
 
 
@@ -211,6 +214,8 @@ def _compile(base: Any, settings: Settings) -> None:
         value = settings.value(path, [])
         valid = isinstance(value, list) and all(isinstance(each, str) for each in value)
         settings.require(valid, path, "be a list of strings")
+        for item in settings.below(path):
+            settings.require(False, item, f"be set with the whole list {path} on {moves.release().name}")
     regions = settings.value(REGIONS, models.regions_of(base.model))
     enabled = settings.value(enable, bool(regions), bool)
     if listed in settings.items or not regions:

@@ -105,6 +105,7 @@ def test_data_that_a_start_has_reset_is_not_reset_again_after_a_failure(run):
     assert run.commits("seen_batches") == [[4], [6]]
 
 
+@pytest.mark.until(3, "later releases have no amsgrad and no DistMuon in a file")
 def test_start_that_is_refused_or_saves_nothing_moves_no_checkpoint(run):
     run.train(ALONE, CHECKPOINTS, "checkpoint.interval=4")
     before = sorted(run.folder.glob("replica_*/*/step-*"))

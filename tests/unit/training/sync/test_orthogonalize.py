@@ -209,7 +209,6 @@ def test_program_turns_it_on_and_off():
     assert (outer.momentum, outer.ramp_momentum) == (0.8, False)
 
 
-@pytest.mark.both_versions
 @pytest.mark.parametrize(
     ("option", "message"),
     [

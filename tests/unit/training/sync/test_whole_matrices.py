@@ -19,8 +19,6 @@ from monarch_titan.training.sync import whole_matrices
 from monarch_titan.training.sync.whole_matrices import axes_of, divide_work, map_whole
 from tests.simulators.wires import together
 
-pytestmark = pytest.mark.both_versions
-
 
 class Mesh:
     def __init__(self, shape, rank):

@@ -1,0 +1,16 @@
+"""The base classes as the type checker sees them with TorchTitan 0.3, instead of ``monarch_titan/titan/bases.pyi``."""
+
+from dataclasses import dataclass
+
+from torchtitan.protocols.model_spec import ModelSpec
+
+from monarch_titan.titan.contract import Sections
+from monarch_titan.titan.v3 import trainer
+from monarch_titan.titan.v3.text_loader import LocalTextDataLoader as LocalTextDataLoader
+from monarch_titan.titan.v3.trainer import Adapter as Adapter
+from monarch_titan.titan.v3.trainer import Checkpointer as Checkpointer
+
+class Trainer(trainer.Trainer):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Sections, trainer.Trainer.Config):
+        model_spec: ModelSpec  # type: ignore[bad-override]  # a base configuration always has one
