@@ -26,8 +26,7 @@ from tests.simulators.rdma_cards import sysfs
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
 from tests.support.runs import warm
-from tests.support.runs.harness import PEER_WAITS, SMALL, TrainingRun
-from tests.support.runs.rejoins import rejoin_and_stop
+from tests.support.runs.harness import NO_COPIES, PEER_WAITS, SMALL, TrainingRun
 from tests.support.runs.replays import REPLAYED, assert_replayed_bit_for_bit
 
 pytestmark = pytest.mark.integration
@@ -205,10 +204,6 @@ def test_gloo_divides_a_sum_among_its_connections(tmp_path: Path, device: dict[s
     assert "gloo sends 0.02" in run.terminal()
 
 
-def test_replica_rejoins_within_a_window(tmp_path: Path, device: dict[str, str]) -> None:
-    rejoin_and_stop(tmp_path, environment=device)
-
-
 def test_all_that_replicas_do_beside_training_works_there(tmp_path: Path, device: dict[str, str]) -> None:
     """FP8 inside and between them, in fragments that travel while they train, validation, checkpoints, and a kill."""
     options = (
@@ -325,3 +320,24 @@ def test_divergence_on_a_device_is_named_and_never_saved(tmp_path, device):
         assert run.finish() == 1, run.terminal()
     assert run.events(ReplicaFailed)[0].cause == "FloatingPointError: the loss is not finite at step 2"
     assert [path.name for path in run.folder.glob("replica_0/checkpoint/step-*")] == ["step-1"]
+
+
+def test_replica_rejoins_within_a_window(tmp_path: Path, device: dict[str, str]) -> None:
+    """Heal within a window that only a stop ends, with FP8 and a sync delay."""
+    options = (
+        *("monarch.num_replicas=2", "monarch.procs_per_host=2", NO_COPIES),
+        *("training.steps=10000", "fault_tolerance.sync_steps=5000", "fault_tolerance.fragment_sync_delay=2"),
+        *("float8_comm.between_replicas=true", "float8_comm.all_gather=true", "float8_comm.min_numel=0"),
+        *("fault_tolerance.fragment_update_alpha=0.5", "dataloader.batch_seconds=0.3"),
+    )
+    with TrainingRun(tmp_path, *options, environment=device) as run:
+        run.wait_for_step(0, 2)
+        run.wait_for_step(1, 2)
+        run.wait_for_step(1, run.kill_and_await_return(1).step + 2)
+        run.process.terminate()
+        run.finish(180)
+        assert run.left_over() == []
+    weights = {event.replica: event.weight for event in run.events(OuterStep) if event.committed}
+    assert 0 < weights[1] < weights[0] == 1
+    assert len(run.events(ReplicaFailed)) == 1
+    run.assert_healed_like_peers()

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 import tomli
 
 from monarch_titan.control.events import OuterStep, RunStarted, Step
-from tests.support.runs.dialects import SMALL, train
+from tests.support.runs.harness import TrainingRun
+from tests.support.titan import by_release
 
 pytestmark = pytest.mark.integration
 
@@ -43,6 +45,18 @@ procs_per_host = 1
 LOCAL = ["training.dataset=local_text", "model.hf_assets_path=byte_tokenizer"]
 
 
+SMALL = ["training.steps=8", "training.seq_len=32", "training.local_batch_size=1", "metrics.log_freq=1"]
+
+
+def train(tmp_path: Path, config: str, *overrides: str) -> TrainingRun:
+    """A run of ``monarch-titan train`` that has ended well."""
+    command = [sys.executable, "-m", "monarch_titan", "train", config, f"dump_folder={tmp_path / 'run'}", *overrides]
+    with TrainingRun(tmp_path, command=command) as run:
+        assert run.finish() == 0, run.terminal()
+        assert run.left_over() == []
+    return run
+
+
 def test_legacy_file_and_a_monarch_section(tmp_path: Path) -> None:
     file = tmp_path / "old.toml"
     file.write_text(LEGACY + MONARCH)
@@ -63,18 +77,27 @@ def test_legacy_file_alone_trains_one_replica(tmp_path: Path) -> None:
     assert run.events(OuterStep) == []
 
 
-def test_recipe_with_float8_layers(tmp_path: Path) -> None:
-    run = train(tmp_path, "deepseek_v3_debug_float8", *SMALL, "training.steps=2", "fault_tolerance.sync_steps=1")
+def test_recipe_trains_with_layers_and_all_messages_in_float8(tmp_path: Path) -> None:
+    experts = by_release([], ["torchtitan.converters.float8_grouped_experts.emulate=true"])
+    run = train(
+        tmp_path, "deepseek_v3_debug_float8", *SMALL, *experts, "training.steps=2", "fault_tolerance.sync_steps=1"
+    )
     assert len([event for event in run.events(OuterStep) if event.committed]) == 4
-    log = (tmp_path / "run" / "replica_0" / "rank_0.log").read_text()
-    assert "Float8" in log
+    first, second = (event for event in run.events(Step) if event.replica == 0)
+    assert second.loss < first.loss - 0.3
+    for path in ("all_gather", "reduce_scatter", "dispatch"):
+        assert 0 < second.float8[path]["bytes"] < 0.3 * second.float8[path]["plain_bytes"]
+    log = (run.folder / "replica_0" / "rank_0.log").read_text()
+    lines = by_release(["Float8"], ["36 linear layers compute in FP8", "The experts of 5 layers compute in FP8"])
+    assert all(line in log for line in lines) and "sent without FP8" not in log
 
 
 TRAINER = """
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.trainer import Trainer
+
+from tests.support.titan import converted, current_step, debug_config
 
 
 class OwnTrainer(Trainer):
@@ -83,13 +106,12 @@ class OwnTrainer(Trainer):
         greeting: str = ""
 
     def train_step(self, data_iterator):
-        print(f"own trainer says {self.config.greeting} at step {self.step}", flush=True)
+        print(f"own trainer says {self.config.greeting} at step {current_step(self)}", flush=True)
         super().train_step(data_iterator)
 
 
 def own():
-    base = llama3_debugmodel()
-    return OwnTrainer.Config(**{f.name: getattr(base, f.name) for f in fields(base)})
+    return converted(debug_config(), OwnTrainer.Config)
 """
 
 

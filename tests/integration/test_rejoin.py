@@ -8,7 +8,6 @@ import pytest
 
 from monarch_titan.control.events import OuterStep, Quorum, ReplicaFailed, Step
 from tests.support.runs.harness import NO_COPIES, TrainingRun
-from tests.support.runs.rejoins import kill_and_await_return
 
 pytestmark = pytest.mark.integration
 
@@ -31,7 +30,7 @@ def test_replicas_rejoin_within_a_window_and_stay_equal(tmp_path: Path) -> None:
         run.wait_for_step(0, INTERVAL - 4)
         pace.write_text("1.5")
         run.wait_for(Step, lambda event: event.replica == 1 and event.step > INTERVAL + 1)
-        first, second = kill_and_await_return(run, 1), kill_and_await_return(run, 0)
+        first, second = run.kill_and_await_return(1), run.kill_and_await_return(0)
         pace.unlink()
         run.assert_ended_well(survivors=())
     assert [(event.source, event.outer_step) for event in (first, second)] == [(0, 1), (1, 1)]

@@ -29,6 +29,7 @@ from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options import schedulers, sections
 from monarch_titan.options.overlay import apply
 from monarch_titan.released import MOVED, RENAMED
+from tests.support.titan import model_of
 
 NAMES = {
     "monarch_titan": "load train ConfigError RunFailed __version__ Action Callback MonarchTrainer RecoveryPolicy",
@@ -505,5 +506,5 @@ def test_stored_overrides_of_a_moved_module_are_dropped():
 @pytest.mark.parametrize("model", ["llama3", "deepseek_v3"])
 def test_torchtitans_debug_models_under_this_packages_name(model):
     config = mt.load("llama3_debug", "torchtitan.module=monarch_titan", f"torchtitan.config={model}_debugmodel")
-    options = config.model if titan.version() == "v4" else config.model_spec.model
+    options = model_of(config)
     assert type(options).__module__ == f"torchtitan.models.{model}.model"

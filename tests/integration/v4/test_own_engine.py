@@ -38,6 +38,7 @@ def test_own_trainer_with_grain_and_ema_heals_and_resumes_when_every_step_is_ave
     file.write_text('[torchtitan]\nmodule = "tests.support.runs.own_engine"\nconfig = "own_trainer"\n')
     options = ("monarch.num_replicas=2", "monarch.min_replicas=2", "monarch.compare_replicas=outer_step")
     options += ("fault_tolerance.semi_sync_method=none", "training.steps=100")
+    options += (f"training.seq_len={TOKENS}", "training.local_batch_size=1")
     with TrainingRun(tmp_path, *options, "enough=30", kill_at(7), config=file) as run:
         run.assert_ended_well(survivors=(0,))
     with TrainingRun(tmp_path, *options, "enough=35", config=file) as run:

@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
+import torch.distributed.config
 
 
 class Work(dist.Work):
@@ -63,6 +64,8 @@ class Group(dist.ProcessGroup):
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta) -> None:
         super().__init__(rank, size)
         self._gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
+        if getattr(dist.config, "pipeline_per_edge_p2p", False):  # that would split this group, which cannot be split
+            dist.config.pipeline_per_edge_p2p = False
 
     def getBackendName(self) -> str:  # noqa: N802
         return "sim"

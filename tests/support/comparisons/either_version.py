@@ -9,18 +9,12 @@ folder, with the loss and the gradient norm of each step, and the ranks' logs.
 from __future__ import annotations
 
 import json
-import os
 import sys
-import traceback
 from pathlib import Path
 from typing import Any
 
-import torch.distributed as dist
-
-from monarch_titan import titan
 from monarch_titan.config.loader import load
-from monarch_titan.launch.contracts import reserved_port
-from tests.support.runs.ranks import Notes, _wait
+from tests.support.runs.ranks import train_on_ranks
 
 OPTIONS = """
 hf_assets_path = "byte_tokenizer"
@@ -52,37 +46,12 @@ def configured(folder: Path, module: str, flavor: str, *overrides: str) -> Any:
     return narrow(config)
 
 
-def _train(config: Any, rank: int, ranks: int, port: int) -> None:
-    folder = Path(config.dump_folder)
-    log = os.open(folder / f"rank_{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    os.dup2(log, 1)
-    os.dup2(log, 2)
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks), LOCAL_WORLD_SIZE=str(ranks))
-    os.environ.update(MASTER_ADDR="localhost", MASTER_PORT=str(port))
-    try:
-        titan.start_logging()
-        trainer = config.build()
-        notes = trainer.metrics_processor.logger = Notes()
-        trainer.metrics_processor.loggers = [notes]  # its name since TorchTitan 0.5
-        trainer.train()
-        if trainer.reports_loss():
-            (folder / "steps.json").write_text(json.dumps(notes.steps))
-        dist.barrier()
-        trainer.checkpointer.close()
-        os._exit(0)
-    finally:
-        traceback.print_exc()
-        os._exit(1)
-
-
 def main() -> None:
     import monarch_titan.host.preload  # noqa: F401 (the CPU device comes before anything of TorchTitan)
 
     for folder, module, flavor, ranks, overrides in json.loads(sys.argv[1]):
         config = configured(Path(folder), module, flavor, f"monarch.procs_per_host={ranks}", *overrides)
-        port, reserved = reserved_port("localhost")
-        with reserved:
-            _wait({os.fork() or _train(config, rank, ranks, port): rank for rank in range(ranks)})
+        Path(folder, "steps.json").write_text(json.dumps(train_on_ranks(config, ranks)), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -63,10 +63,7 @@ def job():
         config.dataloader.dataset = replace(config.dataloader.dataset, dataset=replace(texts, source=source))
     config.hf_assets_path, config.dump_folder = str(inputs / "assets"), "run"
     config.training.steps = titan.optim(config).lr_scheduler.total_steps = STEPS
-    if titan.MINOR >= 5:
-        config.precision.param_dtype = "float32"
-    else:
-        config.training.mixed_precision_param = "float32"
+    titan.set_option(config, "training.mixed_precision_param", "float32")
     config.metrics.log_freq, config.debug.seed = 1, 0
     torch.nn.modules.module.register_module_forward_pre_hook(_note_batch)
     setattr(titan.MetricsProcessor, titan.LOG, _log)

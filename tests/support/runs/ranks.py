@@ -71,16 +71,23 @@ def main() -> None:
 def _train(case: dict[str, Any]) -> dict[str, Any]:
     from monarch_titan.config.checks import check
     from monarch_titan.config.loader import load
+    from tests.support.titan import option
 
     folder, ranks = Path(case["folder"]), case["ranks"]
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "base.toml").write_text(f'[torchtitan]\nmodule = "{case["module"]}"\nconfig = "{case["base"]}"\n')
     overrides = [f"dump_folder={folder}", f"monarch.procs_per_host={ranks}", *case["overrides"]]
     config = load(folder / "base.toml", *overrides)
-    seed = getattr(config, "checkpoint", config).create_seed_checkpoint  # TorchTitan 0.3 or 0.4
+    seed = option(config, "checkpoint.create_seed_checkpoint")
     if not seed:
         titan.adapt_to_device(config)
         check(config)
+    return {"steps": train_on_ranks(config, ranks, seed=seed)}
+
+
+def train_on_ranks(config: Any, ranks: int, *, seed: bool = False) -> list[list[float]]:
+    """Train in forks of this process, and return the loss and the gradient norm of each step."""
+    folder = Path(config.dump_folder)
     port, reserved = reserved_port("localhost")
     pids = {}
     for rank in range(ranks):
@@ -92,16 +99,15 @@ def _train(case: dict[str, Any]) -> dict[str, Any]:
         pids[pid] = rank
     failed = _wait(pids)
     reserved.close()
-    if failed is not None:
-        return {"error": (folder / f"rank_{failed}.log").read_text()[-3000:]}
+    assert failed is None, (folder / f"rank_{failed}.log").read_text()[-3000:]
     steps = [json.loads(file.read_text()) for file in sorted(folder.glob("steps_*.json"))]
     assert all(other == steps[0] for other in steps), "ranks disagree on the loss"
-    return {"steps": steps[0] if steps else []}
+    return steps[0] if steps else []
 
 
 def _run_rank(config: Any, folder: Path, rank: int, seed: bool) -> None:
     """Train and leave the process: 0 for success."""
-    log = os.open(folder / f"rank_{rank}.log", os.O_WRONLY | os.O_CREAT)
+    log = os.open(folder / f"rank_{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     os.dup2(log, 1)
     os.dup2(log, 2)
     code = 1
@@ -120,6 +126,8 @@ def _run_rank(config: Any, folder: Path, rank: int, seed: bool) -> None:
             if not trainer.parallel_dims.pp_enabled or trainer.pp_has_last_stage:
                 (folder / f"steps_{rank}.json").write_text(json.dumps(notes.steps))
         torch.distributed.barrier()
+        if trainer.checkpointer is not None:
+            trainer.checkpointer.close()
         code = 0
     finally:
         if code:

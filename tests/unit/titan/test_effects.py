@@ -19,6 +19,7 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.text.tokenizer import configured_template, tokenizer_config
 from tests.support.published import save_model
+from tests.support.titan import optim
 
 REFUSED_LATER = pytest.mark.until(3, "later releases refuse such a choice, which 0.3 has ignored")
 
@@ -94,7 +95,7 @@ def given_to_the_trainer(config):
     trainer = installed.trainer()
     trainer.convert_model(config)
     trainer.use_muon(config)
-    optimizer = config.optimizer if titan.version() == "v3" else config.optim.optimizer
+    optimizer = optim(config).optimizer
     muon = inspect.getclosurevars(optimizer.build).nonlocals.get("options")  # test_muon.py has their effect on a step
     parts = [
         model_to_train(config),

@@ -8,7 +8,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torchtitan.distributed.flex_shard import dist_muon
 
-from monarch_titan import titan, versions
+from monarch_titan import titan
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
@@ -16,6 +16,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.stepping import muon
 from tests.bench import loss_muon
+from tests.support.titan import optim
 
 MUON = "torchtitan.optimizer=muon"
 GROUPS = "optimizer.param_groups=[{{pattern:'{}',optimizer_name:AdamW,optimizer_kwargs:{{lr:0.1}}}},{}]"
@@ -94,7 +95,7 @@ def test_update_has_the_configured_rate_and_equals_that_of_the_loss_bench(loaded
     plain = torch.nn.Parameter(before := model.layers[0].weight.detach().clone())
     before, sharded = before.clone(), fully_shard(model, mesh=mesh)
     titan.prepare(config := loaded(MUON, f"torchtitan.muon_dtype={dtype}", GROUPS.format("weight", REST)))
-    container = config.optim.optimizer if versions.torchtitan() > 3 else config.optimizer
+    container = optim(config).optimizer
     ours = container.build(model_parts=[sharded])
     assert [type(each).__name__ for each in ours.optimizers] == ["DistMuon", "AdamW"]
     theirs = loss_muon.Muon([[plain]], momentum=muon.ARGUMENTS["momentum"], weight_decay=0.01, lr=0.1)
@@ -115,7 +116,7 @@ def test_query_key_and_value_are_three_matrices(loaded, mesh, split):
     model.layers, model.forward = torch.nn.ModuleList([fused.build()]), None
     weight = fully_shard(model, mesh=mesh).layers[0].wqkv.weight
     weight.detach().zero_()
-    container = config.optim.optimizer if versions.torchtitan() > 3 else config.optimizer
+    container = optim(config).optimizer
     optimizers, weight.grad = container.build(model_parts=[model]), torch.zeros_like(weight)
     weight.grad.to_local().normal_(generator=torch.Generator().manual_seed(0))
     optimizers.step()

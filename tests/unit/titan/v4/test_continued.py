@@ -48,7 +48,6 @@ def tensors(reader):
     return state
 
 
-@pytest.mark.ci
 def test_released_run_continues_keeps_its_files_and_is_exported(released, warm_process, tmp_path):
     before = {file: file.read_bytes() for file in released.glob("replica_*/checkpoint/*/*")}
     before[released / "config-0.3.toml"] = (released / "config.toml").read_bytes()

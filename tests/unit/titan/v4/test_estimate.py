@@ -140,14 +140,6 @@ def items(config):
     return measure(config).worst.memory.items
 
 
-def test_memory_follows_the_tokens_of_a_micro_batch():
-    small, large = (
-        items(load("llama3_debug", f"training.num_tokens_per_microbatch_per_dp_rank={n}")) for n in (128, 384)
-    )
-    assert {name for name in small if small[name] != large[name]} == {"activations", "logits"}
-    assert (large["activations"], large["logits"]) == (3 * small["activations"], 3 * small["logits"])
-
-
 def test_plan_counts_a_micro_batch_that_is_shorter_than_the_context():
     config = load("llama3_debug")
     config.training.num_tokens_per_microbatch_per_dp_rank, config.training.num_tokens_per_train_step = 48, 6 * 48

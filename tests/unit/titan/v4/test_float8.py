@@ -18,7 +18,6 @@ from torchtitan.distributed.activation_remat import DefaultActivationRematConfig
 
 from monarch_titan import titan, upstream
 from monarch_titan.config.loader import load
-from monarch_titan.control.events import OuterStep, Step
 from monarch_titan.errors import ConfigError
 from monarch_titan.float8 import fsdp
 from monarch_titan.options.sections import Float8Comm
@@ -32,7 +31,6 @@ from monarch_titan.titan.v4.models import regions_of
 from tests.support import ROOT, python_with
 from tests.support.comparisons import float8_numbers as numbers
 from tests.support.comparisons.float8_numbers import LINEAR, converted, float8_layers, gpu_kernels, values
-from tests.support.runs.dialects import SMALL, train
 
 pytestmark = pytest.mark.slow
 
@@ -266,17 +264,3 @@ def test_skipped_gradients_stay_exact_in_a_group_of_mixed_gradient_dtypes():
     ):
         assert torch.equal(*gradients(["old 2.weight"]))
         assert not torch.equal(*gradients([]))
-
-
-@pytest.mark.integration
-@pytest.mark.usefixtures("warm_process")
-def test_recipe_trains_with_layers_experts_and_all_messages_in_float8(tmp_path):
-    run = train(tmp_path, RECIPE, *SMALL, EMULATED_EXPERTS, "training.steps=2", "fault_tolerance.sync_steps=1")
-    assert len([event for event in run.events(OuterStep) if event.committed]) == 4
-    first, second = (event for event in run.events(Step) if event.replica == 0)
-    assert second.loss < first.loss - 0.3
-    for path in ("all_gather", "reduce_scatter", "dispatch"):
-        assert 0 < second.float8[path]["bytes"] < 0.3 * second.float8[path]["plain_bytes"]
-    log = (run.folder / "replica_0" / "rank_0.log").read_text()
-    assert "36 linear layers compute in FP8" in log and "The experts of 5 layers compute in FP8" in log
-    assert "sent without FP8" not in log

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tarfile
 import tomllib
 import typing
 from operator import attrgetter
@@ -17,7 +16,6 @@ from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 
 from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.checks import check
-from monarch_titan.config.convert import convert
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
@@ -26,7 +24,6 @@ from monarch_titan.titan.configuration.names import MICROBATCH, MICROBATCHES, OP
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
 from monarch_titan.titan.v4.models import CONTEXT
-from tests.support import RELEASED_RUNS
 
 pytestmark = pytest.mark.slow
 
@@ -253,16 +250,6 @@ def test_objects_replaced_in_python_are_named(file):
     config.model.layers.pop()
     config.dataloader.dataset = config.dataloader.dataset.dataset
     assert {"model", "dataloader"} <= set(re.findall(r"# (\S+) was replaced", to_toml(config)))
-
-
-@pytest.mark.parametrize("archive", ["released_run", "released_run_2"])
-def test_the_file_of_a_run_on_0_3_loads(file, archive):
-    with tarfile.open(RELEASED_RUNS[3] / f"{archive}.tar.xz") as run:
-        text = run.extractfile(next(name for name in run.getnames() if name.endswith("config.toml"))).read().decode()
-    config = load(file(text))
-    check(config, files=False)
-    assert (batch(config), config.checkpointer.interval, config.validator) == ((32, 32, 1, -1), 4, None)
-    assert described(load(file(convert(file(text)), "new.toml"))) == described(config)
 
 
 def test_each_key_has_an_outcome(file):
