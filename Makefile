@@ -21,11 +21,11 @@ torch = $(or $(and $(filter $1,$(TITAN)),$(TORCH)),$(call row,$1,tested_torch))
 # The environment of the default release. The others are beside it, such as .venv-0.5.
 VENV ?= .venv
 environment = $(VENV)$(if $(filter $1,$(DEFAULT)),,-$1)
-ENV := $(call environment,$(TITAN))
+TITAN_VENV := $(call environment,$(TITAN))
 # Some tests compare two releases, or move a run between them.
 $(foreach each,$(RELEASES),$(eval export MONARCH_TITAN_PYTHON$(call minor,$(each)) := $(abspath $(call environment,$(each)))/bin/python))
 # For check-gpu. It uses the torch of PYTHON if that is a build for GPUs, as in the vendors' images.
-VENV_GPU ?= $(ENV)-gpu
+VENV_GPU ?= $(TITAN_VENV)-gpu
 # Otherwise it installs one from this package index. An AMD machine needs that of a build for ROCm.
 TORCH_INDEX ?=
 AMD_DRIVER ?= /dev/kfd
@@ -45,7 +45,7 @@ export PATH := $(PATH):$(PROGRAMS)/seaweedfs/bin:$(PROGRAMS)/apptainer/bin
 # Many a container sets it. Then every process of the tests would compile torch's modules anew, for 20 s.
 unexport PYTHONDONTWRITEBYTECODE
 
-BIN := $(ENV)/bin
+BIN := $(TITAN_VENV)/bin
 # Of the linters and the type checker.
 TOOLS := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest
@@ -59,7 +59,7 @@ IN_PAIRS := --numprocesses 2 $(FILES)
 MAIN_PATH := tests/integration/test_faults.py
 # A stored run's upgrade.
 UPGRADE := "tests/integration/test_released.py::test_chats_are_reported_and_keep_their_losses[267767a0]"
-READY := $(ENV)/.ready
+READY := $(TITAN_VENV)/.ready
 # The default environment with only what the demo needs.
 DEMO_READY := $(if $(filter $(TITAN),$(DEFAULT)),$(READY:%=%-demo),$(READY))
 
@@ -121,17 +121,17 @@ test-pip-lines: $(READY)
 	$(PYTEST) tests/installed/test_pip_lines.py
 
 # Torch's NCCL backend and NCCL's own library on a stand-in for CUDA; the GPU recipes on it, as on AMD's MI325X.
-test-nccl test-recipes: $(ENV)-cuda/.ready
-	$(ENV)-cuda/bin/python -m pytest --runs=$(RUNS) tests/gpu/$(@:test-%=%)
+test-nccl test-recipes: $(TITAN_VENV)-cuda/.ready
+	$(TITAN_VENV)-cuda/bin/python -m pytest --runs=$(RUNS) tests/gpu/$(@:test-%=%)
 
 # A real cluster in namespaces. It needs root, cgroup v1, micromamba and apt-get, and says so where it lacks them.
 test-kubernetes: kubernetes-programs
 	$(PYTEST) -rs tests/integration/test_kubernetes.py
 
 # Real SkyPilot on that cluster.
-test-skypilot: kubernetes-programs $(ENV)-skypilot/.ready
-	$(ENV)-skypilot/bin/python -m tests.support.clusters.skypilot
-	$(ENV)-skypilot/bin/python -m pytest -rs tests/skypilot
+test-skypilot: kubernetes-programs $(TITAN_VENV)-skypilot/.ready
+	$(TITAN_VENV)-skypilot/bin/python -m tests.support.clusters.skypilot
+	$(TITAN_VENV)-skypilot/bin/python -m pytest -rs tests/skypilot
 
 kubernetes-programs: $(READY)
 	$(BIN)/python -m tests.support.clusters.kubernetes
@@ -148,8 +148,8 @@ soak: $(READY)
 	$(BIN)/python -m tests.simulators.soak --minutes $(MINUTES) $(ARGUMENTS)
 
 # 500 random failures within sums over NCCL. Others with ARGUMENTS="--seed 1 --count 50".
-soak-nccl: $(ENV)-cuda/.ready
-	$(ENV)-cuda/bin/python -m tests.support.nccl.failures $(ARGUMENTS)
+soak-nccl: $(TITAN_VENV)-cuda/.ready
+	$(TITAN_VENV)-cuda/bin/python -m tests.support.nccl.failures $(ARGUMENTS)
 
 soak-simulation: $(READY)
 	$(BIN)/python -m tests.simulators.histories --minutes $(MINUTES) $(ARGUMENTS)
@@ -160,11 +160,11 @@ soak-histories: $(READY)
 # The newest release of each dependency, whatever its range, and which tests it breaks.
 test-newest:
 	$(MAKE) VENV=.venv-newest CONSTRAINTS= venv
-	$(ENV:$(VENV)%=.venv-newest%)/bin/python -m tests.tools.newest $(ARGUMENTS); releases=$$?; \
+	$(TITAN_VENV:$(VENV)%=.venv-newest%)/bin/python -m tests.tools.newest $(ARGUMENTS); releases=$$?; \
 		$(MAKE) VENV=.venv-newest CONSTRAINTS= test-next && exit $$releases
 
 # The nightlies of TorchFT and Monarch: hosts over TLS, older checkpoints, open ports, NCCL and random failures.
-test-next: $(ENV)-cuda-next/.newest
+test-next: $(TITAN_VENV)-cuda-next/.newest
 	$(<D)/bin/python -m pytest $(addprefix tests/integration/test_,hosts.py released.py strangers.py stop.py)
 	$(<D)/bin/python -m pytest tests/gpu/nccl
 	$(<D)/bin/python -m tests.simulators.soak --minutes $(MINUTES)
@@ -245,14 +245,14 @@ endif
 	@touch $@
 
 # With PyPI's CUDA build of its torch. With three signs, pip takes no build with a suffix, such as +cpu.
-$(ENV)-cuda/.ready: $(READY)
+$(TITAN_VENV)-cuda/.ready: $(READY)
 	$(link)
 	$(PIP) "torch===$(call torch,$(TITAN))"
 	@touch $@
 
 # For newer versions, or for a new release: make clean constraints CONSTRAINTS= TITAN=0.5
 constraints: $(READY)
-	$(ENV)/$(FREEZE) > .ci/constraints/titan$(call minor,$(TITAN)).txt
+	$(TITAN_VENV)/$(FREEZE) > .ci/constraints/titan$(call minor,$(TITAN)).txt
 
 # The programs from conda-forge that tests need, and Debian's kernel for the guest with real NFS, which CI leaves out.
 programs: $(foreach name,actionlint apptainer hip-runtime-amd seaweedfs $(if $(IN_CI),,linux),$(PROGRAMS)/$(name)/.ready)
@@ -270,7 +270,7 @@ $(PROGRAMS)/%/.ready:
 	micromamba create --quiet --yes --prefix $(@D) --channel conda-forge $*$(PIN)
 	@touch $@
 
-$(ENV)-skypilot/.ready: $(READY)
+$(TITAN_VENV)-skypilot/.ready: $(READY)
 	$(link)
 	$(PIP) "skypilot[kubernetes]$(shell sed -En 's/^skypilot = ."skypilot(.*)".$$/\1/p' pyproject.toml)"
 	@touch $@

@@ -11,6 +11,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.control.events import OuterStep, ReplicaFailed, RunFinished, RunStarted, Step, Validation
 from tests.support import ROOT
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
+from tests.support.titan import by_release
 
 pytestmark = pytest.mark.integration
 
@@ -26,8 +27,6 @@ OVERRIDES = [f"{key}={value}" for key, value in FLAGS.items()]
 SPAWNED = ["monarch.fork_server=false", "debug.seed=null", PEER_WAITS, NO_COPIES]
 SPAWNED += ["monarch.recovery.heal_within_window=false"]  # the losses are compared step by step
 SPAWNED += ["monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']"]
-TITAN = ["--module", "monarch_titan", "--config", "llama3_debug_diloco"]
-TITAN += [word for key, value in FLAGS.items() for word in (f"--{key}", value)]
 LIBRARY = """
 import asyncio, sys, monarch_titan as mt
 
@@ -41,6 +40,15 @@ asyncio.run(cell())
 """As in a notebook, where a loop runs already."""
 
 
+def _titans_arguments(folder: Path) -> list[str]:
+    """Return the arguments of TorchTitan's entry point for the same job. Only 0.3 takes options as flags."""
+    lines = [f"{key} = {value}" for key, value in FLAGS.items()]
+    (folder / "flags.toml").write_text("\n".join(['extends = "base.toml"', 'dump_folder = "run"', *lines]))
+    (folder / "base.toml").write_text('[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n')
+    flags = [f"--{key}={value}" for key, value in (FLAGS | {"dump_folder": "run"}).items()]
+    return ["--module", "monarch_titan", "--config", *by_release(["llama3_debug_diloco", *flags], ["flags.toml"])]
+
+
 def _losses(run: TrainingRun) -> dict[tuple[int, int], float]:
     return {(event.replica, event.step): event.loss for event in run.events(Step)}
 
@@ -48,11 +56,10 @@ def _losses(run: TrainingRun) -> dict[tuple[int, int], float]:
 def test_all_doors_lead_to_the_same_run(tmp_path: Path) -> None:
     """The last one from the configuration that a run has left behind, without a seed or a fork server, with a kill."""
     base = tmp_path / "base.toml"
-    base.write_text('[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n')
     (tmp_path / "own_program.py").write_text(LIBRARY)
     folder = f"dump_folder={tmp_path / 'run'}"
     train = [sys.executable, "-m", "monarch_titan", "train"]
-    titan = [sys.executable, "-m", "torchtitan.train", *TITAN, "--dump_folder", str(tmp_path / "run")]
+    titan = [sys.executable, "-m", "torchtitan.train", *_titans_arguments(tmp_path)]
     doors = {
         "toml": (True, [*train, str(base), *OVERRIDES, folder]),
         "torchtitan": (False, titan),  # what it imports first is part of it
@@ -85,7 +92,7 @@ def test_all_doors_lead_to_the_same_run(tmp_path: Path) -> None:
 def test_torchrun_trains_one_replica_plainly(tmp_path: Path) -> None:
     command = [
         *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"),
-        *("-m", "monarch_titan.train", *TITAN, "--dump_folder", str(tmp_path / "run")),
+        *("-m", "monarch_titan.train", *_titans_arguments(tmp_path)),
     ]
     with TrainingRun(tmp_path, command=command, warm=False) as run:
         assert run.finish() == 0, run.terminal()

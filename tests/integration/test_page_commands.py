@@ -47,7 +47,7 @@ def write_programs(folder: Path, overrides: str) -> None:
     esac"""
     write_program(folder / "monarch-titan", script)
     write_program(folder / "torchrun", f'exec {shlex.quote(sys.executable)} -m torch.distributed.run "$@" {SMALL}')
-    make = shlex.join([str(shutil.which("make")), f"--file={ROOT / 'Makefile'}", "VENV=.venv", "READY="])
+    make = shlex.join([str(shutil.which("make")), f"--file={ROOT / 'Makefile'}", "TITAN_VENV=.venv", "READY="])
     write_program(folder / "make", f'MAKEFLAGS= exec {make} "$@"')  # without READY, it installs nothing
     (folder / "activate").touch()
 

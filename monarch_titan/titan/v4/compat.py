@@ -53,6 +53,13 @@ def replace_kernels(
     GroupedLinear._grouped_mm = experts
 
 
+def is_traced(tensor: Any) -> bool:
+    """Return whether a tensor has no values, because graph_trainer is tracing the step."""
+    from torch._subclasses.fake_tensor import is_fake
+
+    return is_fake(tensor)
+
+
 def before_checkpointer(engine: Any, prepare: Callable[[], dict[str, Any]]) -> None:
     """Call ``prepare`` once an engine has built model and optimizers, and add the states it returns to checkpoints.
 

@@ -10,7 +10,6 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
-from torch._subclasses.fake_tensor import is_fake
 from torch.nn.attention.flex_attention import AuxOutput, AuxRequest, BlockMask
 
 from monarch_titan import upstream
@@ -36,7 +35,7 @@ def _piece(mask: BlockMask, start: int, device: torch.device) -> tuple[slice, to
         return mask.mask_mod(sample, head, query + start, key)
 
     dense = dense_mask(shifted, mask.shape[0], min(QUERIES, queries - start), keys, device)
-    if is_fake(dense):  # graph_trainer traces the step without values
+    if compat.is_traced(dense):
         return slice(None), dense
     used = dense.flatten(0, 2).any(0).nonzero()
     span = slice(int(used[0]), int(used[-1]) + 1)
@@ -90,15 +89,15 @@ def varlen_attention(
 ) -> torch.Tensor:
     """Compute ``VarlenInnerAttention.forward`` on tensors of shape (tokens, heads, head size), in their own dtype."""
     starts = attention_metadata.cu_seq_q
-    # graph_trainer traces the step without values, so there the row is one piece with a mask of its documents.
-    sizes = [len(q_THK)] if is_fake(starts) else [size for size in starts.diff().tolist() if size]
+    is_traced = compat.is_traced(starts)  # then the row is one piece, with a mask of its documents
+    sizes = [len(q_THK)] if is_traced else [size for size in starts.diff().tolist() if size]  # unused slots are empty
     window = torch.ones(max(sizes), max(sizes), dtype=torch.bool, device=q_THK.device)
     left, right = (attention_metadata if moves.since(5) else self).window_size  # -1: no limit
     if left >= 0:
         window.triu_(-left)
     if right >= 0:
         window.tril_(right)
-    if is_fake(starts):
+    if is_traced:
         document = torch.bucketize(torch.arange(len(q_THK), device=starts.device), starts, right=True)
         window &= document[:, None] == document
     transform = None if out_transform is None else lambda out, lse: out_transform(out[0], lse[0]).unsqueeze(0)

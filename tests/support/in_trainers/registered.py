@@ -12,6 +12,7 @@ from torchtitan.trainer import Trainer
 import monarch_titan as mt
 from monarch_titan.training.tensors import digest, local
 from monarch_titan.training.trainer import MonarchTrainer
+from tests.support.titan import core, current_step
 
 NOTES = Path("notes.jsonl")
 
@@ -42,8 +43,8 @@ class Lessons:
 
     def __init__(self, trainer):
         self.trainer = trainer
-        self.frozen = trainer.model_parts[0].tok_embeddings.weight
-        self.teacher = trainer.checkpointer.states["ema"] = Teacher(trainer.model_parts[0].lm_head.weight)
+        self.frozen = core(trainer).model_parts[0].tok_embeddings.weight
+        self.teacher = core(trainer).checkpointer.states["ema"] = Teacher(core(trainer).model_parts[0].lm_head.weight)
         self.first, self.late = True, torch.zeros(())
 
     def prepare(self):
@@ -83,7 +84,7 @@ class Distilling(Trainer):
         self.lessons = Lessons(self)
 
     def train_step(self, data):
-        if self.step == 1:
+        if current_step(self) == 1:
             self.lessons.prepare()
         self.lessons.note_recovery()
         super().train_step(data)
@@ -95,7 +96,7 @@ class Teaching(mt.Callback):
 
     def on_begin(self):
         self.lessons = Lessons(self.trainer)
-        self.trainer.checkpointer.states["late"] = self.lessons.late
+        core(self.trainer).checkpointer.states["late"] = self.lessons.late
         if not self.trainer.context.attempt:
             self.lessons.prepare()
 
@@ -108,7 +109,7 @@ class Late(mt.Callback):
     """Registers one more object, after the state is loaded."""
 
     def on_begin(self):
-        self.trainer.checkpointer.states["late"] = self.trainer.lessons.late
+        core(self.trainer).checkpointer.states["late"] = self.trainer.lessons.late
 
 
 class Constructed(MonarchTrainer):

@@ -246,7 +246,7 @@ def test_sections_are_validated_when_all_is_applied(write, order):
     ("override", "message"),
     [
         ("training.step=1", "unknown option training.step; did you mean training.steps?"),
-        ("training.local-batch-size=1", "unknown option training.local-batch-size; did you mean training.local_batch"),
+        ("training.local-batch-size=1", "did you mean training.local_batch_size?"),
         ("traning.steps=1", "unknown option traning; did you mean training?"),
         ("steps=1", "unknown option steps; did you mean training.steps?"),
         ("monarch.respawns=1", "unknown option monarch.respawns; did you mean monarch.recovery.respawns?"),

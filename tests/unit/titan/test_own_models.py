@@ -104,7 +104,7 @@ def test_patched_class_is_not_known(monkeypatch):
 def test_own_model_is_named_at_the_start_and_gets_its_weights_at_the_end():
     config = configured("own_class", EXPORTS)
     assert not is_exportable(config, notes := [])
-    assert notes[0].startswith(f"{NO_EXPORT}: the model is a {own_models.__name__}.Own")
+    assert notes[0].startswith(f"{NO_EXPORT}: the model is a tests.support.titan.Own")
     model = installed.meta_model(config)
     folder = exported(model.config, model.whole.to_empty(device="cpu"))
     assert "model.norm.weight" in (folder / "model.safetensors.index.json").read_text()

@@ -18,6 +18,7 @@ from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.titan import moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
+from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.cpu import grouped_product
 from monarch_titan.titan.v4.models import CONTEXT
 from monarch_titan.training.batches.data_position import Batches
@@ -41,7 +42,7 @@ else:
     VARLEN_OF_5 = VarlenInnerAttention.Config(window_size=(4, 0))
 
 
-@pytest.mark.parametrize("sinks", [False, True])
+@pytest.mark.parametrize(("sinks", "is_traced"), [(False, False), (True, False), (True, True)])
 @pytest.mark.parametrize(
     ("config", "window"),
     [
@@ -51,7 +52,8 @@ else:
         (VARLEN_OF_5, 5),
     ],
 )
-def test_attention_follows_its_definition(config, window, sinks):
+def test_attention_follows_its_definition(config, window, sinks, is_traced, monkeypatch):
+    monkeypatch.setattr(compat, "is_traced", lambda _: is_traced)
     titan.adapt_to_device(small.llama3())
     torch.manual_seed(0)
     positions = torch.cat([torch.arange(size) for size in (100, 1, 170, 30)])
