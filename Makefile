@@ -60,6 +60,9 @@ MAIN_PATH := tests/integration/test_faults.py
 # A stored run's upgrade.
 UPGRADE := "tests/integration/test_released.py::test_chats_are_reported_and_keep_their_losses[267767a0]"
 READY := $(TITAN_VENV)/.ready
+# With those of the earlier releases, whose runs and numbers some tests continue or compare.
+WITH_EARLIER := $(foreach each,$(call release,*(each for each in BY_MINOR if each <= $(call minor,$(TITAN)))), \
+	$(call environment,0.$(each))/.ready)
 # The default environment with only what the demo needs.
 DEMO_READY := $(if $(filter $(TITAN),$(DEFAULT)),$(READY:%=%-demo),$(READY))
 
@@ -88,7 +91,7 @@ test-all:  ## all stages of CI with all their tests, for hours
 	RUNS=$(RUNS) TITAN=$(TITAN) .ci/run
 
 # The simulated histories take longest and have the most tests, so here the order by that number is the better one.
-test-slow: environments
+test-slow: $(WITH_EARLIER)
 	$(PYTEST) $(PARALLEL) --loadscope-reorder --runs=$(RUNS) -m slow tests/unit
 
 test-histories: $(READY)  ## simulated failures, after a change of training/ or control/
@@ -101,7 +104,7 @@ test-kernels: $(READY)
 	$(PYTEST) $(PARALLEL) --runs=$(RUNS) tests/kernels
 
 # The real runs that test leaves out.
-test-runs: environments kubernetes-programs
+test-runs: $(WITH_EARLIER) kubernetes-programs
 	$(PYTEST) $(IN_PAIRS) --runs=$(RUNS) --ignore $(MAIN_PATH) tests/integration
 
 # What CI runs on each release but the default.
@@ -110,7 +113,7 @@ test-others: $(OTHERS:%=test-adapter-%)
 test-adapter-%:
 	$(MAKE) TITAN=$* test-adapter
 
-test-adapter: environments
+test-adapter: $(WITH_EARLIER)
 	$(PYTEST) $(IN_PAIRS) $(MAIN_PATH) $(UPGRADE) tests/unit/titan/$(call row,$(TITAN),adapter)
 
 # The wheel in an empty environment, or another form of the package: make test-installed SOURCE=git+file://localhost$PWD
@@ -184,7 +187,8 @@ lint: $(VENV)/.ready  ## ruff and codespell
 # An adapter is written for its first release, and finds the names of later ones when it runs.
 types: $(ADAPTERS:%=types-%)  ## the type checker, for each adapter to TorchTitan
 
-types-v%: environments
+$(foreach each,$(ADAPTERS),$(eval types-$(each): $(call environment,$(each:v%=0.%))/.ready))
+types-v%: $(VENV)/.ready
 	$(TOOLS)/pyrefly check $(addprefix --config ,$(wildcard tests/tools/types_v$*/pyrefly.toml)) \
 		--python-interpreter-path $(call environment,0.$*)/bin/python
 

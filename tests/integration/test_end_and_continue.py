@@ -21,7 +21,6 @@ pytestmark = pytest.mark.integration
 PAIR = ("monarch.num_replicas=2", "dataloader.batch_seconds=0.1")
 
 
-@pytest.mark.ci
 def test_the_same_command_goes_on_after_the_end_and_after_ctrl_c(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *PAIR, "training.steps=15") as run:
         assert run.finish() == 0, run.terminal()

@@ -215,7 +215,6 @@ def test_float8_changes_little_and_something(trained: Trained, model: str, ranks
 # Replicas ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
 def test_pipeline_of_tensors_heals_part_by_part(tmp_path: Path) -> None:
     options = (
         "torchtitan.config=llama3_deeper",

@@ -49,6 +49,7 @@ def file(tmp_path):
     return str(path)
 
 
+@pytest.mark.not_in_ci
 @pytest.mark.slow
 def test_characters_that_the_terminal_lacks_are_spelled_out(file):
     command = [

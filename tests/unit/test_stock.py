@@ -96,6 +96,7 @@ def test_patch_is_a_users_method_in_any_form(monkeypatch, patch):
     assert users_methods(MonarchTrainer) == {"close": "Trainer.close"}
 
 
+@pytest.mark.ci(case="older commit")
 @pytest.mark.slow
 @pytest.mark.parametrize("removed", ["", "trainer.py"], ids=["fork of the release", "of an older commit"])
 def test_clone_is_named_by_its_path(tmp_path, removed):

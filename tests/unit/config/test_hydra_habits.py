@@ -63,6 +63,7 @@ ARGUMENTS = [
 ]
 
 
+@pytest.mark.ci(case="qwen3")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["sweep", "llama3_70b_diloco", "qwen3_debug"])
 def test_thirty_combinations_have_the_values_that_hydra_gives(folder, name):

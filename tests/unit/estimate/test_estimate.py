@@ -152,6 +152,7 @@ def test_ranks_together_hold_every_parameter_once_in_each_copy(base, layout, cop
     assert held == copies * sum(p.numel() for p in model.whole.parameters())
 
 
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize(("base", "layout"), [(LLAMA, {"tp": 2}), (MOE, {"tp": 2, "ep": 4, "cp": 2})])
 def test_tensor_parallelism_repeats_only_what_it_does_not_cut(base, layout):
     model = MetaModel(configure(base, layers=2, **degrees(**layout)))
@@ -180,6 +181,7 @@ def test_padding_is_counted_and_noted(plain):
     assert plain.notes == []
 
 
+@pytest.mark.not_in_ci
 def test_every_rank_has_coordinates_of_its_own():
     layout = degrees(pp=2, dp_replicate=2, tp=2, ep=4)
     model = MetaModel(configure(MOE, ranks=16, layers=2, **layout, parallelism__pipeline_parallel_schedule="1F1B"))

@@ -26,6 +26,7 @@ for name in (None, *names[1:]):
 """
 
 
+@pytest.mark.not_in_ci
 @pytest.mark.slow
 @pytest.mark.skipif(torch.version.cuda is None, reason="needs a CUDA build of torch")
 def test_fork_reads_the_default_or_the_users_later_setting():

@@ -67,7 +67,7 @@ def test_all_stages_of_the_workflow_run_although_one_fails(tmp_path):
     variables = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RUNS": "all"}
     done = subprocess.run([ROOT / ".ci/run"], env=variables, capture_output=True, text=True, timeout=60, check=False)
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
-    stages = ["environments", *workflow["jobs"]["stage"]["strategy"]["matrix"]["stage"]]
+    stages = workflow["jobs"]["stage"]["strategy"]["matrix"]["stage"]
     rows = re.findall(r"^(\S+) +(passed|FAILED)", done.stdout, re.M)
     results = {target: result for stage, result in rows for target in stage.split("+")}
     assert done.returncode == 1 and results == dict.fromkeys(stages, "passed") | {"types": "FAILED"}

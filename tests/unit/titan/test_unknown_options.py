@@ -80,6 +80,7 @@ def test_a_mistake_in_a_class_or_a_type_has_its_file_and_line(write, text):
         load(write(NEW + text))
 
 
+@pytest.mark.not_in_ci
 def test_a_new_process_prints_nothing_but_the_line(write):
     file = write(NEW + "[training]\nstepz = 5\n")
     command = [sys.executable, "-m", "monarch_titan", "train", str(file)]

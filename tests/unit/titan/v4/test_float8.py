@@ -59,6 +59,7 @@ def assert_same_results(found, expected):
 # Compared with 0.3 ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize("mode", numbers.MODES)
 def test_linear_layers_compute_as_on_0_3(on_0_3, mode):
     with gpu_kernels():
@@ -66,6 +67,7 @@ def test_linear_layers_compute_as_on_0_3(on_0_3, mode):
     assert min(errors(numbers.dense(converted("float8=off")), on_0_3[mode]).values()) > 0.02
 
 
+@pytest.mark.not_in_ci
 def test_experts_and_their_emulation_compute_as_on_0_3(on_0_3):
     with gpu_kernels():
         assert_same_results(numbers.experts(converted("float8=on")), on_0_3["experts"])
@@ -73,12 +75,14 @@ def test_experts_and_their_emulation_compute_as_on_0_3(on_0_3):
     assert min(errors(numbers.experts(converted()), on_0_3["experts"]).values()) > 0.02
 
 
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize("names", numbers.FILTERS)
 def test_filters_select_the_layers_of_0_3(on_0_3, names):
     layers = float8_layers(converted(f"{LINEAR}.filter_fqns=[{names}]"))
     assert {old.removesuffix(".weight") for fqn in layers for old in names_in_0_3(f"{fqn}.weight")} == on_0_3[names]
 
 
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize("recipe", numbers.LAYOUTS)
 def test_estimates_equal_those_of_0_3(on_0_3, recipe):
     (exact, activations), (old_exact, old_activations) = numbers.estimate(recipe), on_0_3[recipe]

@@ -39,6 +39,7 @@ def fragment_of(replica):
     return replica.trainer.membership.sync.fragments[0]
 
 
+@pytest.mark.ci(case="FP8")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_place_changes_no_bit_through_kills_and_a_resume_in_the_other_place(run, variant):
     saved = []
