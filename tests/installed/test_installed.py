@@ -8,8 +8,11 @@ some functions of other builds.
 from __future__ import annotations
 
 import ast
+import contextlib
+import importlib.metadata
 import json
 import os
+import re
 import shutil
 import subprocess
 import sysconfig
@@ -50,6 +53,17 @@ num_replicas = 2
 """
 
 
+def copy_torch(packages: Path) -> None:
+    """Install this environment's torch and NVIDIA's libraries, but not its compiler. pip would take minutes."""
+    for each in importlib.metadata.distributions():
+        if re.fullmatch(r"torch|nvidia-(?!.*(nvcc|nvvm|crt)).*", each.name):
+            for file in (file for file in each.files if ".." not in file.parts and file.locate().exists()):
+                (packages / file).parent.mkdir(parents=True, exist_ok=True)
+                with contextlib.suppress(FileExistsError):  # NVIDIA's packages share some
+                    is_near = file.locate().stat().st_dev == packages.stat().st_dev
+                    (os.link if is_near else shutil.copy)(file.locate(), packages / file)
+
+
 @pytest.fixture(scope="module")
 def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The command ``monarch-titan`` of a fresh environment."""
@@ -61,6 +75,7 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     python = f"python={sysconfig.get_python_version()}"
     run("micromamba", "create", "--quiet", "--yes", "--prefix", folder, "--channel", "conda-forge", python, "pip")
     pip = (folder / "bin" / "python", "-m", "pip", "install", "--no-compile", "--quiet")
+    copy_torch(folder / f"lib/python{sysconfig.get_python_version()}/site-packages")
     run(*pip, f"torch=={torch.__version__.partition('+')[0]}")
     extras = f"[cpu,titan{versions.torchtitan()}]"
     run(*pip, f"monarch-titan{extras} @ {SOURCE}" if SOURCE.startswith("git+") else f"{SOURCE}{extras}")
