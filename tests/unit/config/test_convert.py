@@ -89,7 +89,7 @@ def test_what_is_left_out_stays_as_a_comment_with_its_reason(write):
 
 def test_legacy_defaults_are_written_down(write):
     training = tomli.loads(convert(write(MODEL)))["training"]
-    assert training == {"disable_cuda_graphs": True}
+    assert training == {by_release("disable_cuda_graphs", "disable_cuda_graphs", "disable_accelerator_graphs"): True}
 
 
 def test_list_whose_items_had_names_is_whole(write):

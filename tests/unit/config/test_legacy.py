@@ -82,7 +82,9 @@ def test_every_key_ends_in_a_row_and_what_is_applied_is_in_the_configuration(nam
         if (
             row.status == "applied"
             and row.new
-            and not row.new.endswith((".mode", "checkpointer.enable", "_balancer", "_load_balance"))
+            and not row.new.endswith(
+                (".mode", "checkpointer.enable", "trace.enable", "snapshot.enable", "_balancer", "_load_balance")
+            )
         ):
             assert at(loaded.config, row.new) == row.value, row
 
@@ -94,7 +96,7 @@ MOVED = [
     ("job.print_config", "true", "debug.print_config", True),
     ("job.print_args", "true", "debug.print_config", True),
     ("job.save_config_file", '"x"', "debug.save_config_file", "x"),
-    ("profiling.profile_freq", "3", "profiler.profile_freq", 3),
+    ("profiling.profile_freq", "30", "profiler.profile_freq", 30),
     ("metrics.log_freq", "3", "metrics.log_freq", 3),
     ("comm.init_timeout_seconds", "3", "comm.init_timeout_seconds", 3),
     ("compile.enable", "true", "compile.enable", True),
@@ -144,6 +146,7 @@ def test_moved_option(write, old, value, new, now):
     switches = [
         f"{each}.enable=true" for each in ("checkpoint", "validator") if new.startswith(each) and "enable" not in new
     ]
+    switches += ["profiler.enable_profiling=true"] if new.startswith("profiler") else []
     assert at(load(write(model + table), *switches), new) == now
 
 

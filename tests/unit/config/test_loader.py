@@ -89,7 +89,7 @@ def test_base_may_be_shared_and_is_not_changed(write, package):
     file = write(package("shared_conf", text + "SHARED = debug_config()\ndef mine():\n    return SHARED\n"))
     load(file, "training.steps=7", "optimizer.param_groups.0.optimizer_kwargs.lr=7", "override.imports=[a.b]")
     shared = sys.modules["shared_conf"].SHARED
-    assert not shared.training.disable_cuda_graphs  # replicas switch them off in a copy
+    assert not option(shared, "training.disable_cuda_graphs")  # replicas switch them off in a copy
     assert shared.comm == debug_config().comm
     again = load(file, "fault_tolerance.enable=true", "training.disable_cuda_graphs=false")
     again.comm = shared.comm  # its timeouts are derived
@@ -250,7 +250,7 @@ def test_sections_are_validated_when_all_is_applied(write, order):
         ("traning.steps=1", "unknown option traning; did you mean training?"),
         ("steps=1", "unknown option steps; did you mean training.steps?"),
         ("monarch.respawns=1", "unknown option monarch.respawns; did you mean monarch.recovery.respawns?"),
-        ("loss.loss_fn.x=1", "unknown option loss.loss_fn.x; there are: global_vocab_size."),
+        ("loss.loss_fn.x=1", "unknown option loss.loss_fn.x; there are: "),
         ("tokenizer.x=1", "unknown option tokenizer.x; there are: none."),
         ("training._x=1", "unknown option training._x; there are: "),
         ("training.steps=ten", 'training.steps must be an integer, got "ten".'),

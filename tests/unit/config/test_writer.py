@@ -9,7 +9,7 @@ from torchtitan.components.loss import MSELoss
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from tests.support.titan import by_release, debug_config, model_of, option, set_model, set_option
+from tests.support.titan import by_release, debug_config, option, set_option
 
 FREE_GROUPS = pytest.mark.until(3, "later releases have a class for each optimizer, with its own fields")
 
@@ -112,9 +112,10 @@ def test_configuration_without_a_base_is_shown_but_cannot_be_loaded(tmp_path, re
 def test_what_was_exchanged_in_python_is_named(resolve):
     config = resolve("llama3", "llama3_debugmodel")
     assert "exchanged" not in to_toml(config)
-    set_model(config, model_of(debug_config("qwen3")))
+    name = by_release("model_spec", "model")
+    setattr(config, name, getattr(debug_config("qwen3"), name))
     config.loss = MSELoss.Config()
-    assert re.findall(r"# (\w+) was replaced in Python", to_toml(config)) == [by_release("model_spec", "model"), "loss"]
+    assert re.findall(r"# (\w+) was replaced in Python", to_toml(config)) == [name, "loss"]
 
 
 def test_policy_of_activation_checkpointing_is_said(tmp_path, resolve):

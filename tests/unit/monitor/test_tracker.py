@@ -9,6 +9,7 @@ import psutil
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import SCALARS, EventAccumulator
 
+from monarch_titan.config.loader import load
 from monarch_titan.control.events import (
     Metrics,
     OuterStep,
@@ -62,8 +63,9 @@ def init(mode=None, **named):
 
 
 def configured(tensorboard=True, wandb=False, replicas=False):
+    switches = f"metrics.enable_tensorboard={tensorboard}", f"metrics.enable_wandb={wandb}"
     return SimpleNamespace(
-        metrics=SimpleNamespace(enable_tensorboard=tensorboard, enable_wandb=wandb, save_tb_folder="tb"),
+        metrics=load("llama3_debug", *switches).metrics,
         monarch=SimpleNamespace(tracker=SimpleNamespace(replicas=replicas)),
         to_dict=lambda: {"training": {"steps": 40}},
     )
