@@ -70,6 +70,8 @@ _COMPUTED = {
     "validator.enable": lambda config: config.validator is not None,
     "compile.enable_async_tensor_parallel": lambda config: installed.titan_options(config).async_tp,
     "dataloader.infinite": lambda config: installed.titan_options(config).data.infinite,
+    "metrics.enable_tensorboard": lambda config: installed.titan_options(config).tensorboard,
+    "metrics.enable_wandb": lambda config: installed.titan_options(config).wandb,
     "compile.enable": lambda config: installed.titan_options(config).compiled,
     "training.local_batch_size": lambda config: installed.titan_options(config).local_batch,
 }
