@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 from monarch_titan.config_registry import llama3_debug_diloco
-from tests.integration.tiny import shrink  # where earlier checkouts have it too
+from tests.integration.tiny import shrink  # earlier checkouts define it in this module
 
 
 def llama3():

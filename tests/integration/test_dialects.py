@@ -97,7 +97,8 @@ from dataclasses import dataclass
 
 from torchtitan.trainer import Trainer
 
-from tests.support.titan import converted, current_step, debug_config
+from monarch_titan.options.overlay import derive
+from tests.support.titan import current_step, debug_config
 
 
 class OwnTrainer(Trainer):
@@ -111,7 +112,7 @@ class OwnTrainer(Trainer):
 
 
 def own():
-    return converted(debug_config(), OwnTrainer.Config)
+    return derive(debug_config(), OwnTrainer.Config)
 """
 
 

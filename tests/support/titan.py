@@ -15,6 +15,7 @@ from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.trainer import Trainer
 
 from monarch_titan import versions
+from monarch_titan.options.overlay import derive
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
 
@@ -186,12 +187,7 @@ def subclassed(section, **members):
     """Return a section as the configuration of a subclass with further members."""
     kind = dataclass(kw_only=True, slots=True)(type("Config", (type(section),), {}))
     type("Own", (type(section)._owner,), {"Config": kind, "__module__": __name__, **members})
-    return converted(section, kind)
-
-
-def converted(section, kind):
-    """Return a section's values in a subclass of its class."""
-    return kind(**{each.name: getattr(section, each.name) for each in dataclasses.fields(section) if each.init})
+    return derive(section, kind)
 
 
 def set_checkpoints(config, **options):

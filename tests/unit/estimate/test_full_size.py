@@ -201,7 +201,7 @@ def test_cuda_graphs_are_off_only_with_replicas(monkeypatch, replicas):
     loaded = load_given(find(LLAMA, ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}"]))
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
     titan.adapt_to_device(loaded.config)
-    assert option(loaded.config, GRAPHS_OFF) == (replicas or MINOR > 3), "later releases have them off by default"
+    assert option(loaded.config, GRAPHS_OFF) == (replicas or MINOR > 3), "since 0.4, CUDA graphs are off by default"
     options = ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}", "training.disable_cuda_graphs=false"]
     loaded = load_given(find(LLAMA, options))
     titan.adapt_to_device(loaded.config)
