@@ -28,6 +28,10 @@ $(foreach each,$(RELEASES),$(eval export MONARCH_TITAN_PYTHON$(call minor,$(each
 VENV_GPU ?= $(TITAN_VENV)-gpu
 # Otherwise it installs one from this package index. An AMD machine needs that of a build for ROCm.
 TORCH_INDEX ?=
+# Unless TITAN is given, pip chooses the release for that torch.
+ifneq ($(origin TITAN),file)
+GPU_TITAN := ,titan$(call minor,$(TITAN))
+endif
 AMD_DRIVER ?= /dev/kfd
 # Of soak and soak-simulation.
 MINUTES ?= 10
@@ -60,9 +64,12 @@ MAIN_PATH := tests/integration/test_faults.py
 # A stored run's upgrade.
 UPGRADE := "tests/integration/test_released.py::test_chats_are_reported_and_keep_their_losses[267767a0]"
 READY := $(TITAN_VENV)/.ready
-# With those of the earlier releases, whose runs and numbers some tests continue or compare.
+# With those of the earlier releases, whose runs and numbers some tests continue or compare. CI leaves that to test-others.
 WITH_EARLIER := $(foreach each,$(call release,*(each for each in BY_MINOR if each <= $(call minor,$(TITAN)))), \
 	$(call environment,0.$(each))/.ready)
+ifeq ($(RUNS) $(TITAN),ci $(DEFAULT))
+WITH_EARLIER := $(READY)
+endif
 # The default environment with only what the demo needs.
 DEMO_READY := $(if $(filter $(TITAN),$(DEFAULT)),$(READY:%=%-demo),$(READY))
 
@@ -111,7 +118,7 @@ test-runs: $(WITH_EARLIER) kubernetes-programs
 test-others: $(OTHERS:%=test-adapter-%)
 
 test-adapter-%:
-	$(MAKE) TITAN=$* test-adapter
+	$(MAKE) TITAN=$* TORCH= test-adapter
 
 test-adapter: $(WITH_EARLIER)
 	$(PYTEST) $(IN_PAIRS) $(MAIN_PATH) $(UPGRADE) tests/unit/titan/$(call row,$(TITAN),adapter)
@@ -254,7 +261,7 @@ $(TITAN_VENV)-cuda/.ready: $(READY)
 	$(PIP) "torch===$(call torch,$(TITAN))"
 	@touch $@
 
-# For newer versions, or for a new release: make clean constraints CONSTRAINTS= TITAN=0.5
+# For newer versions, or for a new release whose pins pip finds: make clean constraints CONSTRAINTS=
 constraints: $(READY)
 	$(TITAN_VENV)/$(FREEZE) > .ci/constraints/titan$(call minor,$(TITAN)).txt
 
@@ -296,7 +303,7 @@ $(VENV_GPU)/.ready: pyproject.toml setup.py | python
 	$(PYTHON) -m venv $(VENV_GPU); \
 	if [ -n "$$packages" ]; then echo "$$packages" > $$(echo $(VENV_GPU)/lib/python*/site-packages)/machine.pth; \
 	else $(VENV_GPU)/bin/python -m pip install --quiet "torch==$(call torch,$(TITAN))" $(TORCH_INDEX:%=--index-url %); fi
-	$(VENV_GPU)/bin/python -m pip install --quiet --editable ".[float8,kernels]" hypothesis pytest pytest-timeout
+	$(VENV_GPU)/bin/python -m pip install --quiet --editable ".[float8,kernels$(GPU_TITAN)]" hypothesis pytest pytest-timeout
 	@touch $@
 
 clean:  ## delete the environments and caches

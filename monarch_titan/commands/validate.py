@@ -137,12 +137,14 @@ def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[Op
     while True:
         for error in last:
             own = [row for row in rows if row.old and lookup(given, row.old) is not None]
-            if (row := _row_of(error, own)) is None or row.new in BASE:
+            suspects = _rows_of(error, own)
+            if not suspects or any(row.new in BASE for row in suspects):
                 return found
-            key = error.option if _is_in_wrong_table(row, error) else row.old
-            meant = re.findall(r"did you mean ([\w.]+)\?", error.message)
-            given = _without(given, key)
-            missing = missing | {key, row.new or row.old, current_name(row.new or row.old), *meant}
+            missing.update(re.findall(r"did you mean ([\w.]+)\?", error.message))
+            for row in suspects:
+                key = error.option if _is_in_wrong_table(row, error) else row.old
+                given = _without(given, key)
+                missing |= {key, row.new or row.old, current_name(row.new or row.old)}
         places = rows
         try:
             loaded = load_given(given)
@@ -150,20 +152,25 @@ def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[Op
             check(loaded.config)
             return found
         except ConfigError as error:
+            if _is_emptied(error.option, given, rows):  # compile.components.0 leaves a table in place of a list
+                given = _without(given, error.option)
+                last = []
+                continue
             last = [error if error.where else with_location(error, places, given.source)]
             if not _may_follow(error, missing):
                 found += last
 
 
-def _row_of(error: ConfigError, rows: list[OptionStatus]) -> OptionStatus | None:
-    """Return the key that an error is about: by one of its options, or else as the only key in its table or place."""
+def _rows_of(error: ConfigError, rows: list[OptionStatus]) -> list[OptionStatus]:
+    """Return the keys that an error is about: one of its options, or all of its table, or the only one at its place."""
     for option in filter(None, (error.option, *error.related)):
         for row in rows:
             if option == row.old or _sets(row, option) or _is_in_wrong_table(row, error):
-                return row
-    here = [row for row in rows if is_within(current_name(row.old), current_name(error.option))]
-    here = here or [row for row in rows if row.where == error.where]
-    return here[0] if len(here) == 1 else None
+                return [row]
+    if table := [row for row in rows if is_within(current_name(row.old), current_name(error.option))]:
+        return table
+    here = [row for row in rows if row.where == error.where]
+    return here if len(here) == 1 else []
 
 
 def _sets(row: OptionStatus, option: str) -> bool:
@@ -184,6 +191,12 @@ def _may_follow(error: ConfigError, missing: set[str]) -> bool:
     if any({option, option.rpartition(".")[2]} & named for option in missing):
         return True
     return any(error.option.startswith(group) and option.startswith(group) for group in GROUPS for option in missing)
+
+
+def _is_emptied(table: str, given: SourcedValue, rows: list[OptionStatus]) -> bool:
+    """Return whether the search has removed all keys of one of the user's tables."""
+    had_keys = any(row.old.startswith(f"{table}.") for row in rows)
+    return had_keys and lookup(given.plain(), table) == {}
 
 
 def _without(given: SourcedValue, key: str) -> SourcedValue:

@@ -113,24 +113,27 @@ def _rebuild(make: typing.Callable[..., T], values: dict[str, Any], given: Sourc
         return make(**values)
     except (ValueError, AssertionError) as error:
         message = f"{option}: {message_of(error)}" if option else message_of(error)
-        if option and (key := _refused_key(make, values)):
+        if option and (key := _refused_key(make, values, str(error))):
             option = f"{option}.{key}"
             given = given.value[key]
         raise ConfigError(message, option=option, where=" and ".join(given.sources())) from error
 
 
-def _refused_key(make: typing.Callable[..., object], values: dict[str, Any]) -> str:
-    """Return the only key without which a section accepts its values, or "". Its own error names none."""
-    keys = [key for key in values if _accepts(make, {name: values[name] for name in values.keys() - {key}})]
+def _refused_key(make: typing.Callable[..., object], values: dict[str, Any], refusal: str) -> str:
+    """Return the only key without which a section's refusal goes away, or "". The refusal itself names none."""
+    accepted = []
+    refused_otherwise = []
+    for key in values:
+        try:
+            make(**{name: value for name, value in values.items() if name != key})
+            accepted.append(key)
+        except TypeError:  # the key is required
+            continue
+        except (ValueError, AssertionError) as error:
+            if str(error) != refusal:  # the section has a second mistake
+                refused_otherwise.append(key)
+    keys = accepted or refused_otherwise
     return keys[0] if len(keys) == 1 else ""
-
-
-def _accepts(make: typing.Callable[..., object], values: dict[str, Any]) -> bool:
-    try:
-        make(**values)
-    except (ValueError, AssertionError, TypeError):
-        return False
-    return True
 
 
 def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:

@@ -24,6 +24,7 @@ import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from monarch_titan import versions
+from monarch_titan.titan_releases import DEFAULT
 
 ROOT = Path(__file__).parents[2]
 SOURCE = os.environ.get("MONARCH_TITAN_SOURCE")
@@ -77,9 +78,13 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     pip = (folder / "bin" / "python", "-m", "pip", "install", "--no-compile", "--quiet")
     copy_torch(folder / f"lib/python{sysconfig.get_python_version()}/site-packages")
     run(*pip, f"torch=={torch.__version__.partition('+')[0]}")
-    extras = f"[cpu,titan{versions.torchtitan()}]"
+    extras = f"[cpu,titan{min(versions.torchtitan(), DEFAULT.minor)}]"
     run(*pip, f"monarch-titan{extras} @ {SOURCE}" if SOURCE.startswith("git+") else f"{SOURCE}{extras}")
     run(folder / "bin" / "python", "-m", "pip", "check")
+    if versions.torchtitan() > DEFAULT.minor:  # pip cannot resolve its pins, so follow the manual
+        page = (ROOT / "docs/reference/torchtitan.md").read_text(encoding="utf-8")
+        for line in re.findall(r"^pip .*", page.split("without its pins\n")[1].split("```")[1], re.MULTILINE):
+            run(folder / "bin" / "python", "-m", *line.split())
     return folder / "bin" / "monarch-titan"
 
 

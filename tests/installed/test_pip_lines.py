@@ -11,6 +11,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from monarch_titan import versions
 from tests.support import ROOT
 
 PAGES = [ROOT / "README.md", ROOT / "recipes/README.md", *sorted(ROOT.glob("docs/**/*.md"))]
@@ -32,9 +33,8 @@ def python(tmp_path_factory):
 @pytest.mark.parametrize("line", sorted({each.strip() for each in FOUND}))
 def test_line_stays_within_our_ranges(python, line, tmp_path):
     command = [python, "-m", "pip", "install", "--quiet", "--dry-run", "--report", tmp_path / "report.json"]
-    torch = (
-        [] if "torch" in line or re.search("titan[45]", line) else ["torch==2.13.0"]
-    )  # the manual installs one first
+    tested = versions.torchtitan_release().tested_torch  # the manual installs a torch first
+    torch = [] if re.search(r"torch|titan\d", line) else [f"torch=={tested}"]
     subprocess.run([*command, *shlex.split(line), *torch], cwd=ROOT, check=True)
     report = json.loads((tmp_path / "report.json").read_text(encoding="utf-8"))["install"]
     chosen = {canonicalize_name(each["metadata"]["name"]): each["metadata"]["version"] for each in report}

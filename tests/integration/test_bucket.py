@@ -213,7 +213,7 @@ def test_silent_bucket_refuses_an_empty_folder_and_learns_of_a_start_later(serve
 
 
 def test_plan(server, url, tmp_path):
-    """Trainers get a local folder, and only the run's files keep the URL. Also run on TorchTitan 0.4."""
+    """Trainers get a local folder, and only the run's files keep the URL."""
     cluster = "monarch.scheduler=ssh", "monarch.ssh.names=[a,b,c,d,e,f]", "monarch.ssh.ssh=[echo]"
     saving = "checkpoint.enable=true", f"checkpoint.folder={url}", "checkpoint.keep_latest_k=3"
     config = load("llama3_debug", f"dump_folder={tmp_path}", *cluster, *saving)

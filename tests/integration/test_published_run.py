@@ -1,4 +1,4 @@
-"""A published model goes through a run and comes back. Also run on TorchTitan 0.4."""
+"""A published model goes through a run and comes back."""
 
 import contextlib
 import json

@@ -284,8 +284,13 @@ def experts_of(layer):
 def shrink(model, layers, dim, heads=2, hidden_dim=None):
     """Cut a Llama 3 down to this size."""
     hidden_dim = hidden_dim or 2 * dim
+    init = {"weight": partial(nn.init.trunc_normal_, std=0.02), "bias": nn.init.zeros_}
+    model.dim = model.tok_embeddings.embedding_dim = model.norm.normalized_shape = model.lm_head.in_features = dim
+    model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = WORDS
+    model.tok_embeddings.param_init = model.lm_head.param_init = init
     if MINOR == 3:
-        return _shrink_0_3(model, layers, dim, heads, hidden_dim)
+        model.layers = [_block_of_0_3(model, heads, hidden_dim, init) for _ in range(layers)]
+        return
     from torchtitan.models.common.rope import ComplexRoPE
     from torchtitan.models.llama3.flavors import _build_llama3_layers
 
@@ -299,40 +304,25 @@ def shrink(model, layers, dim, heads=2, hidden_dim=None):
         attn_backend="varlen" if is_varlen else "flex",
         enable_sp=True,
     )
-    model.dim = model.tok_embeddings.embedding_dim = model.norm.normalized_shape = model.lm_head.in_features = dim
-    model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = WORDS
-    return None
 
 
-def _shrink_0_3(model, layers, dim, heads, hidden_dim):
-    from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
+def _block_of_0_3(model, heads, hidden_dim, init):
+    from torchtitan.models.common import ComplexRoPE
     from torchtitan.models.common.config_utils import make_ffn_config, make_gqa_config
     from torchtitan.models.llama3.model import Llama3TransformerBlock
 
-    init = {"weight": partial(nn.init.trunc_normal_, std=0.02), "bias": nn.init.zeros_}
-    inner_attention = model.layers[0].attention.inner_attention
-
-    def norm():
-        return RMSNorm.Config(normalized_shape=dim, param_init={"weight": nn.init.ones_})
-
-    def layer():
-        attention = make_gqa_config(
-            dim=dim,
-            n_heads=heads,
-            wqkv_param_init=init,
-            wo_param_init=init,
-            inner_attention=replace(inner_attention),
-            rope=ComplexRoPE.Config(dim=dim // heads, max_seq_len=1024),
-        )
-        feed_forward = make_ffn_config(dim=dim, hidden_dim=hidden_dim, w1_param_init=init, w2w3_param_init=init)
-        return Llama3TransformerBlock.Config(
-            attention_norm=norm(), ffn_norm=norm(), attention=attention, feed_forward=feed_forward
-        )
-
-    model.dim, model.vocab_size = dim, WORDS
-    model.tok_embeddings = Embedding.Config(num_embeddings=WORDS, embedding_dim=dim, param_init=init)
-    model.norm, model.lm_head = norm(), Linear.Config(in_features=dim, out_features=WORDS, param_init=init)
-    model.layers = [layer() for _ in range(layers)]
+    attention = make_gqa_config(
+        dim=model.dim,
+        n_heads=heads,
+        wqkv_param_init=init,
+        wo_param_init=init,
+        inner_attention=replace(model.layers[0].attention.inner_attention),
+        rope=ComplexRoPE.Config(dim=model.dim // heads, max_seq_len=1024),
+    )
+    feed_forward = make_ffn_config(dim=model.dim, hidden_dim=hidden_dim, w1_param_init=init, w2w3_param_init=init)
+    return Llama3TransformerBlock.Config(
+        attention_norm=replace(model.norm), ffn_norm=replace(model.norm), attention=attention, feed_forward=feed_forward
+    )
 
 
 _WIDTHS = {
@@ -342,16 +332,16 @@ _WIDTHS = {
 }
 
 
-def narrow(config):
-    """Give a debug model of any family a quarter of its width."""
-    _narrow([model_of(config), config.loss], "", set())
+def narrow(config, divisor=4):
+    """Divide the width of a debug model of any family."""
+    _narrow([model_of(config), config.loss], "", divisor, set())
     return config
 
 
-def _narrow(part, name, seen):
+def _narrow(part, name, divisor, seen):
     if isinstance(part, list):
         for each in part:
-            _narrow(each, name, seen)
+            _narrow(each, name, divisor, seen)
     elif dataclasses.is_dataclass(part) and id(part) not in seen and name != "sharding_config":
         seen.add(id(part))  # layers share some
         if name == "wqkv":  # its own initializer has the original shape built in
@@ -359,8 +349,8 @@ def _narrow(part, name, seen):
         for field in dataclasses.fields(part):
             value = getattr(part, field.name)
             if field.name in _WIDTHS and (value or 0) > 1 and (name, field.name) != ("gate", "out_features"):
-                setattr(part, field.name, value // 4)
-            _narrow(value, field.name, seen)
+                setattr(part, field.name, value // divisor)
+            _narrow(value, field.name, divisor, seen)
 
 
 # Data ----------------------------------------------------------------------------------------------------------------

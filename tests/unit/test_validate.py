@@ -218,6 +218,21 @@ def test_search_continues_after_an_option_that_has_moved(mistake, other):
     assert refused == {each.partition("=")[0] for each in (mistake, other)}
 
 
+@pytest.mark.parametrize(
+    ("options", "mistakes"),
+    [
+        ("lr_scheduler.warmup_steps=-1 lr_scheduler.decay_ratio=3", 2),
+        ("checkpoint.enable=true checkpoint.interval=0 checkpoint.keep_latest_k=1", 2),
+        ("profiler.enable_profiling=true profiler.profile_freq=2", 1),
+        ("compile.components.9=loss", 1),
+    ],
+)
+def test_search_continues_after_the_mistakes_of_one_table(options, mistakes):
+    errors = validate_options(find("llama3_debug", [*options.split(), "monarch.spares=-1"])).errors
+    assert len(set(errors)) == len(errors) == mistakes + 1
+    assert any("monarch.spares must" in line for line in errors)
+
+
 def test_unknown_key_does_not_refuse_keys_that_are_valid_together(write):
     model = '[model]\nname = "deepseek_v3"\nflavor = "debugmodel"\nhf_assets_path = "byte_tokenizer"\nof_a_fork = 1\n'
     found = validate_options(

@@ -21,7 +21,7 @@ class OwnCount:
         self._clock = clock
         self._checks = checks
         self._counted = counted
-        self._loaded = loaded
+        self.loaded = loaded
         self._finished: int | None = None
         self._usual: int | None = None
         """The number that this loop has added before its first step."""
@@ -30,8 +30,9 @@ class OwnCount:
         """Return to the last finished step, and return by how much the loop was ahead of it."""
         step = self._clock.step
         if self._finished is None:
-            has_counted = step != self._loaded and step - self._counted in (0, self._loaded)
-            self._finished = step - self._counted if has_counted else step
+            # A loop that was written for TorchTitan 0.3 adds 1 on every release.
+            has_counted = step != self.loaded and step - 1 in (0, self.loaded)
+            self._finished = step - 1 if has_counted else step
         self._clock.move_to(self._finished)
         return step - self._finished
 
@@ -48,8 +49,9 @@ class OwnCount:
         """Guard a call of ``train_step``."""
         ahead = self.rewind()
         if self._usual is None:
-            self._usual = self._counted if ahead else 0
-        if self._usual != self._counted:
+            self._usual = 1 if ahead else 0
+        counts_late = self._usual < self._counted
+        if counts_late:
             self._checks.warn("train", LATE_COUNT)
         elif ahead != self._usual:
             self._checks.warn("train", OWN_COUNT)
@@ -58,4 +60,5 @@ class OwnCount:
             yield
             self._finished = self._clock.step
         finally:
-            self._clock.move_to(self._clock.step - self._counted + self._usual)
+            if counts_late:
+                self._clock.move_to(self._clock.step - 1)

@@ -156,7 +156,10 @@ class Steps:
 
     def _load(self, method: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         self._loop_has_begun = True
-        return method(*arguments, **keywords)
+        result = method(*arguments, **keywords)
+        if self._count is not None and self._rank.step:  # a step 1 of the loop's own choice must not look counted
+            self._count.loaded = self._rank.step
+        return result
 
     def _should_continue(self, method: Callable[[], bool]) -> bool:
         clock = self._rank.clock

@@ -82,6 +82,8 @@ class Group(dist.ProcessGroup):
     def get_backend(self, device: torch.device) -> Group:
         return self
 
+    _get_backend = get_backend
+
     def _start(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], call: Callable[..., Any]) -> Work:
         """Call gloo with copies of both, and give outputs what is in theirs at the end."""
         for tensor in (*outputs, *inputs):

@@ -54,7 +54,7 @@ def deepseek_v3() -> MonarchTrainer.Config:
 
 def plain_deepseek_v3() -> Trainer.Config:
     """The same with layers for a pipeline, and nothing of ours."""
-    return narrow(debug_config("deepseek_v3", layers=4))
+    return narrow(debug_config("deepseek_v3", layers=4), divisor=2)  # the dispatch in FP8 needs a width of 128
 
 
 def llama3_networked() -> NetworkedTrainer.Config:

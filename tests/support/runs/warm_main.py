@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import runpy
 import sys
@@ -46,6 +47,8 @@ def main() -> None:
     forkserver.SERVER, job_queue.AGENT = [*warm, forkserver.SERVER[-1]], [*warm, job_queue.AGENT[-1]]
     runs.RUN_MODULE = warm
     devices.SLOW = 0.4  # simulated GPUs share busy cores; a slow one runs at a tenth of the rate
+    if sys.argv[0] == "monarch_titan":  # Grain's import adds a handler, which the command's own import prevents
+        logging.getLogger().handlers.clear()
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 

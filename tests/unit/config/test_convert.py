@@ -12,16 +12,23 @@ from monarch_titan.cli import main
 from monarch_titan.config.convert import convert
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
-from tests.support import ROOT
+from tests.support import RELEASED_RUNS
 from tests.support.legacy import OLD_FLUX, legacy_file
+from tests.support.runs.released import unpack
 from tests.support.titan import MINOR, by_release, option
 
-FILES = ROOT / "tests/support/legacy_files"
 MODEL = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
 
 
 def comparable(config):
     return re.sub(r" at 0x[0-9a-f]+", "", json.dumps(config.to_dict(), sort_keys=True, default=repr))
+
+
+@pytest.mark.parametrize("archive", ["released_run", "released_run_2"])
+def test_file_of_a_released_run_says_the_same(tmp_path, archive):
+    stored = next(unpack(RELEASED_RUNS[3] / f"{archive}.tar.xz", tmp_path).rglob("config.toml"))
+    stored.with_stem("new").write_text(convert(stored))
+    assert comparable(load(stored.with_stem("new"))) == comparable(load(stored))
 
 
 @pytest.fixture

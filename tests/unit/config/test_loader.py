@@ -277,11 +277,7 @@ def test_sections_are_validated_when_all_is_applied(write, order):
             "compile.components.2=x", "compile.components has 2 item(s), counted from 0; got '2'.", marks=SECTION_OF_0_3
         ),
         ("override.imports=[[a]]", 'override.imports.0 must be a string or a list of 2 items, got ["a"].'),
-        pytest.param(
-            "optimizer.param_groups.a.pattern=x",
-            "optimizer.param_groups has 1 item(s), counted from 0; got 'a'.",
-            marks=FREE_GROUPS,
-        ),
+        ("optimizer.param_groups.a.pattern=x", by_release("has 1 item(s), counted from 0; got 'a'.", "1 optimizer(s)")),
         pytest.param(
             "optimizer.param_groups=[{pattern: a}]", "optimizer.param_groups.0 needs optimizer_name.", marks=FREE_GROUPS
         ),
@@ -387,10 +383,9 @@ def test_section_with_a_conflict_between_two_sources_names_both(write):
         load(file, "checkpoint.initial_load_model_only=false")
 
 
-@FREE_GROUPS
 def test_line_inside_the_second_of_two_items(write):
-    item = "[[optimizer.param_groups]]\npattern = '.*'\noptimizer_name = {}\n"
-    with pytest.raises(ConfigError, match=r":9: optimizer.param_groups.1.optimizer_name must be a string, got 2."):
+    item = "[[optimizer.param_groups]]\npattern = '.*'\noptimizer_name = {}\noptimizer_kwargs.lr = 1\n"
+    with pytest.raises(ConfigError, match=r":10: optimizer.param_groups.1.optimizer_name must be a string, got 2."):
         load(write(BASE + item.format("'Adam'") + item.format(2)))
 
 

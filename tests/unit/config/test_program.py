@@ -1,4 +1,4 @@
-"""A file, a function and a program give the same run. Also run on TorchTitan 0.4."""
+"""A file, a function and a program give the same run."""
 
 import copy
 import json

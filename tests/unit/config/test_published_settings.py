@@ -1,4 +1,4 @@
-"""``--model`` and ``--data``, and the settings chosen for a published model. Also run on TorchTitan 0.4."""
+"""``--model`` and ``--data``, and the settings chosen for a published model."""
 
 import json
 import tomllib

@@ -12,6 +12,7 @@ import torch
 
 from monarch_titan import prepare, titan, upstream
 from monarch_titan.cli import main
+from monarch_titan.config.checks import check
 from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.recipes import available, compose
@@ -23,7 +24,7 @@ from monarch_titan.titan import installed
 from tests.support import ROOT
 from tests.support.checkpoints import previous, seal
 from tests.support.comparisons.float8_numbers import converted, scaled_grouped_mm
-from tests.support.titan import MINOR, experts_of, option
+from tests.support.titan import by_release, experts_of, option
 
 GRAPHS_OFF = "training.disable_cuda_graphs"
 
@@ -45,11 +46,17 @@ def test_large_run_has_8_replicas_of_128_gpus_and_the_options_of_the_small_one()
     assert (load(DEEPSEEK).monarch.num_replicas, load(DEEPSEEK).monarch.ranks_per_replica) == (8, 128)
 
 
+@pytest.mark.parametrize("name", [recipe.name for recipe in available() if recipe.name != "smollm2_135m"])
+def test_recipes_pass_the_checks(name):
+    """``test_published.py`` checks ``smollm2_135m`` without a download."""
+    check(load(name), files=False)
+
+
 def test_no_recipe_for_gpus_profiles():
     configs = {recipe.name: find(recipe.name).plain() for recipe in available()}
     for_gpus = [name for name, options in configs.items() if options["monarch"].get("target_gpu")]
     assert LLAMA in for_gpus
-    assert [name for name in for_gpus if load(name).profiler.enable_profiling] == []
+    assert [name for name in for_gpus if option(load(name), "profiler.enable_profiling")] == []
 
 
 @pytest.mark.parametrize("recipe", [*RUNS, "deepseek_v3_16b_float8", "llama3_405b"])
@@ -198,11 +205,9 @@ def test_float8_experts_have_plain_parameters(recipe):
 
 @pytest.mark.parametrize("replicas", [True, False])
 def test_cuda_graphs_are_off_only_with_replicas(monkeypatch, replicas):
-    loaded = load_given(find(LLAMA, ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}"]))
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
-    titan.adapt_to_device(loaded.config)
-    assert option(loaded.config, GRAPHS_OFF) == (replicas or MINOR > 3), "since 0.4, CUDA graphs are off by default"
-    options = ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}", "training.disable_cuda_graphs=false"]
+    options = ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}"]
+    options += by_release([], ["training.disable_cuda_graphs=false"])  # they are on by default only in 0.3
     loaded = load_given(find(LLAMA, options))
     titan.adapt_to_device(loaded.config)
     assert option(loaded.config, GRAPHS_OFF) == any("CUDA graphs" in each for each in loaded.notes) == replicas

@@ -16,7 +16,7 @@ from tests.support import ROOT
 from tests.support.published import save_model
 from tests.support.shell_blocks import FENCE, TEXT
 
-pytestmark = [pytest.mark.slow, pytest.mark.since(4, "the guide's jobs are written for the default release")]
+pytestmark = pytest.mark.slow
 
 FUNCTION = 'torchtitan = { module = "my_configs", config = "job" }\n'
 SMALLEST = "H100-80GB"
@@ -81,6 +81,7 @@ def test_job_is_valid_and_fits(language, text, tmp_path, monkeypatch, capsys):
         ("monarch.target_gpu=H200 torchtitan.attn_backend=flex", None),
     ],
 )
+@pytest.mark.since(4, "the models of 0.3 use flex attention")
 def test_missing_flash_attention_is_named(tmp_path, options, needed):
     (tmp_path / "job.toml").write_text(
         'torchtitan = {module = "torchtitan_recipes.models.llama3", config = "llama3_8b"}'

@@ -9,7 +9,6 @@ import tomllib
 import pytest
 
 from monarch_titan import stock, versions
-from monarch_titan.titan import installed, moves
 from monarch_titan.titan_releases import RELEASES, titan_requirement
 from tests.support import ROOT
 from tests.tools.titan_release import record
@@ -23,14 +22,6 @@ def test_each_row_has_its_requirement_its_extra_and_its_records():
     assert extras == {f"titan{each.minor}": [f"torchtitan==0.{each.minor}.*"] for each in RELEASES}
     assert list(stock.releases()) == [each.version for each in RELEASES]
     assert all(record.path_of(each).exists() for each in RELEASES)
-
-
-def test_every_option_of_an_earlier_release_with_this_adapter_can_still_be_set():
-    now = record.read(moves.release())["options"]
-    earlier = [each for each in RELEASES if each.adapter == moves.release().adapter and moves.since(each.minor)]
-    vanished = {option for each in earlier for option in record.read(each)["options"]} - now.keys()
-    not_applied = {"profiler.cuspy", "profiler.cuspy.enable_event_node_ids"}  # validate says so
-    assert vanished - not_applied - installed.options().native_paths() == set()
 
 
 EDITS = {

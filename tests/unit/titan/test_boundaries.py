@@ -1,4 +1,4 @@
-"""Training and export agree on the tokens around a document. Also run on TorchTitan 0.4."""
+"""Training and export agree on the tokens around a document."""
 
 import itertools
 import types

@@ -1,4 +1,4 @@
-"""Checks, estimates and update of ``torchtitan.optimizer = "muon"``. Also run on TorchTitan 0.4."""
+"""Checks, estimates and update of ``torchtitan.optimizer = "muon"``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A model built from its ``config.json`` equals that of ``transformers``. Also run on TorchTitan 0.4."""
+"""A model built from its ``config.json`` equals that of ``transformers``."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Every recipe can be exported, and weights keep the routers of their training. Also run on TorchTitan 0.4."""
+"""Every recipe can be exported, and weights keep the routers of their training."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""Every name and every option that the contract of ``titan`` declares exists. Also run on TorchTitan 0.4."""
+"""Every name and every option that the contract of ``titan`` declares exists."""
 
 import ast
 import typing

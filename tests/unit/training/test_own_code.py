@@ -46,25 +46,26 @@ def warnings(run):
     return " ".join(run.events(CodeWarning, "reason"))
 
 
-def holding(trainer, batch):
-    """Return an iterator with a batch. Since TorchTitan 0.4, a step that logs must draw from the generator."""
-    return iter([batch]) if MINOR == 3 else trainer.batch_generator([batch])
-
-
 class DrawsFirst(MonarchTrainer):
     """It neither loads nor saves."""
 
     last = None
+    count = count_step
 
     def train(self):
         batches = self.batch_generator(self.dataloader)
         while self.step < (self.last or self.config.training.steps):
-            count_step(self)
-            self.train_step(holding(self, next(batches)))
+            self.count()
+            self.train_step(iter([next(batches)]))
 
 
-def test_own_loop_saves_resumes_and_returns_from_a_copy_at_its_batch(run, subclass):
-    subclass(DrawsFirst)
+def count_as_on_0_3(trainer):
+    trainer.step += 1
+
+
+@pytest.mark.parametrize("count", [count_step, count_as_on_0_3])
+def test_own_loop_saves_resumes_and_returns_from_a_copy_at_its_batch(run, subclass, count):
+    subclass(type("Counts", (DrawsFirst,), {"count": count}))
     run.train(CHECKPOINTS, ALONE, "training.steps=4")
     for action in (fall_behind, kill):
         run.before(step=7, replica=0, do=action)
@@ -100,7 +101,6 @@ def test_replicas_end_with_equal_weights_if_only_one_loop_returns(run, subclass,
     assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
 
 
-@pytest.mark.until(3, "in later releases the engine counts the steps")
 def test_loop_that_counts_after_its_step_trains_all_steps_and_is_told(run, subclass):
     class CountsLate(MonarchTrainer):
         def train(self):
@@ -112,7 +112,7 @@ def test_loop_that_counts_after_its_step_trains_all_steps_and_is_told(run, subcl
     subclass(CountsLate)
     run.train()
     run.assert_weights(Reference().windows(2))
-    assert warnings(run).startswith("CountsLate.train must add 1 to self.step before")
+    assert warnings(run).startswith("CountsLate.train " + by_release("must add 1 to self.step before", "keeps its own"))
 
 
 def test_iterator_that_a_step_passes_on_is_the_one_that_is_trained(run, subclass):
@@ -290,7 +290,7 @@ def test_loop_that_draws_before_it_asks_can_end_early(run, subclass, options):
                 if not self.should_continue_training():
                     break
                 count_step(self)
-                self.train_step(holding(self, batch))
+                self.train_step(iter([batch]))
 
     subclass(AsksLate)
     run.train(*options, "training.steps=12")

@@ -24,6 +24,8 @@ from monarch_titan.titan.configuration.names import MICROBATCH, MICROBATCHES, OP
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
 from monarch_titan.titan.v4.models import CONTEXT
+from monarch_titan.titan_releases import RELEASES
+from tests.tools.titan_release import record
 
 pytestmark = pytest.mark.slow
 
@@ -351,3 +353,11 @@ def test_messages_about_checkpoints_name_the_key_that_a_file_has():
 def test_value_that_a_function_assigns_after_titans_own_check_gets_one_line(file):
     with pytest.raises(ConfigError, match=r"torchtitan\.config: TorchTitan refuses its options: SPMD"):
         load(file(OWN.replace("two_layers", "late_mistake")))
+
+
+def test_every_option_of_an_earlier_release_with_this_adapter_can_still_be_set():
+    now = record.read(moves.release())["options"]
+    earlier = [each for each in RELEASES if each.adapter == moves.release().adapter and moves.since(each.minor)]
+    vanished = {option for each in earlier for option in record.read(each)["options"]} - now.keys()
+    not_applied = {"profiler.cuspy", "profiler.cuspy.enable_event_node_ids"}  # validate says so
+    assert vanished - not_applied - installed.options().native_paths() == set()

@@ -105,13 +105,14 @@ def test_data_that_a_start_has_reset_is_not_reset_again_after_a_failure(run):
     assert run.commits("seen_batches") == [[4], [6]]
 
 
-@pytest.mark.until(3, "later releases have no amsgrad and no DistMuon in a file")
-def test_start_that_is_refused_or_saves_nothing_moves_no_checkpoint(run):
-    run.train(ALONE, CHECKPOINTS, "checkpoint.interval=4")
+def test_start_that_is_refused_or_saves_nothing_moves_no_checkpoint(run, tmp_path):
+    options = ALONE, CHECKPOINTS, "checkpoint.interval=4", "torchtitan.config=on_texts"
+    run.train(*options)
     before = sorted(run.folder.glob("replica_*/*/step-*"))
-    options = ALONE, CHECKPOINTS, "checkpoint.load_step=4", "checkpoint.interval=4", "training.steps=9"
-    with pytest.raises(ConfigError, match=r"amsgrad must be false, as when the checkpoint .*exclude_from_loading"):
-        run.train(*options, f"{ARGUMENTS}.amsgrad=true")
+    options += ("checkpoint.load_step=4", "training.steps=9")
+    (tmp_path / "other.txt").write_text("Another text")
+    with pytest.raises(ConfigError, match=r"dataloader\.dataset_path must hold the .*checkpoint\.exclude_from_loading"):
+        run.train(*options, f"dataloader.dataset_path='{tmp_path}/other.txt'")
     run.train(*options, "checkpoint.load_only=true")
     assert run.events(CheckpointSaved) == []
     assert sorted(run.folder.glob("replica_*/*/step-*")) == before
@@ -131,14 +132,6 @@ def test_failure_in_a_start_that_saves_nothing_returns_to_its_own_step(run):
     run.before(step=3, replica=0, do=kill)
     run.train(*options, "checkpoint.load_step=1", "checkpoint.load_only=true")
     assert run.events(Step, "step") == [2, 2, 3]
-
-
-def test_other_text_files_are_refused(run, tmp_path):
-    options = ALONE, CHECKPOINTS, "torchtitan.config=on_texts"
-    run.train(*options, "training.steps=1")
-    (tmp_path / "other.txt").write_text("Another text")
-    with pytest.raises(ConfigError, match=r"dataloader\.dataset_path must hold the .*checkpoint\.exclude_from_loading"):
-        run.train(*options, f"dataloader.dataset_path='{tmp_path}/other.txt'")
 
 
 def test_final_model_is_written_once_and_also_by_a_start_that_has_nothing_to_train(run):
