@@ -21,7 +21,8 @@ EXPERTS = "parallelism.expert_parallel_degree=2"
 
 
 def saved(run, step):
-    dcp_to_torch_save(run / "checkpoint" / f"step-{step}", run / "model.pt")
+    (folder,) = run.rglob(f"step-{step}")  # TorchTitan 0.5 puts it into checkpoint/exports
+    dcp_to_torch_save(folder, run / "model.pt")
     return torch.load(run / "model.pt")
 
 

@@ -68,6 +68,7 @@ _COMPUTED = {
     "validator.dataloader.dataset": lambda config: installed.titan_options(config).validation_data.name,
     "optim.optimizer.optimizers.0.name": lambda config: config.optim.optimizer.optimizers[0]._owner.__name__,
     "checkpoint.enable": lambda config: config.checkpointer is not None,
+    "profiler.trace.enable": lambda config: config.profiler.trace is not None,
     "validator.enable": lambda config: config.validator is not None,
     "compile.enable_async_tensor_parallel": lambda config: installed.titan_options(config).async_tp,
     "dataloader.infinite": lambda config: installed.titan_options(config).data.infinite,
@@ -166,6 +167,8 @@ def model_of(config):
 
 def set_model(config, model):
     """Replace the model's configuration. An ``Unsharded`` model also does without FSDP on 0.3."""
+    if MINOR >= 5:  # the length of a sequence is the model's
+        model.max_context_length = config.model.max_context_length
     if MINOR > 3:
         config.model = model
     elif isinstance(model, Unsharded.Config):

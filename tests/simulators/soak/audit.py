@@ -11,6 +11,7 @@ from pathlib import Path
 import monarch_titan as mt
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.training.tensors import local
+from tests.support.titan import rows_of
 
 WRONG = 1e4
 """The value of a damaged number."""
@@ -51,7 +52,7 @@ class Audit(mt.Callback):
         if not path.exists():
             loaders = self.trainer.membership.data.loaders
             batches = (itertools.islice(loaders.open(shard), KNOWN_BATCHES) for shard in shards)
-            names = [[_name(inputs["input"]) for inputs, _ in each] for each in batches]
+            names = [[_name(rows_of(batch)[0]["input"]) for batch in each] for each in batches]
             write_atomically(own := path.with_suffix(f".{context.replica}"), json.dumps(names))
             own.rename(path)
         return json.loads(path.read_text(encoding="utf-8"))

@@ -48,13 +48,13 @@ def llama3_deeper() -> MonarchTrainer.Config:
 
 
 def deepseek_v3() -> MonarchTrainer.Config:
-    """A dense layer and one of experts."""
-    return _trained(narrow(debug_config("deepseek_v3", layers=2)), "deepseek_v3")
+    """A dense layer and one of experts, with the width of 128 that their dispatch in FP8 needs."""
+    return _trained(narrow(debug_config("deepseek_v3", layers=2), divisor=2), "deepseek_v3")
 
 
 def plain_deepseek_v3() -> Trainer.Config:
     """The same with layers for a pipeline, and nothing of ours."""
-    return narrow(debug_config("deepseek_v3", layers=4), divisor=2)  # the dispatch in FP8 needs a width of 128
+    return narrow(debug_config("deepseek_v3", layers=4), divisor=2)
 
 
 def llama3_networked() -> NetworkedTrainer.Config:
