@@ -80,7 +80,7 @@ class Audit(mt.Callback):
         context, loop = self.trainer.context, self.trainer.membership
         if context.idle or not any(each.optimizer_norm for each in loop.sync._guard._baseline.periods):
             return  # without a past, a replica that trains alone cannot be judged
-        optimizer, self._strikes = self.trainer.optimizers.optimizers[0], self._strikes + 1
+        optimizer, self._strikes = self.trainer.optimizers.optimizers[-1], self._strikes + 1
         parameter, dice = self._embedding, random.Random(f"{context.ids()} {self._strikes}")
         if context.rank == 0 and random.Random(str(self._place)).random() < self._damage:
             local(parameter.grad)[0] = WRONG
