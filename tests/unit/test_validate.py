@@ -223,7 +223,11 @@ def test_search_continues_after_an_option_that_has_moved(mistake, other):
     [
         ("lr_scheduler.warmup_steps=-1 lr_scheduler.decay_ratio=3", 2),
         ("checkpoint.enable=true checkpoint.interval=0 checkpoint.keep_latest_k=1", 2),
-        ("profiler.enable_profiling=true profiler.profile_freq=2", 1),
+        pytest.param(
+            "profiler.enable_profiling=true profiler.profile_freq=2",
+            1,
+            marks=pytest.mark.since(4, "the profiler's section of 0.3 does not check its keys together"),
+        ),
         ("compile.components.9=loss", 1),
     ],
 )

@@ -25,6 +25,7 @@ def comparable(config):
 
 
 @pytest.mark.parametrize("archive", ["released_run", "released_run_2"])
+@pytest.mark.since(4, "a file of 0.3 needs no conversion on 0.3")
 def test_file_of_a_released_run_says_the_same(tmp_path, archive):
     stored = next(unpack(RELEASED_RUNS[3] / f"{archive}.tar.xz", tmp_path).rglob("config.toml"))
     stored.with_stem("new").write_text(convert(stored))

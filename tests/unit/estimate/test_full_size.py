@@ -207,8 +207,9 @@ def test_float8_experts_have_plain_parameters(recipe):
 def test_cuda_graphs_are_off_only_with_replicas(monkeypatch, replicas):
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
     options = ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}"]
-    options += by_release([], ["training.disable_cuda_graphs=false"])  # they are on by default only in 0.3
-    loaded = load_given(find(LLAMA, options))
+    titan.adapt_to_device(by_default := load(LLAMA, *options))
+    assert option(by_default, GRAPHS_OFF) == by_release(replicas, True), "since 0.4, they are off by default"
+    loaded = load_given(find(LLAMA, [*options, f"{GRAPHS_OFF}=false"]))
     titan.adapt_to_device(loaded.config)
     assert option(loaded.config, GRAPHS_OFF) == any("CUDA graphs" in each for each in loaded.notes) == replicas
 

@@ -18,6 +18,7 @@ from tests.support.shell_blocks import FENCE, TEXT
 
 pytestmark = pytest.mark.slow
 
+RECIPES = pytest.mark.since(4, "0.3 has no torchtitan_recipes.models")
 FUNCTION = 'torchtitan = { module = "my_configs", config = "job" }\n'
 SMALLEST = "H100-80GB"
 """The GPU of a job that names none."""
@@ -35,7 +36,7 @@ def is_job(language, text):
 
 
 JOBS = [
-    pytest.param(language, text, id=f"{page.stem}-{number}")
+    pytest.param(language, text, id=f"{page.stem}-{number}", marks=RECIPES if "torchtitan_recipes" in text else ())
     for page in (ROOT / "README.md", *sorted(ROOT.glob("docs/guide/*.md")))
     for number, (language, text) in enumerate(FENCE.findall(page.read_text(encoding="utf-8")))
     if is_job(language, text)
@@ -81,7 +82,7 @@ def test_job_is_valid_and_fits(language, text, tmp_path, monkeypatch, capsys):
         ("monarch.target_gpu=H200 torchtitan.attn_backend=flex", None),
     ],
 )
-@pytest.mark.since(4, "the models of 0.3 use flex attention")
+@RECIPES
 def test_missing_flash_attention_is_named(tmp_path, options, needed):
     (tmp_path / "job.toml").write_text(
         'torchtitan = {module = "torchtitan_recipes.models.llama3", config = "llama3_8b"}'
