@@ -134,7 +134,12 @@ def adapt_to_device(config: TrainerConfig) -> None:
     if device is None:
         titan_options(config).param_dtype = "float32"
         upstream.draw_whole_tensors()
-    if device != "cuda":  # which includes ROCm
+    install_kernels()
+
+
+def install_kernels() -> None:
+    """Replace the kernels of TorchTitan that need a GPU, unless there is one."""
+    if upstream.accelerator() != "cuda":  # which includes ROCm
         compat.replace_kernels(
             block_mask=block_mask, flex=flex_attention, varlen=varlen_attention, experts=grouped_product
         )

@@ -193,6 +193,8 @@ class Adapter(BaseAdapter):
         """Open the replica's data and choose the checkpointer. Return the trainer's states for checkpoints."""
         config = self.config
         engine = self.engine
+        if config.debug.deterministic:  # TorchTitan has put torch's flex attention back, which cannot train on a CPU
+            cpu.install_kernels()
         for model in self.model_parts:
             install_collectives(model, config, aliases=names_in_0_3)
         if not moves.read(config, "optim.enable_cuda_graph"):  # a captured update runs no Python
