@@ -394,7 +394,8 @@ class Adapter(BaseAdapter):
         with contextlib.nullcontext() if self._finite_clipper is None else compat.without_device_assertions():
             norm = optim_step(*arguments, **keywords)
         self._unlogged_tokens += self.full_step_tokens()
-        # A user's loop has drawn this batch before train_step, which has cleared its time and divides by their number.
+        # TorchTitan clears the loading times in train_step, and divides by their number when it logs. None is left if a
+        # user's loop has drawn its batch before that call.
         if not self.metrics_processor.data_loading_times:
             self.metrics_processor.data_loading_times.append(0.0)
         return norm

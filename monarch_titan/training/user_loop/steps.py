@@ -157,7 +157,8 @@ class Steps:
     def _load(self, method: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         self._loop_has_begun = True
         result = method(*arguments, **keywords)
-        if self._count is not None and self._rank.step:  # a step 1 of the loop's own choice must not look counted
+        # If the loop has loaded a checkpoint of step 1 by itself, that would look like its own self.step += 1.
+        if self._count is not None and self._rank.step:
             self._count.loaded = self._rank.step
         return result
 
