@@ -2,11 +2,13 @@
 
 # Monarch 0.7 and TorchFT 0.2 have no wheels for Python 3.14.
 IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))'
-PYTHON ?= $(shell for python in python3 python3.11 python3.12 python3.13; do \
+ifeq ($(origin PYTHON),undefined)
+PYTHON := $(shell for python in python3 python3.11 python3.12 python3.13; do \
 	$$python $(IS_SUPPORTED) 2>/dev/null && echo $$python && break; done)
+endif
 # A fact from the table of TorchTitan's releases.
 TABLE := $(dir $(lastword $(MAKEFILE_LIST)))monarch_titan/titan_releases.py
-release = $(shell $(or $(PYTHON),python3) -c "import runpy; exec('print($1)', runpy.run_path('$(TABLE)'))")
+release = $(shell $(or $(PYTHON),python3) -S -c "import runpy; exec('print($1)', runpy.run_path('$(TABLE)'))")
 RELEASES := $(addprefix 0.,$(call release,*BY_MINOR))
 DEFAULT := 0.$(call release,DEFAULT.minor)
 ADAPTERS := $(sort $(call release,*(each.adapter for each in RELEASES)))

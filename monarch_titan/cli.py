@@ -36,6 +36,7 @@ from monarch_titan.commands.arguments import (
     plan_options,
     positive,
     reexec_in_utf8,
+    refuse_titan_flags,
     write_new,
 )
 from monarch_titan.commands.imports import importing_libraries
@@ -59,6 +60,8 @@ OVERRIDES = (
     "for a recipe also group=option"
 )
 
+ALIASES = RENAMED_COMMANDS | {"status": "report"}
+
 ERASE_LINE = "\x1b[2K"
 
 # A chaos run ends on a timer, long before this step.
@@ -70,14 +73,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is None:
         reexec_in_utf8()
         arguments = sys.argv[1:]
-    if arguments and arguments[0] in RENAMED_COMMANDS:
-        arguments = [RENAMED_COMMANDS[arguments[0]], *arguments[1:]]
+    if arguments and arguments[0] in ALIASES:
+        arguments = [ALIASES[arguments[0]], *arguments[1:]]
     sys.path.insert(0, os.getcwd())  # like python -m, to find the user's configuration functions and TorchTitan
     parser = _parser()
     if "_ARGCOMPLETE" in os.environ:
         import argcomplete
 
         argcomplete.autocomplete(parser)
+    refuse_titan_flags(arguments)
     options, rest = parser.parse_known_args(arguments)
     if rest:
         # argparse stops collecting positional arguments at the first flag.

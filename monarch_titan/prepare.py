@@ -31,6 +31,7 @@ from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory, memory_warnings
+from monarch_titan.finished import require_work
 from monarch_titan.host.forkserver_early import discard_server
 from monarch_titan.host.host_check import FLOAT8_COMM, FLOAT8_EXPERTS
 from monarch_titan.launch.agents.leases import Lease, end_previous_run, keeping_hosts
@@ -105,13 +106,13 @@ class RunPlan:
 
 @contextlib.contextmanager
 def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event], None]]) -> Generator[RunPlan]:
-    """Lock the folder, resolve and check a copy of the configuration, and yield the plan. Raises ConfigError.
+    """Lock the folder, resolve and check a copy of the configuration, and yield the plan.
 
     The checkpoint is chosen first, because defaults and checks depend on it. No saved step changes before the last
-    check. The lock is held until the block ends.
+    check. The lock is held until the block ends. Raises ConfigError or AlreadyFinished.
     """
     versions.check_working_directory()
-    say = functools.partial(_say, quiet=not observers)
+    tell = functools.partial(say, quiet=not observers)
     unresolved = with_checkpoints(original)
     saved = saved_run(unresolved)
     folder = saved.folder
@@ -120,11 +121,11 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         with keeping_hosts(folder.path):
             last_failure = LastFailure.read(folder.last_failure)
             _require_no_retry(last_failure, folder)
-            _wait_for_previous_hosts(folder.path, say)
+            _wait_for_previous_hosts(folder.path, tell)
             finish_replacements(folder.all_checkpoints())
             remove_borrowed(folder)  # of a start that was killed
             stack.callback(remove_borrowed, folder)
-            saved.open(say)
+            saved.open(tell)
             checkpoint = choose(unresolved, saved)
 
             resolved = resolve(original, checkpoint)
@@ -137,6 +138,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             changed = changed_options(checkpoint, text)
             require_no_experiment(saved, changed)
             require_resumable(config, saved, checkpoint)
+            require_work(config, folder, checkpoint, text)
             start_notes = resolved.notes + use_trained_tokenizer(config, checkpoint)
             data = _check_and_download(config, checkpoint)
             exportable = is_exportable(config, notes=start_notes, previous=checkpoint)
@@ -270,15 +272,16 @@ def _remove_if_unused(new: list[Path]) -> None:
                 path.rmdir()
 
 
-def _wait_for_previous_hosts(folder: Path, say: Callable[[str], None]) -> None:
+def _wait_for_previous_hosts(folder: Path, tell: Callable[[str], None]) -> None:
     """Let trainers that outlived their controller save and stop, and collect their events."""
     if Lease.all(folder):
-        say("waiting for the hosts of the previous controller to save and stop")
+        tell("waiting for the hosts of the previous controller to save and stop")
     end_previous_run(folder)
     merge_backlogs(folder)
 
 
-def _say(line: str, *, quiet: bool) -> None:
+def say(line: str, *, quiet: bool) -> None:
+    """Print a line for the user outside a run's events."""
     if not quiet:
         with messages() as output:
             print(line, file=output)
@@ -318,6 +321,8 @@ def _run_started(
         exportable=exportable,
         run_id=run_id or start_id,
         start_id=start_id,
+        step_batches=options.step_batches,
+        has_outer_steps=config.fault_tolerance.enable,
     )
 
 

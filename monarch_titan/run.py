@@ -21,12 +21,14 @@ from monarch_titan.control.faults import Injector
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.control.folder.last_failure import LastFailure
-from monarch_titan.control.signals import Interrupted, interruptible, uninterrupted
+from monarch_titan.control.signals import Interrupted, interruptible, terminate, uninterrupted
 from monarch_titan.control.time_limit import time_to_save
 from monarch_titan.control.verdict import Verdict
 from monarch_titan.errors import ConfigError, RunFailed, one_line
+from monarch_titan.finished import AlreadyFinished
 from monarch_titan.launch.contracts import MeshLauncher
-from monarch_titan.prepare import RunPlan, prepare
+from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.prepare import RunPlan, prepare, say
 from monarch_titan.released import moved_names
 from monarch_titan.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.runtime.files import output_to, raise_open_file_limit
@@ -54,16 +56,23 @@ def run(
     Args:
         config: the configuration, which stays unchanged.
         observers: called with every event, each on its own thread.
-        summary: called with every event at once, on the controller's thread.
+        summary: called with every event at once, on the controller's thread. If the run has already finished, it gets
+            the recorded events, and the observers get none.
     """
     raise_open_file_limit()
-    with (
-        prepare(config, observers) as plan,  # holds the folder's lock
-        _event_log(plan, summary) as events,
-        output_to(plan.saved.folder.controller_log),
-        suspend_running_loop(),
-    ):
-        asyncio.run(_run_on_hosts(plan, events))
+    try:
+        with (
+            prepare(config, observers) as plan,  # holds the folder's lock
+            _event_log(plan, summary) as events,
+            output_to(plan.saved.folder.controller_log),
+            suspend_running_loop(),
+        ):
+            asyncio.run(_run_on_hosts(plan, events))
+    except AlreadyFinished as finished:
+        say(str(finished), quiet=not observers)
+        with contextlib.closing(EventFile(finished.folder.events)) as file:
+            for event in file.rest():
+                summary(event)
 
 
 @contextlib.contextmanager
@@ -270,6 +279,6 @@ def _handle_request(controller: Controller, stop_command: asyncio.Event, request
     """Execute a ``stop`` or ``scale`` request and return a one-line reply."""
     if request.get("stop"):
         stop_command.set()
-        os.kill(os.getpid(), signal.SIGTERM)
+        terminate()
         return "the run is stopping; repeat the command to stop it immediately"
     return controller.scale(request["replicas"], reason="monarch-titan scale")

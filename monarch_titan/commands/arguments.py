@@ -10,10 +10,11 @@ import itertools
 import locale
 import os
 import re
+import shlex
 import signal
 import sys
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -162,10 +163,44 @@ def expand_model_options(parser: Parser, options: argparse.Namespace) -> None:
         options.overrides[:0] = ["dataloader.dataset=local_text", f"dataloader.dataset_path={quoted(options.data)}"]
     if options.model:
         options.overrides.insert(0, f"torchtitan.model={quoted(options.model)}")
-    if not paths and not any(word.lstrip("+").startswith("torchtitan.model=") for word in options.overrides):
+    names_base = any(re.match(r"\+*torchtitan\.(model|module)=", word) for word in options.overrides)
+    if not (paths or names_base):
         parser.error(
             f"the following arguments are required: {source.upper()} or --model{', FILE' if takes_file else ''}"
         )
+
+
+def refuse_titan_flags(arguments: Sequence[str]) -> None:
+    """Exit with the command that does the same, if the arguments have TorchTitan's ``--module`` or ``--config``."""
+    titan = Parser(prog=PROGRAM, add_help=False, allow_abbrev=False)
+    titan.add_argument("--module")
+    titan.add_argument("--config")
+    flags, rest = titan.parse_known_args(arguments)
+    if not (flags.module or flags.config):
+        return
+    base = [f"torchtitan.module={flags.module}", f"torchtitan.config={flags.config or 'FUNCTION'}"]
+    if flags.module in (None, "monarch_titan"):  # then --config is a file or a recipe
+        base = [flags.config or "CONFIG"]
+    command = shlex.join([PROGRAM, *rest[:1], *base, *_without_dashes(rest[1:])])
+    titan.exit(fail(f"--module and --config are flags of torchtitan.train; here, write: {command}", 2))
+
+
+def _without_dashes(words: list[str]) -> list[str]:
+    """Turn TorchTitan's flags, such as ``--training.steps 100``, into ``key=value`` arguments."""
+    result = []
+    for before, word, after in zip(["", *words], words, [*words[1:], "--"], strict=False):
+        if _is_option_flag(word):
+            key, equals, value = word.removeprefix("--").partition("=")
+            if not equals:
+                value = "true" if after.startswith("--") else after
+            result.append(f"{key.replace('-', '_')}={value}")
+        elif word.startswith("--") or not _is_option_flag(before) or "=" in before:
+            result.append(word)
+    return result
+
+
+def _is_option_flag(word: str) -> bool:
+    return bool(re.match(r"--[\w-]+\.", word))
 
 
 def _is_override(word: str) -> bool:

@@ -146,7 +146,7 @@ def logs(options: argparse.Namespace) -> int:
 
 
 def report(options: argparse.Namespace) -> int:
-    """Summarize a run's progress and failures."""
+    """Summarize a run's progress and failures (also: status)."""
     from rich.console import Console
 
     from monarch_titan.monitor.report import report

@@ -18,9 +18,12 @@ from monarch_titan import titan, upstream
 from monarch_titan.config import legacy, published, references
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options, needs_checkpoints
+from monarch_titan.config.hydra_syntax import with_hidden_variables
 from monarch_titan.config.notes import notes
 from monarch_titan.config.origins import CALLBACKS, REPLICA_SECTIONS, record_loading, sources_in, values_of
-from monarch_titan.config.sources import COMMAND_LINE, gather, with_new_names, with_overrides
+from monarch_titan.config.shape import in_shape, in_shape_for
+from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
+from monarch_titan.config.wrong_table import suggesting_other_tables
 from monarch_titan.errors import ConfigError, WrongKey, message_of
 from monarch_titan.options.given import (
     NO_EFFECT,
@@ -94,7 +97,8 @@ def find(name: Source | None, overrides: Iterable[str] = ()) -> SourcedValue:
     if name is None:
         return with_overrides(with_source({}, COMMAND_LINE), overrides)
     if isinstance(name, Mapping):
-        return _with_arguments(with_new_names(with_source(upstream.content_of(name), "DictConfig")), overrides)
+        content = upstream.content_of(name, with_hidden_variables)
+        return _with_arguments(in_shape(with_source(content, "DictConfig")), overrides)
     path = Path(name)
     if path.suffix not in YAML and (path.suffix == ".toml" or path.exists() or len(path.parts) > 1):
         return gather(path, overrides)
@@ -121,7 +125,7 @@ def _recipe(name: str, overrides: Iterable[str]) -> SourcedValue:
 
 
 def _with_arguments(recipe: SourcedValue, overrides: Iterable[str]) -> SourcedValue:
-    """Apply the arguments, resolve the references, and expand the arguments' environment variables."""
+    """Apply the arguments, resolve the references, and expand the environment variables."""
     return with_overrides(references.with_arguments(recipe, overrides), ())
 
 
@@ -137,6 +141,11 @@ def _resumes_uncompiled(given: SourcedValue) -> bool:
 @installed.explaining_forks()
 def load_given(given: SourcedValue) -> Loaded:
     """Build the configuration from options with native or legacy names."""
+    with suggesting_other_tables(given):
+        return _loaded(given)
+
+
+def _loaded(given: SourcedValue) -> Loaded:
     reinterpreted = [item.note for _, item in leaves(given) if item.note]
     base = None
     if legacy.is_legacy(given):
@@ -149,7 +158,7 @@ def load_given(given: SourcedValue) -> Loaded:
         check_sections(given)
         if not names_model(given):  # a user's optimizer may have an ``lr`` of its own, which is no short name
             base = _base_of(_expand_home(given))
-        given = without_overridden(given, base)
+        given = without_overridden(in_shape_for(base, given), base)
         rows = applied_rows(given)
     given = _with_local_validation(_expand_home(given))
     settings = []

@@ -42,9 +42,9 @@ def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     choices, rest = recipes.split(overrides, name)
     tree = references.with_arguments(recipes.read(name, choices), rest)
     changed = {path: item for path, item in leaves(tree) if COMMAND_LINE in item.sources()}
-    for path, item in changed.items():
+    for path, item in list(leaves(tree)):
         if item.text is not None and item.text == lookup(config, path):  # such as a folder named 1.10
-            tree = merge(tree, nested(path, with_source(item.text, COMMAND_LINE)))
+            tree = merge(tree, nested(path, with_source(item.text, item.source)))
     if "compile" not in given.value:  # the run in dump_folder began without it
         tree.value.pop("compile", None)
     origins = recipes.origins(name, choices)

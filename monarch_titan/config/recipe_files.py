@@ -1,16 +1,49 @@
-"""The YAML files behind a recipe: which of them sets each option, and the comment that gives its reason."""
+"""What Hydra does not tell about a recipe's YAML files: each option's file, its comment, and how it is written."""
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from monarch_titan.options.given import SourcedValue, lookup, nested
 
 
 class Origin(NamedTuple):
     file: Path
     reason: list[str]
     """The lines of its comment, if it has one."""
+
+
+def as_written(given: SourcedValue, file: Path, table: str) -> SourcedValue:
+    """Add the text of each number and switch to the values of a file, and mark its keys without a value.
+
+    Args:
+        table: the path at which ``given`` has the file's content.
+    """
+    import yaml
+
+    root = yaml.compose(file.read_text(encoding="utf-8-sig"), yaml.SafeLoader)
+    return nested(table, _with_texts(lookup(given, table), root)) if table else _with_texts(given, root)
+
+
+def _with_texts(given: SourcedValue, node: Any) -> SourcedValue:
+    import yaml
+
+    match given.value, node:
+        case dict(), yaml.MappingNode():
+            yaml.SafeLoader("").flatten_mapping(node)  # applies <<
+            nodes = {key.value: value for key, value in node.value}
+            items = {key: _with_texts(item, nodes.get(key)) for key, item in given.value.items()}
+            return dataclasses.replace(given, value=items)
+        case list(), yaml.SequenceNode():
+            return dataclasses.replace(given, value=list(map(_with_texts, given.value, node.value)))
+        case None, yaml.ScalarNode():
+            return dataclasses.replace(given, is_bare=not node.value)
+        case int() | float(), yaml.ScalarNode():
+            return dataclasses.replace(given, text=node.value)
+    return given
 
 
 def origins(files: Iterable[tuple[Path, str]]) -> dict[str, Origin]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import functools
 import json
 import os
 from collections.abc import Collection, Generator, Iterable, Mapping
@@ -19,11 +20,11 @@ from typing import Any
 from monarch_titan import upstream
 from monarch_titan.config import recipe_files, references
 from monarch_titan.config.recipe_files import Origin
-from monarch_titan.config.sources import line_numbers, with_new_names, without_plus
+from monarch_titan.config.shape import in_shape, without_headings
+from monarch_titan.config.sources import line_numbers, without_plus
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError, closest, message_of
 from monarch_titan.options.given import SourcedValue, with_source
-from monarch_titan.released import RENAMED
 
 VARIABLE = "MONARCH_TITAN_RECIPES"
 """Environment variable with folders of a user's own recipes and groups."""
@@ -175,33 +176,28 @@ def read(name: str, choices: Mapping[str, str] = NO_CHOICES) -> SourcedValue:
     Raises ConfigError if there is no such recipe, group or option, or if Hydra cannot read or compose the files.
     """
     overrides = _group_overrides(name, choices)
-    files: list[Any] = []
+    source = f"recipe {name}"
+    folders = search_path(name)
+    files: list[SourcedValue] = []
 
-    def note_file(content: dict[str, Any], file: str) -> dict[str, Any]:
-        content = _translated(content, file)
-        files.append(_plain(content, name))
-        return content
+    def take_file(content: dict[str, Any], config_name: str, table: str) -> dict[str, Any]:
+        """Leave Hydra only its own settings. It would merge a dotted key beside its table, and a heading over it."""
+        if own := {key: value for key, value in content.items() if key != "hydra"}:
+            given = with_source(_plain(own, name), source)
+            file = _file_of(config_name, folders)
+            files.append(given if file is None else recipe_files.as_written(given, file, table))
+        return {key: value for key, value in content.items() if key == "hydra"}
 
     with _composition(name):
         import hydra
-        from omegaconf import OmegaConf
 
-        upstream.edit_hydra_files(note_file)
-        tree = _plain(OmegaConf.to_container(hydra.compose(_config_name(name), overrides)), name)
-    return _with_layers(tree, files, f"recipe {name}")
+        upstream.edit_hydra_files(take_file)
+        hydra.compose(_config_name(name), overrides)
+    return without_headings(functools.reduce(references.stacked, map(in_shape, files), with_source({}, source)))
 
 
-def _with_layers(merged: Any, files: list[Any], source: str) -> SourcedValue:
-    """Give each value the layer of the last file that has it. ``...`` stands for a file without it.
-
-    A user's value then wins over the same option under another name in a recipe that the user's extends.
-    """
-    if not isinstance(merged, dict):
-        layer = max((index for index, value in enumerate(files) if value is not ...), default=0)
-        return with_source(merged, source, layer=layer)
-    tables = [file if isinstance(file, dict) else {} for file in files]
-    items = {key: _with_layers(item, [table.get(key, ...) for table in tables], source) for key, item in merged.items()}
-    return SourcedValue(value=items, source=source)
+def _file_of(config_name: str, folders: list[Path]) -> Path | None:
+    return _in_folders(f"{config_name.removesuffix('.yaml')}.yaml", folders)
 
 
 def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any]:
@@ -215,7 +211,7 @@ def origins(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Ori
     with _composition(name):
         merged = [(each.config_path, each.package) for each in _defaults(name, overrides).defaults]
     folders = search_path(name)
-    files = [(_in_folders(f"{path.removesuffix('.yaml')}.yaml", folders), table) for path, table in merged]
+    files = [(_file_of(path, folders), table) for path, table in merged]
     return recipe_files.origins((file, table) for file, table in files if file is not None)
 
 
@@ -235,12 +231,6 @@ def with_reasons(text: str, known: Mapping[str, Origin]) -> str:
         if below := [number for name, number in numbers.items() if f"{name}.".startswith(f"{path}.")]:
             comments.setdefault(min(below), []).extend(f"# {line}".rstrip() for line in known[path].reason)
     return "\n".join(each for number, line in enumerate(lines, 1) for each in (*comments.get(number, ()), line))
-
-
-def _translated(tree: dict[str, Any], name: str) -> dict[str, Any]:
-    """Translate the old option names and values of one YAML file."""
-    sections = {old.partition(".")[0] for old in RENAMED} & tree.keys()
-    return tree | with_new_names(with_source({key: tree[key] for key in sections}, f"recipe {name}")).plain()
 
 
 def _group_overrides(name: str, choices: Mapping[str, str]) -> list[str]:
@@ -273,10 +263,14 @@ def _composition(name: str) -> Generator[None]:
     except RecursionError:
         rule = "a file includes itself, so give it another name than the recipe that it extends"
         raise ConfigError(f"the recipe {name} cannot be composed: {rule}.") from None
-    except (HydraException, OmegaConfBaseException, yaml.YAMLError, UnicodeDecodeError) as error:
+    except ConfigError:
+        raise
+    except (HydraException, OmegaConfBaseException, yaml.YAMLError, ValueError) as error:
         # Hydra hides an OmegaConf error behind one without a message.
-        message = message_of(error if str(error) else error.__cause__ or error)
-        raise ConfigError(f"the recipe {name} cannot be composed: {message.rstrip('.')}.") from error
+        message = message_of(error if str(error) else error.__cause__ or error).rstrip(".")
+        if type(error) is ValueError:  # Hydra's error for a defaults list with other types than it expects
+            message += '; defaults is a list, and an option such as "on" or "8" needs quotes there'
+        raise ConfigError(f"the recipe {name} cannot be composed: {message}.") from error
 
 
 @contextlib.contextmanager

@@ -7,11 +7,13 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from monarch_titan.config.sources import COMMAND_LINE, parse_override, with_new_names
+from monarch_titan.config.hydra_syntax import with_hidden_variables
+from monarch_titan.config.shape import in_shape
+from monarch_titan.config.sources import COMMAND_LINE, parse_override
 from monarch_titan.errors import ConfigError, reason_of
-from monarch_titan.options.given import SourcedValue, key_path, leaves, lookup, merge, nested, stack
+from monarch_titan.options.given import SourcedValue, key_path, leaves, lookup, merge, nested, stack, without
 from monarch_titan.options.settings import with_value
-from monarch_titan.options.variables import OTHER_REFERENCE, REFERENCE, SHELL_OPTIONS, expand_variables
+from monarch_titan.options.variables import SHELL_OPTIONS, other_reference
 from monarch_titan.released import RENAMED
 from monarch_titan.titan.configuration.names import SHORT_NAMES, current_name
 from monarch_titan.titan.configuration.one_optimizer import without_overridden
@@ -21,18 +23,22 @@ MISSING = "???"
 
 
 def with_arguments(recipe: SourcedValue, overrides: Iterable[str] = ()) -> SourcedValue:
-    """Apply ``key=value`` arguments, then resolve the references. Raises ConfigError.
-
-    An argument keeps its references to environment variables, unless it has others as well.
-    """
+    """Apply ``key=value`` arguments, then resolve the references, except to variables. Raises ConfigError."""
     given = recipe
     for override in overrides:
-        argument = with_new_names(parse_override(override))
-        # With `a: ${b}`, the argument a.x=1 must not replace the whole table that `a` stands for.
-        entered = [path for path in _referring(given) if _is_table(lookup(argument, path))]
-        given = stack(_resolved(given, entered), argument)
+        given = stacked(given, in_shape(parse_override(override)))
     given = without_overridden(given)
-    return with_new_names(_resolved(given, _referring(given)))  # a reference may give an old value
+    return in_shape(_resolved(given, _referring(given)))  # a reference may give an old value
+
+
+def stacked(under: SourcedValue, over: SourcedValue) -> SourcedValue:
+    """Merge a recipe's next file or an argument, with Hydra's rules for references and for ``MISSING``."""
+    for path, item in list(leaves(over)):
+        if item.value == MISSING and item.source != COMMAND_LINE and lookup(under, path) is not None:
+            over = without(over, path)
+    # With `a: ${b}`, the argument a.x=1 must not replace the whole table that `a` stands for.
+    references = (path for path, item in leaves(under) if item.value != MISSING and _refers(item, path))
+    return stack(_resolved(under, [path for path in references if _is_table(lookup(over, path))]), over)
 
 
 def _is_table(item: SourcedValue | None) -> bool:
@@ -51,7 +57,7 @@ def _refers(item: SourcedValue, path: str) -> bool:
         case list():
             return any(_refers(each, path) for each in item.value)
         case str() if item.source == COMMAND_LINE:
-            return path not in SHELL_OPTIONS and bool(OTHER_REFERENCE.search(REFERENCE.sub("", item.value)))
+            return path not in SHELL_OPTIONS and bool(other_reference(item.value))
         case str():
             return "${" in item.value or item.value == MISSING
     return False
@@ -77,7 +83,7 @@ def _resolved(given: SourcedValue, paths: list[str]) -> SourcedValue:
         return dataclasses.replace(table, value=items)
 
     try:
-        return walk(given, OmegaConf.create(_content(_under_all_names(given))), "")
+        return walk(given, OmegaConf.create(with_hidden_variables(_content(_under_all_names(given)))), "")
     except OmegaConfBaseException as error:
         reason = f"{error.full_key or 'a value'} cannot be resolved: {reason_of(error).rstrip('.')}."
         raise ConfigError(reason, where=lookup(given, str(error.full_key), given).where) from error
@@ -98,6 +104,8 @@ def _under_all_names(given: SourcedValue) -> SourcedValue:
         item = deciding.get(current_name(RENAMED.get(path, path)))
         if item is not None and item is not items.get(path):
             given = merge(given, nested(path, item))
+    if "data.sources" in text and (sources := lookup(given, "dataloader.sources")) is not None:
+        given = merge(given, nested("data.sources", sources))
     return given
 
 
@@ -109,6 +117,5 @@ def _content(given: SourcedValue, path: str = "") -> Any:
         case list():
             return [_content(item, path) for item in given.value]
         case str() if not _refers(given, path):
-            text = given.value if path in SHELL_OPTIONS else expand_variables(given.value, given.where)
-            return text.replace("${", "\\${")
+            return re.sub(r"(\\*)\$\{", r"\1\1\\${", given.value)
     return given.value

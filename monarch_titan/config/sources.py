@@ -17,11 +17,10 @@ from typing import Any
 
 import tomli
 
+from monarch_titan.config.shape import in_shape
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.data import with_dataloader_sources
 from monarch_titan.options.given import SourcedValue, nested, stack, with_source
-from monarch_titan.options.variables import OTHER_REFERENCE, REFERENCE, SHELL_OPTIONS, expand_variables
-from monarch_titan.released import meant_value, new_value, renamed_keys
+from monarch_titan.options.variables import REFERENCE, SHELL_OPTIONS, expand_variables, other_reference
 
 COMMAND_LINE = "command line"
 EXTENDS = "extends"
@@ -41,33 +40,8 @@ def gather(path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Sourc
 def with_overrides(given: SourcedValue, overrides: Iterable[str]) -> SourcedValue:
     """Apply ``key=value`` arguments in order and expand environment variables."""
     for override in overrides:
-        given = stack(given, with_new_names(parse_override(override)))
-    return with_new_names(_with_environment(given))  # a variable may hold an old name, too
-
-
-def with_new_names(given: SourcedValue, path: str = "") -> SourcedValue:
-    """Translate the old option names and values of one source; merging sources afterwards keeps their precedence.
-
-    Raises ConfigError if the source sets an option under both names.
-    """
-    if not isinstance(given.value, dict):
-        return dataclasses.replace(given, value=new_value(path, given.value))
-    if not path:
-        given = with_dataloader_sources(given)
-    keys = renamed_keys(path)
-    prefix = f"{path}." if path else ""
-    table = {}
-    for key, item in given.value.items():
-        new = keys.get(key, key)
-        if new != key and new in given.value:
-            raise ConfigError(
-                f"{prefix}{key} is the old name of {prefix}{new}; set only one of them.", where=item.where
-            )
-        table[new] = with_new_names(item, prefix + new)
-        if new != key and (meant := meant_value(prefix + key, item.value)) is not item.value:
-            note = f"{prefix}{key} = {item.value} selects the default; for exactly this limit, set {prefix}{new}"
-            table[new] = dataclasses.replace(item, value="null" if meant is None else meant, text=None, note=note)
-    return dataclasses.replace(given, value=table)
+        given = stack(given, in_shape(parse_override(override)))
+    return in_shape(_with_environment(given))  # a variable may hold an old name, too
 
 
 def _extended(path: Path, above: tuple[Path, ...], merged: list[Path]) -> SourcedValue:
@@ -121,7 +95,7 @@ def parse(text: str, source: str) -> SourcedValue:
         content = tomli.loads(text)
     except tomli.TOMLDecodeError as error:
         raise ConfigError(f"{source}:{error.lineno}:{error.colno}: not TOML: {error.msg}.") from error
-    return with_new_names(with_source(content, source, line_numbers(text)))
+    return in_shape(with_source(content, source, line_numbers(text)))
 
 
 def line_numbers(text: str) -> dict[str, int]:
@@ -139,7 +113,7 @@ def line_numbers(text: str) -> dict[str, int]:
                 name = f"{name}.{counts[name] - 1}"
             lines.setdefault(name, number)
             table = f"{name}."
-        elif key := re.match(r"\s*([\w.-]+)\s*=", line):
+        elif key := re.match(r'\s*"?([\w.-]+)"?\s*=', line):
             lines.setdefault(f"{table}{key[1]}", number)
     return lines
 
@@ -218,9 +192,9 @@ def _with_environment(given: SourcedValue, path: str = "") -> SourcedValue:
         case list():
             return dataclasses.replace(given, value=[_with_environment(item, path) for item in given.value])
         case str() if "${" in given.value and path not in SHELL_OPTIONS:
-            if other := OTHER_REFERENCE.search(REFERENCE.sub("", given.value)):
+            if other := other_reference(given.value):
                 rule = "a reference must be ${oc.env:NAME}, an environment variable"
-                raise ConfigError(f"{rule}; got {other[0]}.", where=given.where)
+                raise ConfigError(f"{rule}; got {other}.", where=given.where)
             value = text = expand_variables(given.value, given.where)
             if text and REFERENCE.fullmatch(given.value):
                 with contextlib.suppress(ConfigError):  # such as gpu,preempt: only an option for text takes it

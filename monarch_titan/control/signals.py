@@ -8,6 +8,8 @@
 
 Only the second of Ctrl-C and SIGTERM stops a run that is ending, and so does any Ctrl-C after training. SIGHUP and
 SIGUSR1 never count for that.
+
+Python gives signals only to the main thread, so a run on another thread leaves them to its program.
 """
 
 from __future__ import annotations
@@ -15,10 +17,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 import re
 import signal
+import threading
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable
+from contextvars import ContextVar
 from pathlib import Path
 
 from monarch_titan.runtime import stop_signals
@@ -38,10 +43,14 @@ class _Signals:
     """The signals that one run handles, and those that it has had."""
 
     def __init__(self, *, is_command: bool) -> None:
-        self.handled = stop_signals.handled()
+        self.is_main_thread = threading.current_thread() is threading.main_thread()
+        self.handled = stop_signals.handled() if self.is_main_thread else []
         if _has_handler(signal.SIGUSR1) and not is_command:  # the program has its own use for it
             self.handled = [number for number in self.handled if number != signal.SIGUSR1]
+        self.with_ctrl_c = [signal.SIGINT, *self.handled] if self.is_main_thread else []
         self.has_begun_training = False
+        self.stop: Callable[[signal.Signals], None] | None = None
+        """Takes a signal on the event loop, once training has begun."""
         self._count = 0
         self._last_sigterm = -math.inf
 
@@ -59,8 +68,8 @@ class _Signals:
         return self._count > 1
 
 
-_runs: list[_Signals] = []
-"""The signals of each open ``terminable`` block."""
+_run: ContextVar[_Signals | None] = ContextVar("run", default=None)
+"""The signals of this thread's innermost ``terminable`` block."""
 
 
 @contextlib.contextmanager
@@ -86,12 +95,12 @@ def terminable(*, is_command: bool = False) -> Generator[None]:
     if is_command:
         for number in set(signals.handled).intersection(stop_signals.NOTICES):
             signal.signal(number, lambda *_: None)  # the handler that the block restores
-    _runs.append(signals)
+    outer = _run.set(signals)
     try:
         with _handling(signals.handled, interrupt):
             yield
     finally:
-        _runs.pop()
+        _run.reset(outer)
     if postponed and not (has_raised or is_command):  # a program must not start its next run
         raise Interrupted(postponed[0])
 
@@ -118,9 +127,10 @@ async def interruptible(run: Awaitable[object], end: Callable[[signal.Signals], 
             task.cancel()
 
     # Not loop.add_signal_handler: its removal installs the default handler, with which a signal kills the process.
-    with _handling([signal.SIGINT, *signals.handled], lambda number: loop.call_soon_threadsafe(stop, number)):
+    with _handling(signals.with_ctrl_c, lambda number: loop.call_soon_threadsafe(stop, number)):
         signals.has_begun_training = True
-        for number in (signal.SIGINT, *signals.handled):
+        signals.stop = stop
+        for number in signals.with_ctrl_c:
             signal.siginterrupt(number, False)  # the threads of libraries may not repeat an interrupted call
         try:
             await task
@@ -131,12 +141,21 @@ async def interruptible(run: Awaitable[object], end: Callable[[signal.Signals], 
         raise Interrupted(first)
 
 
+def terminate() -> None:
+    """Act as on SIGTERM. Call it on the run's event loop."""
+    signals = _current()
+    if signals.is_main_thread or signals.stop is None:
+        os.kill(os.getpid(), signal.SIGTERM)
+    else:  # the signal would end the whole program
+        signals.stop(signal.SIGTERM)
+
+
 @contextlib.contextmanager
 def uninterrupted() -> Generator[None]:
     """Hold back the signals that stop a run until the block has ended."""
     held: list[signal.Signals] = []
     try:
-        with _handling([signal.SIGINT, *_current().handled], held.append):
+        with _handling(_current().with_ctrl_c, held.append):
             yield
     finally:
         if held:
@@ -152,7 +171,7 @@ def _has_handler(number: signal.Signals) -> bool:
 
 
 def _current() -> _Signals:
-    return _runs[-1] if _runs else _Signals(is_command=False)
+    return _run.get() or _Signals(is_command=False)
 
 
 @contextlib.contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import dataclasses
+import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,9 @@ from monarch_titan.runtime import shared_files
 
 BLOCK = 8 * 2**20
 """Bytes per read."""
+
+TAIL_BYTES = 2**16
+"""Room for the last line."""
 
 MERGE_BYTES = BLOCK // 2
 """Step events are merged in reads larger than this."""
@@ -67,6 +71,13 @@ class EventFile:
 
     def close(self) -> None:
         self._file.close()
+
+
+def last_event(path: Path) -> events.Event | None:
+    """Return the last event of a file, without reading the others. Raises OSError if the file is missing."""
+    with shared_files.require(path, lambda path: path.open("rb")) as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+        return next(_parse(file.read().splitlines()[-1:]), None)
 
 
 def _parse(lines: Iterable[bytes]) -> Iterator[events.Event]:

@@ -18,6 +18,7 @@ from monarch_titan.monitor.host_states import UNUSABLE
 from monarch_titan.monitor.outliers import DISCARDING, is_refused
 from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, Failure, ReplicaSummary, State
 from monarch_titan.monitor.run_state import RunState
+from monarch_titan.monitor.trained_data import LONG_IDLE_STEPS
 from monarch_titan.runtime import stop_signals
 
 MAX_ROW_NOTES = 10
@@ -37,6 +38,13 @@ SOURCE_LABELS = {"peer's copy": "peer copy", "peer": "peer snapshot"}
 MISSED = "missed an outer step, so its steps in that window are dropped; it"
 
 REPEAT_TO_STOP = "; repeat to stop without saving"
+
+MOST_RANKS_IDLE = (
+    f"most ranks have had no data for {LONG_IDLE_STEPS} steps, while the others finish theirs: each document is read "
+    "by one rank, so split the longest ones, or use fewer ranks"
+)
+
+DATA_LEFT = "and some is left: only local_text can pad a step that other ranks or batches cannot fill"
 
 MAX_VALIDATION_NOTES = 3
 """Different reasons for skipping a validation that get a line."""
@@ -80,6 +88,8 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
     """Yield the lines for an event. ``run`` is the state before the event."""
     if run.outage is not None and run.hours.ends_outage(event):
         yield "good", f"training continues after an outage of {duration(event.time - run.outage.time)}"
+    if isinstance(event, events.Step | events.StepPadded) and run.trained.idles_long_at(event.step):
+        yield "warning", MOST_RANKS_IDLE
     match event:
         # Training
         case events.Step():
@@ -93,6 +103,8 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
                 yield "warning", f"skipped in the data: {why}"
         case events.DataWarning() if not (run.started and any(event.reason in note for note in run.started.notes)):
             yield "warning", f"chats: {event.reason}, as in {event.where}"
+        case events.DataLeft() if not run.trained.has_left_data:
+            yield "warning", f"the data of replica {event.replica} has ended, {DATA_LEFT}"
         case events.ValidationSkipped() if event.error or not event.is_share:
             known = set(run.skipped_validations.values())
             if event.error not in known and len(known) < MAX_VALIDATION_NOTES:

@@ -97,6 +97,8 @@ class ReplicaSummary:
     recent_seconds: float = 0.0
     hosts: list[str] = field(default_factory=list)
     """Host of each rank."""
+    has_left: bool = False
+    """Whether it has left the run at any time, as for scaling or for other hosts."""
     windows_cut: int = 0
     """Windows that it has ended early because it was slow."""
     steps_cut: int = 0

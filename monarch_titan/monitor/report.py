@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import re
 import shlex
 import sys
@@ -16,11 +18,13 @@ from rich.text import Text
 from monarch_titan.checkpoints.folder.choice import newest as newest_checkpoint
 from monarch_titan.checkpoints.folder.files import read_manifests
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.control.folder import requests
 from monarch_titan.monitor.formats import first_line, loss_text, plural
 from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, paragraph, skip_option
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
+from monarch_titan.monitor.trained_lines import data_line, tokens_line, trained_steps
 from monarch_titan.resume.look import find_run
 from monarch_titan.runtime.shared_files import Unreadable
 from monarch_titan.titan.configuration.changed_defaults import without_version
@@ -39,6 +43,9 @@ FILES = {
 }
 VERDICT_STYLES = {"succeeded": "bold green", "failed": "bold red"}
 
+WITHOUT_END = {True: "", False: "its controller was killed", None: "it still runs, or its controller was killed"}
+"""Whether a run is alive, or None if that is unknown -> why it has recorded no end."""
+
 MAX_FAILURES_SHOWN = 5
 """The report shows this many failures of earlier starts of the run, the newest ones."""
 MAX_NOTES = 6
@@ -52,6 +59,7 @@ def report(run_dir: Path, console: Console) -> int:
     """Print the report of the last run in a dump folder. Returns the exit code: 2 when there is none, else 0."""
     path = RunFolder(run_dir).events
     try:
+        is_alive = path.exists() and requests.is_running(run_dir)  # first, or a run that ends now would seem killed
         summary = RunSummary.read(path)
     except Unreadable:
         raise
@@ -59,7 +67,7 @@ def report(run_dir: Path, console: Console) -> int:
         return _usage_error(f"RUN_DIR must be the dump folder of a run: {path}: {error.strerror}.")
     if summary.started is None:
         return _usage_error(f"{path} holds no run: it has no run_started event.")
-    print_report(console, summary, run_dir, whole=True)
+    print_report(console, summary, run_dir, whole=True, is_alive=is_alive)
     return 0
 
 
@@ -68,12 +76,15 @@ def _usage_error(message: str) -> int:
     return 2
 
 
-def print_report(console: Console, summary: RunSummary, dump_folder: Path | str, *, whole: bool = False) -> None:
+def print_report(
+    console: Console, summary: RunSummary, dump_folder: Path | str, *, whole: bool = False, is_alive: bool | None = None
+) -> None:
     """Print the report of a run, fitted to the width of the console. Unless ``whole``, it has only the newest notes."""
+    all_starts = _with_earlier_starts(summary, Path(dump_folder))
     console.print()
     if summary.started is not None:
         console.print(Text(headline(summary.started), style="bold"))
-    console.print(_replicas(summary))
+    console.print(_replicas(all_starts))
     for replica in (each for each in summary.replicas.values() if each.windows_cut):
         windows = plural(replica.windows_cut, "window")
         steps = plural(replica.steps_cut, "step")
@@ -98,10 +109,12 @@ def print_report(console: Console, summary: RunSummary, dump_folder: Path | str,
     if whole:
         _print_hosts(console, summary)
         _print_hours(console, summary)
-    console.print(_verdict(summary))
+    console.print(_verdict(summary, is_alive=is_alive))
+    if tokens := tokens_line(all_starts):
+        console.print(Text(tokens))
     if not whole and (hours := summary.all_hours().line):
         console.print(Text(hours))
-    _print_resume_command(console, summary, Path(dump_folder))
+    _print_resume_command(console, all_starts, Path(dump_folder), is_alive=is_alive)
     _print_way_back(console, summary, Path(dump_folder))
     if notes and not whole:  # so that what happened stays on the screen
         console.print(Text(f"Files in {dump_folder}; monarch-titan report lists them"), overflow="fold")
@@ -111,6 +124,16 @@ def print_report(console: Console, summary: RunSummary, dump_folder: Path | str,
     has_failed = summary.finished is not None and summary.finished.status == "failed"
     if not has_failed:  # if the replicas differ at the end, that model may be the wrong one
         _print_loading_code(console, Path(dump_folder))
+
+
+def _with_earlier_starts(summary: RunSummary, run_dir: Path) -> RunSummary:
+    """Return a summary with all its ``parts``. That of a live view has seen only the newest start."""
+    if len(summary.parts) > 1:
+        return summary
+    summary = copy.copy(summary)
+    with contextlib.suppress(OSError):
+        summary.read_earlier_parts(RunFolder(run_dir).events)
+    return summary
 
 
 def equal_models(summary: RunSummary) -> Text:
@@ -169,16 +192,17 @@ def _replicas(summary: RunSummary) -> Table:
     table.add_column("recovery", justify="right", overflow="fold")
     for replica in sorted(summary.replicas.values(), key=lambda replica: replica.replica):
         failures = replica.failures
-        table.add_row(*_cells(replica), str(len(failures) or "-"), _recovery(failures, summary) if failures else "-")
+        recovery = _recovery(failures, summary) if failures else "-"
+        table.add_row(*_cells(replica, summary), str(len(failures) or "-"), recovery)
     return table
 
 
-def _cells(replica: ReplicaSummary) -> list[str | Text]:
+def _cells(replica: ReplicaSummary, summary: RunSummary) -> list[str | Text]:
     return [
         str(replica.replica),
         Text(replica.state.value, style=STATE_STYLES[replica.state]),
         str(replica.attempts),
-        str(replica.step),
+        str(trained_steps(summary, replica.replica)),
         str(replica.outer_steps),
         "-" if replica.loss is None else loss_text(replica.loss),
     ]
@@ -194,10 +218,10 @@ def _recovery(failures: list[Failure], summary: RunSummary) -> str:
     return f"{high} s" if low == high else f"{low}-{high} s"
 
 
-def _verdict(summary: RunSummary) -> Text:
+def _verdict(summary: RunSummary, *, is_alive: bool | None) -> Text:
     if summary.finished is None:
-        status = "no end recorded"
-        reason = "it still runs, or its controller was killed"
+        status = "running" if is_alive else "no end recorded"
+        reason = WITHOUT_END[is_alive]
     else:
         status = summary.finished.status
         reason = first_line(summary.finished.reason)
@@ -237,7 +261,7 @@ def _failure_count(summary: RunSummary) -> str:
     return total + since + (f" ({before} before it resumed from step {summary.resumed})" if before else "")
 
 
-def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path) -> None:
+def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path, *, is_alive: bool | None) -> None:
     """Print the last saved step and the command that resumes from it, unwrapped so that it can be copied."""
     run = find_run(run_dir)
     point = newest_checkpoint(run.all_checkpoints(), manifests_of=read_manifests)
@@ -246,9 +270,9 @@ def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path) 
     if newest is not None and newest.cost:
         console.print(Text(f"Newest complete checkpoint: step {newest.step}, {newest.cost}"))
     if summary.data_ended:
-        skipped = any(start.outliers.has_skipped or start.rows_left_out for start in summary.parts)
-        ended = "The data has ended, but some of it was skipped" if skipped else "All data is trained"
-        console.print(f"{ended}. {f'Saved at step {saved}' if saved else 'No checkpoint was saved'}")
+        console.print(f"{data_line(summary)}. {f'Saved at step {saved}' if saved else 'No checkpoint was saved'}")
+    elif saved and is_alive and summary.finished is None:
+        console.print(f"Saved at step {saved}")
     elif saved:
         unfinished = point.within_window  # the outer step of that window remains, even after the last step
         completed = saved - 1 if unfinished else saved

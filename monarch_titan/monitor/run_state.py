@@ -23,6 +23,7 @@ from monarch_titan.monitor.readings import Reading
 from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, SHARING, Failure, ReplicaSummary, State
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoints
 from monarch_titan.monitor.step_means import StepMeans
+from monarch_titan.monitor.trained_data import TrainedData
 
 SMOOTHING = 0.5
 """Weight of the newest step in a replica's moving average of tokens/s."""
@@ -59,6 +60,7 @@ class RunState:
         """The step that the run resumed from; 0 if it started from scratch."""
         self._resumed_run: Self | None = None
         """The run that this one resumes, if its events are known."""
+        self.trained = TrainedData(started)
         self._committed = CommittedTokens()
         self._committed_before = 0
         """Tokens that the earlier starts had committed up to the checkpoint that this run resumed from."""
@@ -176,6 +178,10 @@ class RunState:
         """Committed tokens of all ``parts``, without those that a return to a checkpoint between them has undone."""
         return self._committed_before + self._committed.total
 
+    def trained_tokens(self, up_to: int) -> int:
+        """Return the tokens that this start has trained up to a step. For older events, only logged steps count."""
+        return self.trained.tokens(up_to) if self.trained.is_known else self._committed.up_to(up_to)
+
     @property
     def outer_steps(self) -> int:
         """Outer steps committed by the furthest replica since the run started or resumed."""
@@ -288,6 +294,7 @@ class RunState:
         self.checkpoints(event)
         self.outliers(event)
         self._committed(event)
+        self.trained(event)
         self.hours(event)
         self.hosts(event)
         self._apply(event)
@@ -347,6 +354,7 @@ class RunState:
                 replica = self._replica(event.replica)
                 replica.state = State.LEFT
                 replica.heals = True
+                replica.has_left = True
             case events.Scaled():
                 self._scale(event)
             case events.ReplicaFinished():

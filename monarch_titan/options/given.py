@@ -39,7 +39,10 @@ class SourcedValue:
     """Line in the file, if known."""
 
     text: str | None = None
-    """Raw text from the command line, so that ``dump_folder=2024`` can be a name instead of a number."""
+    """Raw text from the command line or YAML, so that ``2024`` or ``24:00:00`` can be a text instead of a number."""
+
+    is_bare: bool = False
+    """Whether this is a YAML key with nothing after its colon. As the heading of a table, it changes nothing."""
 
     verbatim: bool = False
     """Whether ``text`` comes from an environment variable, so that an option for text takes it as it is."""
@@ -91,6 +94,9 @@ def with_source(content: Any, source: str, lines: dict[str, int] | None = None, 
 
 def merge(under: SourcedValue, over: SourcedValue) -> SourcedValue:
     """Merge two trees; ``over`` takes precedence."""
+    if over.is_bare:
+        is_heading = under.value is None or isinstance(under.value, dict)
+        return under if is_heading else dataclasses.replace(over, is_bare=False)
     if not isinstance(over.value, dict) or not isinstance(under.value, dict | list):
         return over
     if isinstance(under.value, dict):
@@ -107,12 +113,13 @@ def merge(under: SourcedValue, over: SourcedValue) -> SourcedValue:
 
 def stack(under: SourcedValue, over: SourcedValue) -> SourcedValue:
     """Merge the trees of two sources, and give the values of ``over`` higher layers than all those of ``under``."""
-    return merge(under, _raised(over, _top_layer(under) + 1))
+    return merge(under, _raised(over, top_layer(under) + 1))
 
 
-def _top_layer(given: SourcedValue) -> int:
+def top_layer(given: SourcedValue) -> int:
+    """Return the highest layer of a value and its items."""
     items = list(given.value.values()) if isinstance(given.value, dict) else given.value
-    return max([given.layer, *map(_top_layer, items)]) if isinstance(items, list) else given.layer
+    return max([given.layer, *map(top_layer, items)]) if isinstance(items, list) else given.layer
 
 
 def _raised(given: SourcedValue, by: int) -> SourcedValue:

@@ -233,9 +233,13 @@ def _scalar(given: SourcedValue, hint: Any, option: str) -> Any:
             return value
     if type(value) is int and float in kinds:
         return float(value)
-    if given.text is not None and str in kinds:
+    if given.text is not None and (str in kinds or given.text in _choices(kinds)):
         return given.text
     raise _type_error(given, hint, option)
+
+
+def _choices(kinds: list[Any]) -> list[Any]:
+    return [choice for kind in kinds if typing.get_origin(kind) is Literal for choice in typing.get_args(kind)]
 
 
 def _with_tuples(new: Any, old: Any) -> Any:
@@ -260,7 +264,11 @@ def _type_error(given: SourcedValue, hint: Any, option: str) -> ConfigError:
     name = given.legacy_name or option
     if name != option and name not in EVERYDAY:
         name += f" ({option} now)"
-    error = WrongKey.must(name, f"be {_rule(hint)}", shown, where=given.where)
+    kinds, _ = _kinds(hint)
+    # In a DictConfig, YAML has already turned 24:00:00 into 86400, and off into false.
+    lacks_quotes = isinstance(given.value, int | float) and (str in kinds or "off" in _choices(kinds))
+    advice = "put quotes around the value as you wrote it." if lacks_quotes else ""
+    error = WrongKey.must(name, f"be {_rule(hint)}", shown, cause=advice, where=given.where)
     error.option = option
     return error
 

@@ -7,13 +7,21 @@ import re
 
 from monarch_titan.errors import ConfigError
 
-REFERENCE = re.compile(r"\$\{\s*oc\.env\s*:\s*([^},\s][^},]*)(?:,([^}]*))?\}")
+DEFAULT = r"(?:\$\{(?:\$\{[^}]*\}|[^}])*+\}|[^}])*+"
+"""A variable's default, which may hold two further levels of references."""
 
-OTHER_REFERENCE = re.compile(r"\$\{[^}]*\}")
-"""Any reference, such as one to an option, in a text whose ``REFERENCE`` matches are removed."""
+REFERENCE = re.compile(rf"\$\{{\s*oc\.env\s*:\s*([^}},\s][^}},]*)(?:,({DEFAULT}))?\}}")
 
 SHELL_OPTIONS = {"monarch.slurm.setup"}
 """Options that hold shell code. Their references are expanded only when the code is submitted."""
+
+
+def other_reference(text: str) -> str:
+    """Return a text's first ``${...}`` that is no environment variable, or an empty string."""
+    while REFERENCE.search(text):
+        text = REFERENCE.sub(r"\2", text)
+    found = re.search(r"\$\{[^}]*\}", text)
+    return found[0] if found else ""
 
 
 def expand_variables(text: str, where: str) -> str:
@@ -24,14 +32,21 @@ def expand_variables(text: str, where: str) -> str:
 
     def value(match: re.Match[str]) -> str:
         name = match[1].strip()
-        default = match[2] and match[2].strip()
-        if (found := os.environ.get(name, default)) is None:
+        if name in os.environ:
+            return os.environ[name]
+        if match[2] is None:
             raise ConfigError(f"{where}: ${{oc.env:{name}}}: this environment variable is not set.", option=where)
-        return found
+        unquoted = re.sub(r"""\A(['"])(.*)\1\Z""", r"\2", match[2].strip())
+        return expand_variables(unquoted, where)
 
     return REFERENCE.sub(value, text)
 
 
 def as_shell_variables(text: str) -> str:
     """Replace the references by a shell's, which hides their values."""
-    return REFERENCE.sub(lambda match: f"${{{match[1].strip()}{'' if match[2] is None else '-' + match[2]}}}", text)
+
+    def variable(match: re.Match[str]) -> str:
+        default = "" if match[2] is None else f"-{as_shell_variables(match[2])}"
+        return f"${{{match[1].strip()}{default}}}"
+
+    return REFERENCE.sub(variable, text)

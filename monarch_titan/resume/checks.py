@@ -10,13 +10,13 @@ from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config, replicas_to_load
 from monarch_titan.checkpoints.folder.files import CONFIG, SKIP_DATA, read_manifest
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import is_within, leaves, with_source
+from monarch_titan.options.given import is_within, with_source
 from monarch_titan.resume.data_layout import with_data_layout
 from monarch_titan.resume.earlier_starts import keep_first_model, keep_special_inputs
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.way_in import borrow
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.stored_options import shared_options
+from monarch_titan.titan.configuration.stored_options import shared_options, with_items
 from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release
 
 if TYPE_CHECKING:
@@ -66,30 +66,37 @@ def require_no_experiment(saved: SavedRun, changed: list[str]) -> None:
 
 
 def changed_options(point: ResumePoint, resolved: str) -> list[str]:
+    """Return the names in ``changed_values``."""
+    return list(changed_values(point, resolved))
+
+
+def changed_values(point: ResumePoint, resolved: str) -> dict[str, tuple[Any, Any]]:
     """Return the options with which a start trains differently from the start that saved its checkpoint.
+
+    Each has its value then and now, or ``...`` where it is not stored.
 
     Args:
         resolved: the text of this start's ``config.toml``.
     """
     if point.step_dir is None:
-        return []
+        return {}
     before = _by_name(read_config(point.step_dir / CONFIG) or point.config())
     now = _by_name(tomllib.loads(resolved))
     if not is_of_installed_release(point.options):
         before, now = shared_options(before, now)
-    changed = []
+    changed = {}
     for name in sorted(before | now):
         if name.rpartition(".")[2] in OF_ONE_START:
             counts = now.get(name) not in (None, -1, [])
         else:
             counts = not any(is_within(name, each) for each in OF_THE_CLUSTER)
         if counts and before.get(name) != now.get(name):
-            changed.append(name)
+            changed[name] = before.get(name, ...), now.get(name, ...)
     return changed
 
 
 def _by_name(tables: dict[str, Any]) -> dict[str, Any]:
-    return {name: item.plain() for name, item in leaves(with_source(tables, ""))}
+    return dict(with_items(with_source(tables, "").plain()))
 
 
 def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:

@@ -120,6 +120,20 @@ def list_data(config: MonarchTrainer.Config, point: ResumePoint = NEW_RUN) -> Ru
     return RunData(inventories=inventories, lines=lines, warnings=warnings, sample=sample)
 
 
+def has_same_files(config: MonarchTrainer.Config, point: ResumePoint) -> bool:
+    """Return whether the training data is known to be that of a checkpoint. Raises ConfigError."""
+    section = installed.titan_options(config).data.section
+    inventories = [each for dataset, each in list_data(config, point).inventories if dataset.section == section]
+    if not inventories:
+        return False
+    before = _manifest(RunFolder(Path(config.dump_folder)), point)
+    return _marks(inventories[0].manifest) == _marks(before)
+
+
+def _marks(sources: Sequence[ListedSource]) -> list[list[tuple[int, int]]]:
+    return [[entry.mark for entry in source.entries] for source in sources]
+
+
 def _released_fingerprint(source: Configured) -> str:
     """Identify the files that version 0.1.0 would read. Empty if there are none."""
     with readable(source.options.option):

@@ -96,7 +96,8 @@ def suspend_running_loop() -> Generator[None]:
         yield
         return
     task = asyncio.current_task()
-    wakeup_fd = signal.set_wakeup_fd(-1)
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    wakeup_fd = signal.set_wakeup_fd(-1) if is_main_thread else None
     if task is not None:
         asyncio.tasks._leave_task(loop, task)
     asyncio._set_running_loop(None)
@@ -106,7 +107,8 @@ def suspend_running_loop() -> Generator[None]:
         asyncio._set_running_loop(loop)
         if task is not None:
             asyncio.tasks._enter_task(loop, task)
-        signal.set_wakeup_fd(wakeup_fd)
+        if wakeup_fd is not None:
+            signal.set_wakeup_fd(wakeup_fd)
 
 
 async def alongside(run: Awaitable[T], background: Awaitable[None]) -> T:

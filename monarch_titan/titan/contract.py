@@ -181,6 +181,11 @@ class TitanOptions:
         return self.global_batch if self.global_batch > 0 else self.local_batch * self.dp_ranks
 
     @property
+    def step_batches(self) -> int:
+        """Batches that a rank draws for a step."""
+        return max(1, self.step_batch // max(1, self.microbatch * self.dp_ranks))
+
+    @property
     def unused_float8_paths(self) -> dict[str, str]:
         """Enabled options of ``[float8_comm]`` that have nothing to send with these degrees, each with the reason."""
         shards = self.dp_ranks // max(1, self.dp_replicate) if self.dp_shard == -1 else self.dp_shard

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
@@ -13,6 +14,7 @@ from typing import Any, ClassVar
 
 import torch
 from torchtitan.components.loss import CrossEntropyLoss
+from torchtitan.distributed import utils as dist_utils
 
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
@@ -24,6 +26,7 @@ from monarch_titan.titan.hf.export import Export
 from monarch_titan.titan.model.model_parts import local
 from monarch_titan.titan.stepping import cpu
 from monarch_titan.titan.stepping.optimizers import follow_schedules
+from monarch_titan.titan.stepping.warm_up import replaced
 
 TITAN_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state")
 """The keys of the states that TorchTitan itself gives its checkpointer, besides ``other_tensor_states``."""
@@ -171,6 +174,16 @@ class BaseAdapter:
     def begin_passes(self) -> None:
         """Note that the forward and backward passes of a step begin."""
         self._rank_loss = None
+
+    def ignoring_idle_ranks(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context for a step in which a rank may have no labels, whose 0/0 would be the largest loss."""
+        name = "dist_max_tensor" if moves.since(5) else "dist_max"
+        largest = getattr(dist_utils, name)
+
+        def largest_number(value: torch.Tensor, *arguments: Any, **keywords: Any) -> Any:
+            return largest(value.nan_to_num(0.0, math.inf, -math.inf), *arguments, **keywords)
+
+        return replaced(dist_utils, **{name: largest_number})
 
     def check_last_step(self, *, is_last: bool) -> None:
         """Raise FloatingPointError between two steps if one is known to have diverged."""

@@ -16,6 +16,7 @@ from monarch_titan.titan.text.local_text import FINGERPRINTS
 from monarch_titan.training.batches.data_position import CommittedBatches, patience
 from monarch_titan.training.batches.data_shards import Loaders
 from monarch_titan.training.batches.finite_data import FiniteData
+from monarch_titan.training.batches.one_pass import OnePass
 from monarch_titan.training.batches.replica_data import ReplicaData, SharedData
 from monarch_titan.training.checkpoints.background import CheckpointContents
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
@@ -49,6 +50,7 @@ class Components:
     optimizers: Any
     dataloader: Any
     loaders: Loaders
+    one_pass: OnePass
     takes_over_shards: bool
     """False if the trainer has replaced its dataloader, so that ``loaders`` would give other batches."""
     step_batches: int
@@ -137,7 +139,7 @@ def _shared_data(config: TrainerConfig, context: ReplicaContext, clock: Clock, b
         consumed,
         drawn,
         clock=clock,
-        device=built.device,
+        one_pass=built.one_pass,
         sources=dataset.sources,
         loading_times=built.loading_times,
         averages_gradients=section.semi_sync_method == "none",

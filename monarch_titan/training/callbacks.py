@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias
-
-import torch
 
 from monarch_titan.errors import CallbackFailed
 from monarch_titan.runtime.import_path import imported, path_of
-from monarch_titan.snapshots.snapshot import is_plain
 from monarch_titan.stock import with_users_line
 from monarch_titan.titan.trainer import ADAPTER
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.progress import Progress, TimeCategory
 from monarch_titan.training.state import pickles
+from monarch_titan.training.state.erased import Values, erased, values_of
 from monarch_titan.training.state.parts import Part, Use
-from monarch_titan.training.tensors import local
 
 if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed
@@ -30,8 +27,8 @@ CALLBACKS = "callbacks"
 """The name of the callbacks' part of the state."""
 
 ERASES_STATE = (
-    "creates tensors of the callback's state, but runs after that state is loaded, so each restart may erase them: "
-    "create them in on_setup"
+    "replaces {path} of the callback's state, which had just been loaded, so each restart erases it: create it in "
+    "on_setup, or in on_begin only if no state was loaded"
 )
 
 
@@ -159,10 +156,17 @@ def options(config: Monarch, path: str) -> dict[str, Any]:
 
 
 def call(callbacks: Mapping[str, Callback], method: str, *arguments: Any) -> None:
-    """Call a method of each callback in order. Raises CallbackFailed, which names the failing callback."""
+    """Call a method of each callback in order. Raises CallbackFailed, which names the failing callback.
+
+    In a trainer, ``sys.exit(0)`` stands for ``end_all``.
+    """
     for path, callback in callbacks.items():
         try:
             getattr(callback, method)(*arguments)
+        except SystemExit as exit_:
+            if exit_.code or not hasattr(callback, "trainer"):  # the controller's callbacks have no trainer
+                raise
+            callback.end_all()  # one rank cannot leave alone, and the last step has yet to be saved
         except Exception as error:
             raise CallbackFailed(f"{path}.{method} raised {with_users_line(error, is_users=True)}") from error
 
@@ -177,36 +181,11 @@ def unknown_hooks(callback: type[Callback]) -> list[str]:
     return [name for name in named if not hasattr(Callback, name) and name not in used]
 
 
-def _tensors_of(callback: Callback) -> dict[str, torch.Tensor]:
-    """Return the tensors of a callback's state by their path. Without an ``on_begin``, it is not asked."""
-    if getattr(callback.on_begin, "__func__", None) is Callback.on_begin:
-        return {}
+def _state_values(callback: Callback) -> Values:
     try:
-        return dict(_tensors_in(callback.state_dict(), ""))
-    except Exception:  # noqa: BLE001 (before on_begin, it may lack the attributes that it returns)
+        return values_of(callback.state_dict())
+    except Exception:  # noqa: BLE001 (before on_begin, it may lack an attribute that it returns)
         return {}
-
-
-def _tensors_in(value: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
-    if isinstance(value, torch.Tensor):
-        if is_plain(shard := local(value)):  # others have no address
-            yield path, shard
-    elif isinstance(value, torch.nn.Module):
-        yield from _tensors_in(value.state_dict(), path)
-    elif isinstance(value, Mapping | list | tuple):
-        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _tensors_in(item, f"{path}.{key}")
-
-
-def _has_new_tensors(callback: Callback, before: Mapping[str, torch.Tensor]) -> bool:
-    """Return whether a callback's state has a tensor that ``before`` lacks, or one in place of another."""
-    after = _tensors_of(callback)
-    if after.keys() - before.keys():
-        return True
-    moved = [path for path, tensor in after.items() if tensor.data_ptr() != before[path].data_ptr()]
-    # A state_dict that returns copies, such as tensor.cpu(), has other tensors at every call.
-    again = _tensors_of(callback) if moved else {}
-    return any(path in again and again[path].data_ptr() == after[path].data_ptr() for path in moved)
 
 
 class Callbacks:
@@ -219,6 +198,8 @@ class Callbacks:
         for callback in self._callbacks.values():
             callback.trainer = trainer
         self._healed = False
+        self._loaded: set[str] = set()
+        """The callbacks whose state has been loaded."""
 
     def parts(self) -> list[Part]:
         """Return their part of the state."""
@@ -234,12 +215,14 @@ class Callbacks:
             self.call("on_outer_step", outer_step)
 
     def begin(self) -> None:
-        """Call ``on_begin``, and warn of each callback whose state has other tensors afterwards."""
+        """Call ``on_begin``, and warn of each callback in which that erases a part of the loaded state."""
         for path, callback in self._callbacks.items():
-            before = _tensors_of(callback)
+            has_on_begin = getattr(callback.on_begin, "__func__", None) is not Callback.on_begin
+            is_watched = has_on_begin and path in self._loaded
+            loaded = _state_values(callback) if is_watched else {}
             call({path: callback}, "on_begin")
-            if _has_new_tensors(callback, before):
-                self._warn(f"{path}.on_begin", ERASES_STATE)
+            if is_watched and (paths := erased(loaded, _state_values(callback), _state_values(callback))):
+                self._warn(f"{path}.on_begin", ERASES_STATE.format(path=paths[0].partition("]")[0] + "]"))
 
     def call(self, method: str, *arguments: Any) -> None:
         """Call a method of each callback."""
@@ -284,6 +267,7 @@ class Callbacks:
         for path, callback in self._callbacks.items():
             if path in states:
                 callback.load_state_dict(states[path])
+                self._loaded.add(path)
         self._clock.set_lr_factor(state.get("lr_factor", 1.0))
 
 

@@ -6,11 +6,12 @@ It builds the objects that own the step (``training.clock``), the state (``train
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -28,11 +29,8 @@ from monarch_titan.titan.model.precision import keep_precision
 from monarch_titan.titan.trainer import TITAN_STATES
 from monarch_titan.training.assembly import Components, build_loop
 from monarch_titan.training.batches.batch_feed import BatchFeed
-from monarch_titan.training.batches.data_shards import (
-    Loaders,
-    LockstepBatches,
-    first_batch,
-)
+from monarch_titan.training.batches.data_shards import Loaders, first_batch
+from monarch_titan.training.batches.one_pass import OnePass, with_last_pieces
 from monarch_titan.training.batches.replica_data import TrainStep
 from monarch_titan.training.batches.validation import divide_validation
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
@@ -140,6 +138,13 @@ class Rank(titan.Adapter):
 
         return Clock(self, self.options, on_skip=None if self.is_stock else warn)
 
+    @functools.cached_property
+    def one_pass(self) -> OnePass:
+        sharing = self.options.tp * self.options.cp * self.options.pp
+        # With several shards, the ranks agree on the end only behind the generator, which may count its own epochs.
+        may_pad = not (self.shares_shards and self.has_users_generator)
+        return OnePass(self.context, self.clock, self.device, self.step_batches, sharing, may_pad=may_pad)
+
     def build(self, construct: Callable[[], None], config: TrainerConfig) -> None:
         """Run the trainer's constructor. For a replica, that calls ``_on_process_group`` and then ``_open_data``."""
         wandb = installed.titan_options(config).wandb
@@ -156,6 +161,7 @@ class Rank(titan.Adapter):
             if self.place is not None and not self._opened:
                 CodeChecks(self.place.wait(), self.methods).refuse("__init__", NOT_BUILT)
         keep_precision(self.checkpointer)
+        with_last_pieces(getattr(self, "dataloader", None))
         options = self.options
         self.replica_checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
         validation_manager = self.manager if config.monarch.shard_validation else None
@@ -178,11 +184,15 @@ class Rank(titan.Adapter):
                 self._start_replica_trackers(context, wandb=wandb)
             if self.reports_loss():
                 self.logger = self._reporter = StepReporter(
-                    self.logger, context, self.logged_window, lambda: self.loss_tokens, validation_tokens
+                    self.logger, context, self._trained_window, lambda: self.loss_tokens, validation_tokens
                 )
         if self.reports_loss():
             self.logger = CallbackLogger(self.logger, self.callbacks, self.progress)
         self.is_built = True
+
+    def _trained_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
+        tokens, seconds = self.logged_window(metrics)
+        return max(0, tokens - self.one_pass.take_unlogged_padding()), seconds
 
     def _on_process_group(self) -> None:
         """Connect to the lighthouse before the model is built, so that peers wait for a replica that loads its state.
@@ -234,7 +244,8 @@ class Rank(titan.Adapter):
         assert self.place is not None
         self._compile_kernels(build, self.place)
         context = self._connect(self.place)
-        loaders = Loaders(build, self.steps.feed.read, context, self.config.monarch.data_shards)
+        shards = self.config.monarch.data_shards
+        loaders = Loaders(lambda shard: with_last_pieces(build(shard)), self.steps.feed.read, context, shards)
         dataloader = loaders.open(context.replica)
         if not self._has_begun:
             self._opened.append((dataloader, loaders))
@@ -386,7 +397,7 @@ class Rank(titan.Adapter):
         # shard, unless the data is finite: that run could not end otherwise.
         in_use = [(dataloader, loaders) for dataloader, loaders in self._opened if dataloader is self.dataloader]
         opened, loaders = in_use[0] if in_use else self._opened[0]
-        if not in_use and self._shares_shards and not self.options.data.infinite:
+        if not in_use and self.shares_shards and not self.options.data.infinite:
             self.checks.warn("self.dataloader", WRAPPED)
         parts = [
             *self._trainer_parts(),
@@ -401,6 +412,7 @@ class Rank(titan.Adapter):
             optimizers=self.optimizers,
             dataloader=self.dataloader,
             loaders=loaders,
+            one_pass=self.one_pass,
             takes_over_shards=self.dataloader is opened,
             step_batches=self.step_batches(),
             loading_times=self.metrics_processor.data_loading_times,
@@ -412,8 +424,12 @@ class Rank(titan.Adapter):
         )
 
     @property
-    def _shares_shards(self) -> bool:
+    def shares_shards(self) -> bool:
         return self.has_peers and self.config.monarch.data_shards > 1
+
+    @property
+    def has_users_generator(self) -> bool:
+        return not self.methods.keys().isdisjoint(self.generator_names())
 
     def _restore_late_states(self, *, last_chance: bool) -> None:
         """Restore the objects that were registered with the checkpointer after the state was loaded."""
@@ -448,14 +464,14 @@ class Rank(titan.Adapter):
             self.save_checkpoint()
         return wanted
 
-    def open_iterator(self, make: upstream.MakeIterator) -> Iterator[Any]:
+    def open_iterator(self, loader: Any, make: upstream.MakeIterator) -> Iterator[Any]:
         """Create a dataloader's iterator, whose random draw for the workers must not change a resumed run."""
         batches = self._randomness.iterator(make) if self.place else make()
-        # Finite data may end one batch earlier in rank 0 than in rank 1, which would then hang in that step's
-        # collectives. Replicas that share shards need no wrapper: their ranks agree on the end of each shard anyway.
-        if not self.options.data.infinite and not self._shares_shards:
-            return iter(LockstepBatches(batches, self.device))
-        return batches
+        if self.options.data.infinite:
+            return batches
+        if self.shares_shards:  # ``FiniteData`` ends each shard
+            return self.one_pass.padded(loader, batches)
+        return self.one_pass.epoch(loader, batches)
 
     def take_step(self, train_step: TrainStep) -> None:
         """Take one inner step, and the outer step if it completes a window."""
@@ -464,6 +480,8 @@ class Rank(titan.Adapter):
         inner_step = functools.partial(self._inner_step, train_step)
         if loop is not None:
             loop.step(inner_step, self.steps.feed.own, self._overridable("must_save_now"))
+            if loop.context.idle:
+                self.one_pass.report_step(is_idle=True)
         else:
             with clock.until_data_ends(titan.Trainer.DataExhausted):
                 inner_step(self.steps.feed.own)
@@ -493,11 +511,23 @@ class Rank(titan.Adapter):
         self.begin_passes()
         if self.loop is not None:
             self.loop.sync.begin_passes(self._step_tokens)
-        train_step(batches)
+        with contextlib.nullcontext() if self.options.data.infinite else self._step_of_one_pass():
+            train_step(batches)
         if self._reporter is not None and not self._reporter.has_logged and self.step % self.options.log_interval == 0:
             self._missed_logs += 1
             if self._missed_logs > 1:  # a user's loop may log after the step
                 self.checks.warn("train_step", NO_LOSS)
+
+    @contextlib.contextmanager
+    def _step_of_one_pass(self) -> Generator[None]:
+        shard, batches = self.loop.data.next_batches(1) if self.loop else (0, range(0))
+        try:
+            with self.one_pass.step(self.dataloader, shard, batches.start), self.ignoring_idle_ranks():
+                yield
+        except titan.Trainer.DataExhausted:
+            if self.loop is not None:
+                self.loop.data.note_end()
+            raise
 
     def _on_complete_gradients(self) -> None:
         self.steps.note_gradients()
@@ -505,6 +535,7 @@ class Rank(titan.Adapter):
     def prepare_update(self) -> None:
         """Measure or average the complete gradients of a step."""
         assert self.loop is not None
+        self.one_pass.report_step(is_idle=self.loop.context.idle)
         # A user's step may have changed the state by now, and so may any hook of a registered object.
         overrides_step = any(name in self.methods for name in STEP_METHODS)
         may_have_changed = overrides_step or bool(self._user_states.names())

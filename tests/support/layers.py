@@ -11,6 +11,7 @@ LAYERS = [
     ["api"],
     ["run"],
     ["prepare"],
+    ["finished"],
     ["gpu_check"],
     ["monitor"],
     ["config"],

@@ -161,6 +161,12 @@ def test_other_errors_are_bugs_and_keep_their_traceback(outcome, file):
         (["train"], "the following arguments are required: CONFIG or --model (see monarch-titan train --help)"),
         (["report"], "the following arguments are required: RUN_DIR"),
         (["train", "x.toml", "--training.steps", "4"], "options are written without dashes, as training.steps=100"),
+        (
+            ["train", "--module", "llama3", "--config=llama3_8b", "--training.seq-len", "4", "--compile.enable"],
+            "write: monarch-titan train torchtitan.module=llama3 torchtitan.config=llama3_8b training.seq_len=4 "
+            "compile.enable=true",
+        ),
+        (["plan", "--module", "monarch_titan", "--config", "x.toml", "--hosts", "2"], "plan x.toml --hosts 2"),
         (["chaos", "x.toml", "--mtbf", "0"], "argument --mtbf: must be greater than 0, got 0"),
         (["train", "x.toml", "--verbose"], "unrecognized arguments: --verbose (see"),
     ],

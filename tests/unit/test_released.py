@@ -389,7 +389,8 @@ def test_old_scheduler_from_the_environment(write, monkeypatch):
     monkeypatch.setenv("SCHEDULER", "hosts")
     write("old.yaml", "monarch:\n  scheduler: ${oc.env:SCHEDULER}")
     file = write("old.toml", 'monarch.scheduler = "${oc.env:SCHEDULER}"')
-    assert find(file).plain() == tomllib.loads(show("old")) == {"monarch": {"scheduler": "ssh"}}
+    shown = write("shown.toml", show("old"))
+    assert find(file).plain() == find("old").plain() == find(shown).plain() == {"monarch": {"scheduler": "ssh"}}
 
 
 def test_recipes_keep_their_precedence_and_interpolations(write):

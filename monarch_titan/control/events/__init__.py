@@ -90,10 +90,12 @@ from monarch_titan.control.events.run import (
 )
 from monarch_titan.control.events.training import (
     DataEnded,
+    DataLeft,
     DataWarning,
     Metrics,
     RowsLeftOut,
     Step,
+    StepPadded,
     Validation,
     ValidationSkipped,
 )
@@ -123,6 +125,7 @@ __all__ = [
     "CopiesOff",
     "CopyRestored",
     "DataEnded",
+    "DataLeft",
     "DataWarning",
     "DownloadFailed",
     "DownloadStarted",
@@ -173,6 +176,7 @@ __all__ = [
     "SpareStarted",
     "SpikePersisted",
     "Step",
+    "StepPadded",
     "TransportLimited",
     "UploadAwaited",
     "UploadFailed",

@@ -17,7 +17,7 @@ class Step(Event):
     loss: float
     """Mean over the tokens of all ranks of the replica; ``null`` in the file when it is not finite."""
     tokens: int
-    """Tokens trained by all ranks of the replica since its previous ``step`` event."""
+    """Tokens trained by all ranks of the replica since its previous ``step`` event, without ``step_padded``'s."""
     seconds: float
     """Wall time since the previous ``step`` event of this attempt."""
     memory: float = 0.0
@@ -108,8 +108,32 @@ class DataWarning(Event):
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class StepPadded(Event):
+    """With data that ends: a replica's step had padding, or its number of ranks without data has changed."""
+
+    replica: int
+    step: int
+    shard: int
+    first_batch: int
+    """Number of the shard's batches before this step; 0 without fault tolerance, where batches are not counted."""
+    tokens: int
+    """Tokens of padding, over all ranks."""
+    idle_ranks: int
+    """Ranks that had no data for this step."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class DataLeft(Event):
+    """A shard has ended with batches that do not fill a step on all ranks, and that its dataloader cannot pad."""
+
+    replica: int
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class DataEnded(Event):
-    """A replica finished because all shards of the data are trained."""
+    """A replica finished because all shards of the data have ended."""
 
     replica: int
     step: int

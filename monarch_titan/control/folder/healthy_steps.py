@@ -15,6 +15,7 @@ from monarch_titan.control.events import Event, OuterStep, Quorum
 
 ROUTINE = (
     events.Step,
+    events.StepPadded,
     events.Metrics,
     events.Validation,
     events.ReplicaState,

@@ -90,6 +90,13 @@ def _pack(pieces: list[Piece], padding: int) -> Sample:
     }, torch.from_numpy(numpy.concatenate([piece.labels for piece in pieces]))
 
 
+def padding_samples(count: int, seq_len: int, vocab_size: int) -> Sample:
+    """Return a batch of samples without labels, of shape ``[count, seq_len]``."""
+    positions = torch.arange(seq_len).repeat(count, 1)
+    ids = torch.arange(count * seq_len).view(count, seq_len) % vocab_size  # equal ids would all go to the same experts
+    return {"input": ids, "positions": positions}, torch.full_like(ids, IGNORED)
+
+
 def padding_of(positions: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
     """Return which positions of samples that are laid end to end are padding."""
     documents = (positions == 0).cumsum(0)

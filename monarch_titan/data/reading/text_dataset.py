@@ -17,10 +17,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
-from monarch_titan.data.reading.packing import PackedSource, Reader, Sample, Tokenizer
+from monarch_titan.data.reading.packing import PackedSource, Reader, Sample, Tokenizer, padding_samples
 from monarch_titan.data.reading.skipped_rows import CrashMarker, RowWarnings, SkippedRows
 from monarch_titan.data.reading.text_files import Corpus, Cursor
 from monarch_titan.data.selection.manifest import Layout
@@ -29,6 +30,9 @@ from monarch_titan.data.sources import require_sources
 # The fractional parts of the two constants, in units of 2 ** -64.
 GOLDEN_RATIO = 0x9E3779B97F4A7C15
 SQRT_2 = 0x6A09E667F3BCC909
+
+PADDING_IDS = 256
+"""Padding has the lowest ids, which every model has."""
 
 ROWS_PER_SOURCE = 10**12
 """Offset between the numbers under which the skipped rows of two sources are reported."""
@@ -75,6 +79,8 @@ class LocalTextDataset(IterableDataset):
         """How often the data has been resharded. Positions from before that do not fit."""
         self._unread: list[Mapping[str, Any]] = [{}] * len(corpora)
         """The loaded position of each source, saved again unchanged if it is not read. Empty means its beginning."""
+        self._seq_len = seq_len
+        self._padding_ids = min(PADDING_IDS, getattr(tokenizer, "get_vocab_size", lambda: PADDING_IDS)())
         self._shard = shard
         self.num_shards = num_shards
         self._draws = 0
@@ -95,6 +101,17 @@ class LocalTextDataset(IterableDataset):
         """Pad the trailing tokens of each source to a sample instead of dropping them. Call it before iterating."""
         for source in self._sources.values():
             source.pads_last_piece = True
+
+    def filled(self, batch: Sample | None, size: int) -> Sample:
+        """Add samples of padding to a batch, or to none, until it has ``size`` samples."""
+        if batch is None:
+            return padding_samples(size, self._seq_len, self._padding_ids)
+        inputs, labels = batch
+        if not (missing := size - labels.numel() // self._seq_len):
+            return batch
+        more_inputs, more_labels = self.filled(None, missing)
+        joined = {name: torch.cat([each.view(-1, self._seq_len), more_inputs[name]]) for name, each in inputs.items()}
+        return joined, torch.cat([labels.view(-1, self._seq_len), more_labels])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next sample."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, is_within, leaves, lookup
+from monarch_titan.options.given import EVERYDAY, SourcedValue, is_within, leaves, lookup
 from monarch_titan.released import new_path
 from monarch_titan.titan import moves
 from monarch_titan.titan_releases import BY_MINOR, RELEASES, Release
@@ -105,6 +105,11 @@ def name_in_0_4(path: str) -> str:
 def current_name(path: str) -> str:
     """Return one path for all names of an option: that of the installed release or, on 0.3, that of 0.4."""
     return moves.path(name_in_0_4(path))
+
+
+def everyday_name(path: str) -> str:
+    """Return the manual's name of an option that everybody changes, and any other path unchanged."""
+    return next((name for name in EVERYDAY if current_name(name) == current_name(path)), path)
 
 
 class _Move(NamedTuple):

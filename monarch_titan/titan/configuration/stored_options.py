@@ -62,6 +62,12 @@ def checkpoint_location(stored: dict[str, Any]) -> str:
     return str(lookup(_checkpoint(stored), "folder", CHECKPOINTS))
 
 
+def final_outputs(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the options that decide where, and in which forms, a run writes its last step."""
+    names = ("folder", "last_save_model_only", "last_save_in_hf", "export_dtype")
+    return {name: _checkpoint(stored).get(name) for name in names}
+
+
 def for_branch(text: str, dump_folder: str, checkpoints: str) -> str:
     """Return the text of a ``config.toml`` with another ``dump_folder`` and checkpoint folder. Comments are kept.
 
@@ -97,8 +103,8 @@ def shared_options(before: dict[str, Any], now: dict[str, Any]) -> tuple[dict[st
 
     Both results have the paths of ``now``. Nothing can be said of an option that only one release lists.
     """
-    earlier = {_newest_name(path): value for path, value in _with_items(before) if path not in IGNORED}
-    shared = {path: value for path, value in _with_items(now) if _newest_name(path) in earlier}
+    earlier = {_newest_name(path): value for path, value in with_items(before) if path not in IGNORED}
+    shared = {path: value for path, value in with_items(now) if _newest_name(path) in earlier}
     return {path: earlier[_newest_name(path)] for path in shared}, shared
 
 
@@ -109,14 +115,14 @@ def _newest_name(path: str) -> str:
     return path
 
 
-def _with_items(options: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def with_items(options: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield each path and value. A list of tables, as of optimizers, has a path for each of their keys."""
     for name, value in options.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
             yield f"{prefix}{name}", len(value)
-            yield from _with_items(dict(enumerate(value)), f"{prefix}{name}.")
+            yield from with_items(dict(enumerate(value)), f"{prefix}{name}.")
         elif isinstance(value, dict):
-            yield from _with_items(value, f"{prefix}{name}.")
+            yield from with_items(value, f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}", value
 

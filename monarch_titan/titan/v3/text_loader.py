@@ -9,7 +9,9 @@ from typing import Any
 from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.tokenizer import BaseTokenizer
 
+from monarch_titan import upstream
 from monarch_titan.data.formats.content import UTF_8
+from monarch_titan.data.reading.packing import Sample, padding_of
 from monarch_titan.options.data import DType, Source
 from monarch_titan.titan.saving.reader_keys import require_readers
 from monarch_titan.titan.text.local_text import WithManifest, open_texts, reopened
@@ -50,6 +52,9 @@ class LocalTextDataLoader(ParallelAwareDataloader):
         infinite: bool = True
         """Restart in a different order after all documents have been read."""
 
+    stays_at_end = False
+    """Whether the position after the last batch is the end of the data, and not the start of the next epoch."""
+
     def __init__(
         self,
         config: Config,
@@ -74,6 +79,20 @@ class LocalTextDataLoader(ParallelAwareDataloader):
             prefetch_factor=config.prefetch_factor,
             snapshot_every_n_steps=snapshot_every_n_steps,
         )
+
+    def filled(self, batch: Sample | None) -> tuple[Sample, int]:
+        """Pad a batch, or none, to the full size. Also returns its tokens of padding."""
+        assert self.batch_size is not None
+        inputs, labels = full = self.texts.filled(batch, self.batch_size)
+        return full, int(padding_of(inputs["positions"].flatten(), labels.flatten()).sum())
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position of the next batch."""
+        state = super().state_dict()
+        own = f"dp_rank_{self.dp_rank}"
+        if self.stays_at_end:
+            state[own] = pickle.dumps(upstream.as_unfinished(pickle.loads(state[own])))
+        return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Make the next iterator start at a position. Raises RuntimeError if it is another reader's."""

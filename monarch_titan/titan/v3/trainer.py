@@ -166,12 +166,13 @@ class Adapter(BaseAdapter):
     def padding_methods(self) -> dict[str, Any]:
         """Replacements for the trainer's methods that pass the padding mask to the routers during a forward pass.
 
-        Empty unless the model has experts and the data may have padded chats. The first use adds hooks to the model.
+        Empty unless the model has experts and the data may have padding. The first use adds hooks to the model.
         """
         config = self.config
         is_local = isinstance(config.dataloader, LocalTextDataLoader.Config)
         may_have_chats = is_local and getattr(self.tokenizer, "has_chat_template", False)
-        if not (may_have_chats or isinstance(config.dataloader, ChatDataLoader.Config)):
+        ends_with_padding = is_local and not config.dataloader.infinite
+        if not (may_have_chats or ends_with_padding or isinstance(config.dataloader, ChatDataLoader.Config)):
             return {}
         if not any(getattr(block, "moe", None) for block in blocks_of(config.model_spec.model)):
             return {}
@@ -180,7 +181,7 @@ class Adapter(BaseAdapter):
         if config.debug.spmd_typechecking:
             obstacles.append("debug.spmd_typechecking")
         if obstacles:
-            logger.warning("with %s, the padding of chats counts in the experts' load", obstacles[0])
+            logger.warning("with %s, padding counts in the experts' load", obstacles[0])
             return {}
         for model in self.model_parts:
             padding.accept_mask(model)

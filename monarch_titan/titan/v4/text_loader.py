@@ -14,6 +14,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchtitan.components.data.loader import BaseDataLoader
 from torchtitan.components.data.types import TokenizedTrainingMicrobatch
 
+from monarch_titan import upstream
 from monarch_titan.data.chat.chats import IGNORED
 from monarch_titan.data.formats.content import UTF_8
 from monarch_titan.data.reading.packing import Sample, Tokenizer, padding_of
@@ -67,6 +68,9 @@ class LocalTextDataLoader(BaseDataLoader):
         prefetch_factor: int | None = None
         """Batches that each worker reads ahead, by default 2."""
 
+    stays_at_end = False
+    """Whether the position after the last batch is the end of the data, and not the start of the next epoch."""
+
     def __init__(
         self,
         config: Config,
@@ -113,9 +117,21 @@ class LocalTextDataLoader(BaseDataLoader):
             routing_token_counts=routed,
         )
 
+    def filled(self, batch: TokenizedTrainingMicrobatch | None) -> tuple[TokenizedTrainingMicrobatch, int]:
+        """Pad a micro-batch, or none, to the full size. Also returns its tokens of padding."""
+        assert self._batches.batch_size is not None
+        samples = None if batch is None else ({"input": batch.input, "positions": batch.positions}, batch.labels)
+        full = self.texts.filled(samples, self._batches.batch_size)
+        if batch is None or full is not samples:
+            batch = self._microbatch(full)
+        return batch, int(batch.padding_mask.sum())
+
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next micro-batch."""
-        return {f"dp_rank_{self.dp_rank}": pickle.dumps(self._batches.state_dict()), "world_size": self.dp_world_size}
+        state = self._batches.state_dict()
+        if self.stays_at_end:
+            state = upstream.as_unfinished(state)
+        return {f"dp_rank_{self.dp_rank}": pickle.dumps(state), "world_size": self.dp_world_size}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Make the next iterator start at a position. Raises ConfigError if the data was split differently."""

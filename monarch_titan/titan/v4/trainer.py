@@ -386,6 +386,8 @@ class Adapter(BaseAdapter):
         self.loss_tokens = None if counts is None else torch.as_tensor(counts).reshape(-1)[0]
         if counts is not None:
             arguments["global_loss_token_counts"] = loss_divisor(counts)
+        if (routed := arguments.get("global_routing_token_counts")) is not None:  # 0 in a step of padding alone
+            arguments["global_routing_token_counts"] = loss_divisor(routed)
         return forward_backward(*given, **arguments)
 
     def _update_parameters(self, optim_step: Any, *arguments: Any, **keywords: Any) -> torch.Tensor:

@@ -47,7 +47,8 @@ class BatchFeed:
 
     Args:
         generate: the trainer's own ``batch_generator``.
-        open_iterator: wraps the creation of a dataloader's iterator. Its argument is the function that creates it.
+        open_iterator: wraps the creation of a dataloader's iterator. It gets the dataloader, and the function that
+            creates it.
         around_draw: wraps each of the trainer's requests for a batch. Its argument is the function that draws it.
     """
 
@@ -55,7 +56,7 @@ class BatchFeed:
         self,
         generate: Callable[..., Iterator[Any]],
         progress: Progress,
-        open_iterator: Callable[[upstream.MakeIterator], Iterator[Any]],
+        open_iterator: Callable[[Any, upstream.MakeIterator], Iterator[Any]],
         around_draw: Callable[[Callable[[], Any]], Any],
     ) -> None:
         self._generate = generate
@@ -127,13 +128,15 @@ class BatchFeed:
             self._open_own()
 
     def _reader(self, loader: Any) -> tuple[Callable[[], object], Iterator[Any]]:
+        open_iterator = functools.partial(self._open_iterator, loader)
+
         @functools.lru_cache(maxsize=1)
         def batches(make: Callable[[Any], Iterator[Any]]) -> Iterator[Any]:
-            with upstream.iterating_with(loader, self._open_iterator):
+            with upstream.iterating_with(loader, open_iterator):
                 return self._progress.loading(make(loader))
 
         def draw() -> Any:
-            with upstream.iterating_with(loader, self._open_iterator):
+            with upstream.iterating_with(loader, open_iterator):
                 return next(batches(self._make))
 
         return lambda: batches(self._make), Draws(draw)

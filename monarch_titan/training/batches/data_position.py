@@ -192,7 +192,7 @@ class Position:
     state: Any
     """The dataloader's state at this position."""
     ended: bool = False
-    """Whether the rest of the shard is too short for a step."""
+    """Whether the shard has no further step."""
 
 
 class Batches:

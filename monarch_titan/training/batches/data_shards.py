@@ -1,4 +1,4 @@
-"""A rank's dataloaders for the shards of the data, and wrappers that end the data on all ranks at the same step."""
+"""A rank's dataloaders for the shards of the data, and wrappers that end a validation on all ranks together."""
 
 from __future__ import annotations
 

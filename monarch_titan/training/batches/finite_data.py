@@ -13,18 +13,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.text.local_text import data_layout
 from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.batches.data_shards import Loaders
+from monarch_titan.training.batches.one_pass import OnePass
 from monarch_titan.training.batches.replica_data import SharedData, TrainStep
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.state.parts import Part, Use
-from monarch_titan.training.tensors import on_all_ranks
 
 TOO_LITTLE_DATA = "dataloader.infinite must be true if the data does not fill one step of a replica, got false."
 TOO_LITTLE_LEFT = (
@@ -51,14 +49,14 @@ class FiniteData(SharedData):
         drawn: int,
         *,
         clock: Clock,
-        device: torch.device,
+        one_pass: OnePass,
         sources: list[Any],
         loading_times: list[float],
         averages_gradients: bool,
     ) -> None:
         super().__init__(dataloader, loaders, context, consumed, drawn)
         self._clock = clock
-        self._device = device
+        self._one_pass = one_pass
         self._sources = sources
         self._averages_gradients = averages_gradients
         self._loading_times = loading_times
@@ -71,7 +69,9 @@ class FiniteData(SharedData):
         """Return a text that changes when sources or files are added."""
         texts = getattr(self._dataloader, "texts", None)
         grown = [each.fingerprint for each in (texts.corpora if texts else ()) if each is not None and each.has_grown]
-        return repr(self._sources) + "".join(grown)
+        # Before monarch-titan 0.7.0, a shard ended with its shortest rank, so the others may have data left.
+        padded = " padded" if self._one_pass.pads(self._dataloader) else ""
+        return repr(self._sources) + "".join(grown) + padded
 
     def _compare_sources(self, saved: str) -> None:
         if saved != self._fingerprint():  # shards that had ended may have new data
@@ -118,6 +118,10 @@ class FiniteData(SharedData):
         super().begin_window()
 
     @property
+    def ended(self) -> bool:
+        return all(self.consumed.ended)
+
+    @property
     def _is_resharded(self) -> bool:
         """Whether the shards hold only what earlier readers have left, which may be nothing."""
         return data_layout(self._dataloader) > 0
@@ -127,18 +131,12 @@ class FiniteData(SharedData):
         with self._context.progress.waiting():
             batches = self.loaders.batches(0)
         try:
-            return next(self._in_lockstep(batches))
+            return next(batches if self._one_pass.pads(self._dataloader) else self._in_lockstep(batches))
         except titan.Trainer.DataExhausted:
             message = TOO_LITTLE_LEFT if self._is_resharded else TOO_LITTLE_DATA
             raise ConfigError(message, option="dataloader.infinite") from None
 
     def _in_lockstep(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Yield batches until any rank has none. This is outside the dataloader, because ranks seek independently."""
-        while True:
-            try:
-                batch = next(batches)
-            except titan.Trainer.DataExhausted:
-                batch = None
-            if not on_all_ranks(batch is not None, self._device):
-                raise titan.Trainer.DataExhausted
-            yield batch
+        """Yield batches until the shard ends. This is outside the dataloader, because ranks seek independently."""
+        yield from self._one_pass.in_lockstep(batches)
+        raise titan.Trainer.DataExhausted

@@ -30,6 +30,7 @@ class ReplicaData:
         self._dataloader = dataloader
         self.loaders = loaders
         self._to_skip = 0
+        self._has_ended = False
 
     def parts(self) -> list[Part]:
         """Return its parts of the state."""
@@ -57,6 +58,10 @@ class ReplicaData:
             start = Position(shard=0, drawn=0, state=self._dataloader.state_dict())
             deque(self.loaders.skip(batches, count, start, self._dataloader.state_dict), maxlen=0)
         train_step(batches)
+
+    def note_end(self) -> None:
+        """Note that the run's only shard has ended."""
+        self._has_ended = True
 
     def bookmark(self) -> Callable[[], None]:
         """Return a function that goes back to the present position."""
@@ -108,7 +113,7 @@ class ReplicaData:
     @property
     def ended(self) -> bool:
         """Whether all batches of all shards are in the global parameters."""
-        return False
+        return self._has_ended
 
 
 class SharedData(ReplicaData):
@@ -232,7 +237,3 @@ class SharedData(ReplicaData):
     @property
     def skipped_batches(self) -> int:
         return self.consumed.skipped
-
-    @property
-    def ended(self) -> bool:
-        return all(self.consumed.ended)

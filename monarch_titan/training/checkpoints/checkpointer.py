@@ -327,6 +327,17 @@ class ReplicaCheckpoints(titan.Checkpointer):
             with torch.no_grad():
                 ReplicaCheckpoints._save(self, self.__clock.step, self.__clock.at_end)
 
+    def save_last_if_missing(self) -> None:
+        """Save the step at which training has ended, unless this process has saved or loaded its checkpoint.
+
+        A loop saves only after a step, but a replica may restart from a state that is already at the end.
+        """
+        step = self.__clock.step
+        is_saved = step in (0, self.__last_saved, self.__context.sources.load_step)
+        if self.__saves is not None and not is_saved and not self.__sync.needs_peer_state:
+            with torch.no_grad():
+                ReplicaCheckpoints._save(self, step, last_step=True)
+
     def __capture(self, tensors: Tensors) -> CapturedState:
         names = self.states.keys() - {*SHARDED, REPLICA}
 

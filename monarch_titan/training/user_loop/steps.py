@@ -223,6 +223,8 @@ class Steps:
             elif not self._steps_begun:  # it has never called train_step, so any training was not averaged
                 rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
         self._has_finished = True
+        if rank.replica_checkpoints is not None and rank.loop is not None:
+            rank.replica_checkpoints.save_last_if_missing()
         rank.wait_for_checkpoint()
         # A replica that was restarted only to save is part of a failing run. ``on_end`` might publish its model as
         # final.
@@ -477,6 +479,8 @@ class Steps:
             rank.progress.begin_passes()
         if self._is_synchronous and not self._in_passes:
             rank.checks.warn("train_step", code_checks.EARLY_DRAW)
+        if rank.shares_shards and not self._in_passes:
+            next_batch = functools.partial(rank.one_pass.own_batch, next_batch)
         # Only the first batch of a step is compared with the peers': one shows whether replicas read the same data. An
         # idle step's filler is from shard 0, and would look like a repeat.
         if self._has_drawn or rank.context.idle or not self._checks_batches:
@@ -489,7 +493,7 @@ class Steps:
     @functools.cached_property
     def _users_data(self) -> bool:
         rank = self._rank
-        return not is_stock(type(rank.dataloader)) or not rank.methods.keys().isdisjoint(rank.generator_names())
+        return not is_stock(type(rank.dataloader)) or rank.has_users_generator
 
     @property
     def _checks_batches(self) -> bool:

@@ -131,7 +131,7 @@ class TestReferences:
         assert found("a: 1\nb: lr${a}\n", "a=${oc.env:RATE}") == {"a": 0.5, "b": "lr0.5"}
 
     def test_key_with_a_dot(self):
-        assert found("a: 1\nb.c: ${a}\n") == {"a": 1, "b.c": 1}
+        assert found("a: 1\nb.c: ${a}\n") == {"a": 1, "b": {"c": 1}}
 
     @pytest.mark.parametrize(
         ("arguments", "message"),

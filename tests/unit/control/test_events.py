@@ -61,6 +61,8 @@ NAMES = [
     "metrics",
     "rows_left_out",
     "data_ended",
+    "data_left",
+    "step_padded",
     "outlier_found",
     "batches_cleared",
     "batches_skipped",

@@ -129,13 +129,14 @@ SKIP = events.BatchesSkipped(replica=0, shard=0, first_batch=0, batches=5, reaso
     [
         [],
         [SKIP],
-        [SKIP, STARTED, events.Resumed(step=20, outer_step=1, replicas=[0, 1, 2], ignored=[])],
+        [SKIP, replace(STARTED, step_batches=1), events.Resumed(step=20, outer_step=1, replicas=[0], ignored=[])],
+        [STARTED],  # of a version in which a shard ended with its shortest rank
         [replace(outer(20, 0, 1), skipped_batches=5)],
         [events.RowsLeftOut(replica=0, rows=[1], more=0, why=[])],
     ],
 )
 def test_all_data_is_trained_only_without_skips(skips, tmp_path):
-    text = report_of([STARTED, *skips, events.DataEnded(replica=0, step=40)], tmp_path)
+    text = report_of([replace(STARTED, step_batches=1), *skips, events.DataEnded(replica=0, step=40)], tmp_path)
     assert ("All data is trained" in text) == (not skips)
 
 

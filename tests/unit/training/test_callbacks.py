@@ -1,5 +1,8 @@
 """The order of a callback's hooks, and what the run says about a callback's mistakes. Replicas are threads."""
 
+import sys
+import time
+
 import pytest
 import torch
 
@@ -7,11 +10,11 @@ from monarch_titan import Callback
 from monarch_titan.actors.rank_runner import cause_of
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import callback_notes
-from monarch_titan.control.events import CodeWarning, Metrics
+from monarch_titan.control.events import CodeWarning, Metrics, ReplicaFailed, ReplicaFinished
 from monarch_titan.errors import CallbackFailed
 from monarch_titan.training.callbacks import call
 from tests.support.threads.actions import kill
-from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
+from tests.support.threads.run import CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
 
@@ -60,6 +63,50 @@ class Copying(InSetup):
         return {"count": self.count.clone()}
 
 
+class OnlyIfEmpty(Counting):
+    count = None
+
+    def on_begin(self):
+        if self.count is None:
+            self.create()
+
+
+class Adding(InSetup):
+    """Changes its state at each start, but loses nothing."""
+
+    starts = 0
+    steps = ()
+
+    def on_begin(self):
+        self.count = self.count.double()
+        self.starts += 1
+        self.steps += (self.trainer.step,)
+
+    def state_dict(self):
+        return {"count": self.count, "starts": self.starts, "steps": self.steps, "now": time.perf_counter_ns()}
+
+    def load_state_dict(self, state):
+        self.count, self.starts, self.steps, _ = state.values()
+
+
+class EmptyList(Counting):
+    def on_begin(self):
+        self.count = []
+
+    def on_outer_step(self, outer_step):
+        self.count.append(0.5)
+
+
+class Zero(Counting):
+    def on_begin(self):
+        self.count = 0
+
+
+class InPlace(InSetup):
+    def on_begin(self):
+        self.count.zero_()
+
+
 class Registering(Callback):
     def on_setup(self):
         self.state = self.trainer.checkpointer.states["mine"] = {"count": torch.zeros(1)}
@@ -80,7 +127,7 @@ def last_counts(run):
     return {event.replica: event.values["count"] for event in run.events(Metrics)}
 
 
-@pytest.mark.parametrize("callback", [InSetup, Copying, Registering, RegisteringLate])
+@pytest.mark.parametrize("callback", [InSetup, Copying, OnlyIfEmpty, Adding, Registering, RegisteringLate])
 def test_state_survives_a_kill_and_a_resume_without_a_warning(run, callback):
     run.before(step=6, replica=1, do=kill)
     run.train(CHECKPOINTS, chosen(callback))
@@ -96,11 +143,26 @@ def test_callback_that_registers_a_state_can_be_added_to_a_run(run):
     assert last_counts(run) == {0: 1, 1: 1}
 
 
-@pytest.mark.parametrize("callback", [InBegin, InBoth])
-def test_first_start_warns_of_tensors_that_on_begin_would_erase(run, callback):
-    run.train(chosen(callback), "training.steps=1")
+@pytest.mark.parametrize("callback", [InBegin, InBoth, EmptyList, Zero, InPlace])
+def test_state_that_on_begin_erases_is_named_once_it_has_been_loaded(run, callback):
+    run.train(CHECKPOINTS, chosen(callback), "training.steps=4")
+    assert not run.events(CodeWarning)
+    run.train(CHECKPOINTS, chosen(callback))
     (reason,) = set(run.events(CodeWarning, "reason"))
-    assert f"{callback.__name__}.on_begin creates tensors" in reason and "on_setup" in reason
+    assert f"{callback.__name__}.on_begin replaces ['count']" in reason and "on_setup" in reason
+
+
+class Leave(Callback):
+    def on_step(self):
+        if self.trainer.step == 3:
+            sys.exit(0)
+
+
+@pytest.mark.parametrize(("options", "last"), [((), 4), ((SYNCHRONOUS,), 4), (WITHOUT_PEERS, 3)])
+def test_exit_without_an_error_ends_the_run_with_a_checkpoint(run, options, last):
+    run.train(CHECKPOINTS, chosen(Leave), *options)
+    assert set(run.events(ReplicaFinished, "step")) == {last} and not run.events(ReplicaFailed)
+    assert run.checkpoint(last).is_dir()
 
 
 class Texts(Callback):

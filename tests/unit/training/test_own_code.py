@@ -697,3 +697,52 @@ def test_lines_before_super_count_once_in_a_replica_that_heals(run, subclass):
     assert [each.trainer.checkpointer.states["count"].item() for each in run.replicas.values()] == [8, 8]
     assert [each.trainer.total for each in run.replicas.values()] == [36, 36]
     assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
+
+
+def on_two_texts(folder):
+    """Return the options for one pass over texts of 3 and 5 samples."""
+    for name, samples in {"a": 3, "b": 5}.items():
+        (folder / f"{name}.txt").write_text(name * (8 * samples - 1))
+    data = "torchtitan.config=on_texts", f"dataloader.dataset_path='{folder}/*.txt'", "dataloader.infinite=false"
+    return *data, "training.steps=90"
+
+
+class TwoEpochs(MonarchTrainer):
+    def batch_generator(self, data_iterable):
+        for _ in range(2):
+            yield from data_iterable
+        raise self.DataExhausted
+
+
+@pytest.mark.parametrize("options", [(), (ALONE,)])
+def test_own_generator_counts_its_epochs_of_local_text(run, subclass, tmp_path, options):
+    subclass(TwoEpochs)
+    run.train(*on_two_texts(tmp_path), *options)
+    assert len(run.inputs) == 2 * 8
+
+
+def test_own_loop_that_draws_first_ends_with_its_shard_and_trains_no_padding(run, subclass, tmp_path):
+    class UntilTheEnd(MonarchTrainer):
+        def train(self):
+            for batch in self.dataloader:
+                count_step(self)
+                self.train_step(iter([batch]))
+
+    subclass(UntilTheEnd)
+    run.train(*on_two_texts(tmp_path))
+    assert len(run.inputs) <= 8 and set(run.events(ReplicaFinished, "step")) == {4}
+
+
+class Exits(MonarchTrainer):
+    def train_step(self, batches):
+        super().train_step(batches)
+        if self.step == 3:
+            raise SystemExit(0)
+
+
+@pytest.mark.parametrize("options", [(SYNCHRONOUS,), (), WITHOUT_PEERS])
+def test_run_that_succeeds_after_an_exit_in_a_step_has_saved_its_last_step(run, subclass, options):
+    subclass(Exits)
+    run.train(CHECKPOINTS, COPIES, *options, survives=SystemExit)
+    (last,) = set(run.events(ReplicaFinished, "step"))
+    assert any(run.checkpoint(last, replica).is_dir() for replica in range(2))

@@ -18,8 +18,8 @@ def test_hydra_merges_files_before_any_public_hook_sees_them(tmp_path):
     (tmp_path / "size" / "small.yaml").write_text("old: 1\n")
     (tmp_path / "main.yaml").write_text("defaults: [{size: small}, _self_]\nsize: {new: 2, other: 3}\n")
 
-    def renamed(content, name):
-        return {"size": {"new": content["size"]["old"]}} if name == "size/small" else content
+    def renamed(content, name, table):
+        return {"size": {"new": content["size"]["old"]}} if (name, table) == ("size/small", "size") else content
 
     with hydra.initialize_config_dir(str(tmp_path), version_base=None):
         assert hydra.compose("main") == {"size": {"old": 1, "new": 2, "other": 3}}

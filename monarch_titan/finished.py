@@ -1,0 +1,102 @@
+"""Decides whether a start has nothing left to do, because it would resume a run that has finished."""
+
+from __future__ import annotations
+
+import contextlib
+import tomllib
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan.checkpoints.folder.choice import ResumePoint, config_text, read_config
+from monarch_titan.checkpoints.folder.files import CONFIG
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.config.toml_text import inline
+from monarch_titan.control.events import RunFinished
+from monarch_titan.errors import ConfigError
+from monarch_titan.monitor.event_file import last_event
+from monarch_titan.monitor.run_state import RunState
+from monarch_titan.resume.checks import OF_ONE_START, changed_values
+from monarch_titan.resume.data import has_same_files
+from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.names import everyday_name
+from monarch_titan.titan.configuration.stored_options import final_outputs
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+
+class AlreadyFinished(Exception):
+    """Nothing is left to train or to export in ``folder``. The message is the line for the user."""
+
+    def __init__(self, message: str, folder: RunFolder) -> None:
+        super().__init__(message)
+        self.folder = folder
+
+
+def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint, text: str) -> None:
+    """Raise unless a start from ``point`` has something to do. ``text`` is its ``config.toml``.
+
+    Raises:
+        ConfigError: no step is left, so a changed option of the training would never be used.
+        AlreadyFinished: no step is left, and the last start has succeeded with all that this one would write.
+    """
+    options = installed.titan_options(config)
+    if not point.step or point.within_window or point.plain is not None or options.load_only:
+        return
+    if point.step < options.steps and options.data.infinite:
+        return
+    changed = changed_values(point, text)
+    last = _successful_start(folder, point.step)
+    if point.step == options.steps:
+        end = f"has already trained its {point.step} steps"
+    elif last is not None and _has_read_all(last, config, point, list(changed)):
+        end = f"has already trained all its data, in {point.step} steps"
+    else:
+        return
+    if unused := _unused(changed, point, text):
+        option = everyday_name(unused[0])
+        before, now = ("not set" if each is ... else inline(each) for each in changed[unused[0]])
+        raise ConfigError(
+            f"the run in {folder.path} {end} with {option} = {before}, so {now} would train nothing: "
+            "set another dump_folder for a new run.",
+            option=option,
+        )
+    if last is not None and _has_outputs(folder, point.step, text):
+        more = "raise training.steps" if point.step == options.steps else "add data"
+        line = f"the run in {folder.path} {end}: {more} to continue it, or set another dump_folder"
+        raise AlreadyFinished(line, folder)
+
+
+def _unused(changed: dict[str, tuple[Any, Any]], point: ResumePoint, text: str) -> list[str]:
+    """Return those of the changed options that only a further step would use."""
+    assert point.step_dir is not None
+    has_same_version = config_text(point.step_dir / CONFIG).partition("\n")[0] == text.partition("\n")[0]
+    # An option that another version has not stored may have had today's value.
+    known = (name for name, values in changed.items() if has_same_version or ... not in values)
+    return [name for name in known if not name.endswith(OF_ONE_START)]
+
+
+def _successful_start(folder: RunFolder, step: int) -> RunState | None:
+    """Return the last start if it has succeeded at a step. Any other may have left an upload or ``on_end`` undone."""
+    with contextlib.suppress(FileNotFoundError):
+        end = last_event(folder.events)
+        if isinstance(end, RunFinished) and end.status == "succeeded":
+            start = RunState.read(folder.events)
+            return start if start.step == step else None
+    return None
+
+
+def _has_read_all(last: RunState, config: MonarchTrainer.Config, point: ResumePoint, changed: list[str]) -> bool:
+    # Before monarch-titan 0.7.0, the data ended with the first rank that had none.
+    has_ended = last.data_ended and last.trained.is_known
+    reads_anew = not installed.titan_options(config).loads_data_position
+    has_other_data = any(name.startswith("dataloader.") for name in changed)
+    return has_ended and not (reads_anew or has_other_data) and has_same_files(config, point)
+
+
+def _has_outputs(folder: RunFolder, step: int, text: str) -> bool:
+    """Return whether the last start has written its last step where, and in the forms that, this one asks for."""
+    outputs = final_outputs(tomllib.loads(text))
+    if outputs != final_outputs(read_config(folder.config)):
+        return False
+    wants_model = outputs["last_save_model_only"] or outputs["last_save_in_hf"]
+    return not wants_model or any(folder.model(replica, step).is_dir() for replica in folder.replicas())

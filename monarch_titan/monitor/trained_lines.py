@@ -1,0 +1,88 @@
+"""The report's account of what all starts of a run have trained, beside what was planned."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from monarch_titan.monitor.formats import plural
+from monarch_titan.monitor.run_state import RunState
+
+
+def _spans(run: RunState) -> list[tuple[RunState, int]]:
+    """Return each start with the last of its steps that the run has kept."""
+    spans = []
+    end = run.step
+    for start in reversed(run.parts):
+        spans.append((start, max(end, start.resumed)))
+        end = min(end, start.resumed)
+    return spans[::-1]
+
+
+def trained_steps(run: RunState, replica: int) -> int:
+    """Return a replica's steps that are in the weights. Where the events do not tell, all steps count."""
+    reached = run.replicas[replica].step
+    if not run.trained.is_known:
+        return reached
+    steps = run.parts[0].resumed
+    for start, end in _spans(run):
+        steps += start.trained.steps(replica, end) if start.trained.is_known else end - start.resumed
+    return min(steps, max(reached, run.resumed))  # with a fixed global batch, a step may have a peer's batches too
+
+
+def tokens_line(run: RunState) -> str:
+    """Return the line with the trained tokens and any shortfall, or "" if the run's model takes no tokens."""
+    if not _step_tokens(run):
+        return ""
+    spans = _spans(run)
+    trained = sum(start.trained_tokens(end) for start, end in spans)
+    first_step = run.parts[0].resumed
+    line = f"{trained:,} tokens trained" + (f" since step {first_step}" if first_step else "")
+    planned = sum(_step_tokens(start) * (end - start.resumed) for start, end in spans)
+    planned += _step_tokens(run) * max(0, run.steps - run.step)
+    is_exact = all(start.trained.is_known for start in run.parts)
+    if run.finished is None or not is_exact or trained >= planned:
+        return line
+    causes = ", ".join(_causes(run))
+    return f"{line}, {planned - trained:,} fewer than the planned {planned:,}" + (f": {causes}" if causes else "")
+
+
+def _step_tokens(start: RunState) -> int:
+    started = start.started
+    return started.rank_tokens * started.ranks_per_replica * started.num_replicas if started else 0
+
+
+def _causes(run: RunState) -> Iterator[str]:
+    starts = run.parts
+    if run.data_ended:
+        yield "the data has ended"
+    elif run.step < run.steps:
+        yield f"the run ended at step {run.step}"
+    if not run.data_ended and any(start.trained.has_padding for start in starts):
+        yield "steps were padded where data ran short"
+    behind = {number for number in run.replicas if trained_steps(run, number) < run.step}
+    replicas = [each for start in starts for each in start.replicas.values() if each.replica in behind]
+    # In one pass, the batches that a replica misses are trained later.
+    if not run.data_ended:
+        yield from _of_replicas({each.replica for each in replicas if each.failures}, "failed")
+        yield from _of_replicas({each.replica for each in replicas if each.windows_cut}, "ended windows early")
+        yield from _of_replicas({each.replica for each in replicas if each.has_left}, "left the run")
+        if behind and any(start.outliers.alone.total() for start in starts):
+            yield "outliers were left out"
+    if any(start.outliers.has_skipped for start in starts):
+        yield "batches were skipped"
+
+
+def _of_replicas(replicas: set[int], what: str) -> Iterator[str]:
+    if len(replicas) == 1:
+        yield f"replica {min(replicas)} {what}"
+    elif replicas:
+        yield f"{plural(len(replicas), 'replica')} {what}"
+
+
+def data_line(run: RunState) -> str:
+    """Return the sentence about data that has ended."""
+    if any(start.trained.has_left_data for start in run.parts):
+        return "The data has ended, but some of it was left: this dataloader ends with the first rank that has none"
+    if any(start.outliers.has_skipped or start.rows_left_out for start in run.parts):
+        return "The data has ended, but some of it was skipped"
+    return "All data is trained" if run.trained.is_known else "The data has ended"

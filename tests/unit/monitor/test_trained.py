@@ -1,0 +1,93 @@
+"""The report counts the tokens and the steps that are in the weights. Replicas are threads, whose passes are known."""
+
+import io
+import re
+
+import pytest
+from rich.console import Console
+
+from monarch_titan import cli
+from monarch_titan.control.events import Event, RunFinished, to_json
+from monarch_titan.control.folder import requests
+from monarch_titan.monitor.report import report
+from tests.support.threads.actions import kill, kill_for
+from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
+
+pytestmark = pytest.mark.slow
+
+RARE_LOGS = "metrics.log_freq=7"
+TEXTS = ("torchtitan.config=on_texts", "dataloader.infinite=false", "training.steps=90")
+
+
+def trained(run, *options, ends=True):
+    """Train, add the start to the folder's events, and return the report with single spaces."""
+    run.train(*options)
+    end = [RunFinished(status="succeeded", seconds=1.0)] if ends else []
+    with (run.folder / "events.jsonl").open("a") as file:
+        file.writelines(to_json(event) + "\n" for event in [*run.events(Event), *end])
+    console = Console(file=io.StringIO(), width=200)
+    assert report(run.folder, console) == 0
+    return " ".join(console.file.getvalue().split())
+
+
+def steps_by_replica(text):
+    return [int(steps) for steps in re.findall(r"\d finished \d (\d+)", text)]
+
+
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), ("training.global_batch_size=2",), WITHOUT_PEERS])
+def test_healthy_run_has_trained_each_pass_although_its_last_steps_are_not_logged(run, options):
+    text = trained(run, RARE_LOGS, "training.steps=12", *options)
+    assert f" {8 * len(run.inputs)} tokens trained " in text and "fewer" not in text
+
+
+def test_failed_replica_shows_its_own_steps_and_the_shortfall_through_a_resume(run):
+    run.before(step=6, replica=1, do=kill)
+    text = trained(run, RARE_LOGS, CHECKPOINTS)
+    assert steps_by_replica(text) == [8, 4]
+    assert "96 tokens trained, 32 fewer than the planned 128: replica 1 failed" in text
+    text = trained(run, RARE_LOGS, CHECKPOINTS, "training.steps=12")
+    assert steps_by_replica(text) == [12, 8]
+    assert "160 tokens trained, 32 fewer than the planned 192: replica 1 failed" in text
+
+
+def test_synchronous_steps_between_a_log_and_a_failure_count(run):
+    run.before(step=6, replica=1, do=kill_for(outer_steps=3))
+    text = trained(run, RARE_LOGS, SYNCHRONOUS, "training.steps=12")
+    assert f" {8 * len(run.inputs)} tokens trained, {192 - 8 * len(run.inputs)} fewer" in text
+
+
+@pytest.mark.parametrize("options", [(COPIES,), (CHECKPOINTS, "checkpoint.interval=4")])
+def test_steps_that_are_trained_again_count_once(run, options):
+    run.before(step=7, replica=0, do=kill)
+    assert " 80 tokens trained " in trained(run, *WITHOUT_PEERS, "training.steps=10", *options)
+
+
+def test_skipped_batches_do_not_count(run):
+    trained(run, CHECKPOINTS, "training.steps=4")
+    assert " 128 tokens trained " in trained(run, CHECKPOINTS, "monarch.skip_data=[4,3]")
+
+
+@pytest.mark.parametrize("method", ["diloco", "none"])
+def test_one_pass_counts_no_padding_and_says_once_that_most_ranks_idle(run, tmp_path, method):
+    (tmp_path / "texts").mkdir()
+    for name, length in {"a": 250, "b": 9, "c": 20}.items():
+        (tmp_path / "texts" / f"{name}.txt").write_text(name * length)
+    options = f"dataloader.dataset_path='{tmp_path}/texts'", f"fault_tolerance.semi_sync_method={method}"
+    text = trained(run, *TEXTS, *options, "monarch.num_replicas=3")
+    assert "282 tokens trained, 1,878 fewer than the planned 2,160: the data has ended All data is trained" in text
+    assert text.count("most ranks have had no data for 20 steps") == 1
+
+
+@pytest.mark.parametrize(("lengths", "is_left"), [("[4,6]", False), ("[4,7]", True)])
+def test_other_dataloader_is_said_to_leave_data_if_it_does(run, lengths, is_left):
+    options = "dataloader.infinite=false", f"dataloader.lengths={lengths}", "training.global_batch_size=2"
+    text = trained(run, *options, "training.steps=90")
+    assert ("some of it was left" in text, "All data is trained" in text) == (is_left, not is_left)
+
+
+def test_status_knows_whether_the_run_is_alive(run, capsys):
+    assert "its controller was killed" in trained(run, CHECKPOINTS, ends=False)
+    with requests.lock_folder(run.folder):
+        assert cli.main(["status", str(run.folder)]) == 0
+    output = capsys.readouterr().out
+    assert "running after" in output and "killed" not in output and "To resume" not in output

@@ -1,0 +1,82 @@
+"""A start in the folder of a finished run changes nothing, unless something is left to do."""
+
+import shutil
+
+import pytest
+
+import monarch_titan as mt
+from monarch_titan.control.events import Event, RunFinished, to_json
+from monarch_titan.errors import ConfigError
+from monarch_titan.finished import AlreadyFinished
+from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
+
+pytestmark = pytest.mark.slow
+
+WITH_MODEL = "checkpoint.last_save_model_only=true"
+
+
+def finish(run, *options, status="succeeded"):
+    run.train(CHECKPOINTS, *options)
+    with (run.folder / "events.jsonl").open("a") as file:
+        file.writelines(to_json(event) + "\n" for event in [*run.events(Event), RunFinished(status=status, seconds=1)])
+
+
+def files(run):
+    return {path: path.read_bytes() for path in run.folder.rglob("*") if path.is_file() and "lock" not in path.name}
+
+
+def test_repeat_says_one_line_and_returns_the_summary_of_the_run(run, capfd):
+    finish(run)
+    before = files(run)
+    capfd.readouterr()
+    summary = mt.train(mt.load(CONFIG, f"dump_folder='{run.folder}'", CHECKPOINTS, "metrics.log_freq=3"))
+    assert (summary.status, summary.step) == ("succeeded", 8) and summary.loss is not None
+    (line,) = capfd.readouterr().err.splitlines()
+    assert line.startswith(f"the run in {run.folder} has already trained its 8 steps: raise training.steps")
+    assert files(run) == before
+
+
+@pytest.mark.parametrize("status", ["succeeded", "failed"])
+def test_another_rate_is_refused_by_name(run, status):
+    finish(run, status=status)
+    before = files(run)
+    with pytest.raises(ConfigError, match=r"with optimizer.lr = 0.02, so 0.5 would train nothing: set another dump_f"):
+        run.train(CHECKPOINTS, "optimizer.lr=0.5")
+    assert files(run) == before
+    run.train(CHECKPOINTS, "optimizer.lr=0.5", "training.steps=12")
+
+
+def test_ranks_start_for_a_model_that_is_newly_wanted_or_missing(run):
+    model = run.folder / "replica_0" / "model" / "step-8"
+    finish(run, *WITHOUT_PEERS)
+    for _ in range(2):
+        finish(run, *WITHOUT_PEERS, WITH_MODEL)
+        with pytest.raises(AlreadyFinished):
+            finish(run, *WITHOUT_PEERS, WITH_MODEL)
+        shutil.rmtree(model)
+
+
+def test_ranks_start_after_a_start_that_did_not_succeed(run):
+    finish(run, status="interrupted")
+    finish(run)
+    assert run.replicas
+
+
+@pytest.mark.parametrize("layout", [(), WITHOUT_PEERS])
+def test_run_whose_data_has_ended_continues_only_with_new_data(run, tmp_path, layout):
+    (tmp_path / "texts").mkdir()
+    for name in "ab":
+        (tmp_path / "texts" / f"{name}.txt").write_text(name * 20)
+    options = *layout, "torchtitan.config=on_texts", f"dataloader.dataset_path='{tmp_path}/texts'"
+    options += "dataloader.infinite=false", "training.steps=90"
+    finish(run, *options, status="interrupted")
+    samples = len(run.inputs)
+    finish(run, *options)
+    assert len(run.inputs) == samples, "there is no second pass"
+    with pytest.raises(AlreadyFinished, match="has already trained all its data"):
+        finish(run, *options)
+    with pytest.raises(ConfigError, match="would train nothing"):
+        finish(run, *options, "optimizer.lr=0.5")
+    (tmp_path / "texts" / "c.txt").write_text("c" * 7)
+    finish(run, *options, "optimizer.lr=0.5")
+    assert len(run.inputs) == samples + 1
