@@ -330,7 +330,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
     def save_last_if_missing(self) -> None:
         """Save the step at which training has ended, unless this process has saved or loaded its checkpoint.
 
-        A loop saves only after a step, but a replica may restart from a state that is already at the end.
+        A loop saves only after a step. But a replica that has restarted from its copy may end before it finishes one.
         """
         step = self.__clock.step
         is_saved = step in (0, self.__last_saved, self.__context.sources.load_step)

@@ -222,6 +222,8 @@ class Steps:
                 self._end_early()
             elif not self._steps_begun:  # it has never called train_step, so any training was not averaged
                 rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
+            else:  # it has left within its first step
+                rank.clock.move_to(self._last_finished_step)
         self._has_finished = True
         if rank.replica_checkpoints is not None and rank.loop is not None:
             rank.replica_checkpoints.save_last_if_missing()
@@ -286,6 +288,7 @@ class Steps:
         self._in_step = True
         try:
             with self._count.step() if self._count else contextlib.nullcontext(), rank.counting_step():
+                self._last_finished_step = rank.step - 1  # after a restart, this process has finished none
                 result = train_step(*arguments, **keywords)
                 if is_replica and self._steps_begun == taken:
                     # The subclass usually calls super().train_step(), but has skipped it this time, as for a bad batch.
@@ -369,6 +372,7 @@ class Steps:
             self._rank.take_step(inner_step)
         except _EpochEnded:
             raise titan.Trainer.DataExhausted from None
+        self._last_finished_step = self._rank.step  # a subclass may exit after its call of super().train_step()
         context = self._rank.context
         self._was_idle = context is not None and context.idle and not self._is_synchronous
         return results[-1]

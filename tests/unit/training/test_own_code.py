@@ -733,16 +733,28 @@ def test_own_loop_that_draws_first_ends_with_its_shard_and_trains_no_padding(run
     assert len(run.inputs) <= 8 and set(run.events(ReplicaFinished, "step")) == {4}
 
 
-class Exits(MonarchTrainer):
+class ExitsAfter(MonarchTrainer):
     def train_step(self, batches):
         super().train_step(batches)
         if self.step == 3:
             raise SystemExit(0)
 
 
-@pytest.mark.parametrize("options", [(SYNCHRONOUS,), (), WITHOUT_PEERS])
-def test_run_that_succeeds_after_an_exit_in_a_step_has_saved_its_last_step(run, subclass, options):
-    subclass(Exits)
-    run.train(CHECKPOINTS, COPIES, *options, survives=SystemExit)
-    (last,) = set(run.events(ReplicaFinished, "step"))
-    assert any(run.checkpoint(last, replica).is_dir() for replica in range(2))
+@pytest.mark.parametrize(("options", "last"), [((SYNCHRONOUS,), 4), ((), 3), (WITHOUT_PEERS, 3)])
+def test_exit_after_a_step_saves_that_step_under_its_number(run, subclass, options, last):
+    subclass(ExitsAfter)
+    run.train(CHECKPOINTS, COPIES, *options)
+    assert set(run.events(ReplicaFinished, "step")) == {last} and run.checkpoint(last).is_dir()
+
+
+def test_exit_in_the_first_step_after_a_restart_saves_the_restored_step(run, subclass):
+    class ExitsBefore(MonarchTrainer):
+        def train_step(self, batches):
+            if self.context.attempt:
+                raise SystemExit(0)
+            super().train_step(batches)
+
+    subclass(ExitsBefore)
+    run.before(step=4, replica=0, do=kill)
+    run.train(CHECKPOINTS, COPIES, *WITHOUT_PEERS)
+    assert run.events(ReplicaFinished, "step") == [3] and run.checkpoint(3).is_dir()
