@@ -24,6 +24,16 @@ if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 
+OF_A_SWEEP = (
+    *("hf_assets_path", "checkpoint.initial_load_path", "checkpointer.initial_load_path"),
+    *("monarch.num_replicas", "monarch.global_batch", "monarch.callbacks", "monarch.callback_options"),
+)
+"""Options that would give another model, but that may also change for a start which only exports."""
+
+OF_READING = ("num_workers", "persistent_workers", "pin_memory", "prefetch_factor")
+"""Options of a dataloader that nobody sweeps."""
+
+
 class AlreadyFinished(Exception):
     """Nothing is left to train or to export in ``folder``. The message is the line for the user."""
 
@@ -52,6 +62,9 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
         end = f"has already trained all its data, in {point.step} steps"
     else:
         return
+    is_finished = last is not None and _has_outputs(folder, point.step, text)
+    if is_finished:
+        changed = changed_values(point, text, also=OF_A_SWEEP)
     if unused := _unused(changed, point, text):
         option = everyday_name(unused[0])
         before, now = ("not set" if each is ... else inline(each) for each in changed[unused[0]])
@@ -60,7 +73,7 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
             "set another dump_folder for a new run.",
             option=option,
         )
-    if last is not None and _has_outputs(folder, point.step, text):
+    if is_finished:
         more = "raise training.steps" if point.step == options.steps else "add data"
         line = f"the run in {folder.path} {end}: {more} to continue it, or set another dump_folder"
         raise AlreadyFinished(line, folder)
@@ -72,7 +85,7 @@ def _unused(changed: dict[str, tuple[Any, Any]], point: ResumePoint, text: str) 
     has_same_version = config_text(point.step_dir / CONFIG).partition("\n")[0] == text.partition("\n")[0]
     # An option that another version has not stored may have had today's value.
     known = (name for name, values in changed.items() if has_same_version or ... not in values)
-    return [name for name in known if not name.endswith(OF_ONE_START)]
+    return [name for name in known if not name.endswith(OF_ONE_START + OF_READING)]
 
 
 def _successful_start(folder: RunFolder, step: int) -> RunState | None:
@@ -89,7 +102,7 @@ def _has_read_all(last: RunState, config: MonarchTrainer.Config, point: ResumePo
     # Before monarch-titan 0.7.0, the data ended with the first rank that had none.
     has_ended = last.data_ended and last.trained.is_known
     reads_anew = not installed.titan_options(config).loads_data_position
-    has_other_data = any(name.startswith("dataloader.") for name in changed)
+    has_other_data = any(name.startswith("dataloader.") and not name.endswith(OF_READING) for name in changed)
     return has_ended and not (reads_anew or has_other_data) and has_same_files(config, point)
 
 

@@ -302,6 +302,7 @@ def _run_started(
 ) -> RunStarted:
     options = installed.titan_options(config)
     ranks = config.monarch.ranks_per_replica
+    step_tokens = options.step_batch * options.seq_len if options.is_language_model else 0
     start_id = saved.start
     run_id = saved.history.run if options.checkpoints else ""
     return RunStarted(
@@ -315,12 +316,13 @@ def _run_started(
         device=(upstream.accelerator() or "cpu") if config.monarch.scheduler == "local" else config.monarch.scheduler,
         versions=_versions(),
         spares=config.monarch.spares,
-        rank_tokens=options.step_batch * options.seq_len // ranks if options.is_language_model else 0,
+        rank_tokens=step_tokens // ranks,
         notes=[*data.lines, *lines, *notes(config)],
         warnings=[*data.warnings, *memory_warnings(config)],
         exportable=exportable,
         run_id=run_id or start_id,
         start_id=start_id,
+        step_tokens=step_tokens,
         step_batches=options.step_batches,
         has_outer_steps=config.fault_tolerance.enable,
     )

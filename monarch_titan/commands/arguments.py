@@ -181,26 +181,32 @@ def refuse_titan_flags(arguments: Sequence[str]) -> None:
     base = [f"torchtitan.module={flags.module}", f"torchtitan.config={flags.config or 'FUNCTION'}"]
     if flags.module in (None, "monarch_titan"):  # then --config is a file or a recipe
         base = [flags.config or "CONFIG"]
-    command = shlex.join([PROGRAM, *rest[:1], *base, *_without_dashes(rest[1:])])
+    if not rest or rest[0].startswith("-"):
+        rest.insert(0, "train")
+    command = shlex.join([PROGRAM, rest[0], *base, *_without_dashes(rest[1:])])
     titan.exit(fail(f"--module and --config are flags of torchtitan.train; here, write: {command}", 2))
 
 
 def _without_dashes(words: list[str]) -> list[str]:
     """Turn TorchTitan's flags, such as ``--training.steps 100``, into ``key=value`` arguments."""
+    groups: list[list[str]] = []
+    for word in words:
+        if word.startswith("--"):
+            groups.append(word.split("=", 1))
+        elif groups and not _is_override(word):
+            groups[-1].append(word)
+        else:
+            groups.append([word])
     result = []
-    for before, word, after in zip(["", *words], words, [*words[1:], "--"], strict=False):
-        if _is_option_flag(word):
-            key, equals, value = word.removeprefix("--").partition("=")
-            if not equals:
-                value = "true" if after.startswith("--") else after
-            result.append(f"{key.replace('-', '_')}={value}")
-        elif word.startswith("--") or not _is_option_flag(before) or "=" in before:
-            result.append(word)
+    for flag, *values in groups:
+        key = flag.removeprefix("--").replace("-", "_")
+        if not flag.startswith("--") or not ("." in key or key in ("dump_folder", "hf_assets_path")):
+            result += [flag, *values]
+        elif not values:
+            result.append(f"{key.replace('.no_', '.')}={'false' if '.no_' in key else 'true'}")
+        else:
+            result.append(f"{key}={values[0]}" if len(values) == 1 else f"{key}=[{','.join(values)}]")
     return result
-
-
-def _is_option_flag(word: str) -> bool:
-    return bool(re.match(r"--[\w-]+\.", word))
 
 
 def _is_override(word: str) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 from monarch_titan.options.variables import SHELL_OPTIONS, expand_variables
 
 WITH_VARIABLES = "monarch_titan.with_variables"
-"""The resolver for an option inside another reference, as in ``${sizes.${size}}``, which needs its value at once."""
+"""The resolver for a reference inside another one, as in ``${sizes.${size}}``, which needs its value at once."""
 
 BRACE = re.compile(r"(\\*)\$\{|[{}]")
 
@@ -55,7 +55,7 @@ def _escaped(text: str, sections: Collection[str] | None) -> str:
             return closings.pop() if closings else "}"
         is_opening = brace[0] != "{" and len(brace[1]) % 2 == 0  # an odd number of backslashes escapes it
         rest = text[brace.end() :]
-        if is_opening and closings and re.match(r"[^:{}]*\}", rest):
+        if is_opening and closings and not re.match(r"\s*oc\.env\s*:", rest):
             closings.append("}}")
             return f"{brace[0]}{WITH_VARIABLES}:${{"
         if closings or (is_opening and _is_reference(rest, sections)):
@@ -73,4 +73,5 @@ def _is_reference(rest: str, sections: Collection[str] | None) -> bool:
     if call := re.match(r"\s*([\w.]+)\s*:", rest):
         return call[1] != "oc.env" and (sections is None or OmegaConf.has_resolver(call[1]))
     first_key = re.split(r"[.\[}]", rest, maxsplit=1)[0].strip()
-    return sections is None or rest.startswith(".") or first_key in sections
+    is_path = re.match(r"[\w.]*\.\w+\}", rest)  # no variable of a shell has a dot
+    return sections is None or bool(is_path) or first_key in sections

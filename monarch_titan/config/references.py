@@ -21,6 +21,10 @@ from monarch_titan.titan.configuration.one_optimizer import without_overridden
 MISSING = "???"
 """OmegaConf's mark for a value that an argument must give."""
 
+STORED_VARIABLE = (
+    "{option} has a variable inside another reference, so its value is stored: use no secret there"
+)
+
 
 def with_arguments(recipe: SourcedValue, overrides: Iterable[str] = ()) -> SourcedValue:
     """Apply ``key=value`` arguments, then resolve the references, except to variables. Raises ConfigError."""
@@ -78,6 +82,8 @@ def _resolved(given: SourcedValue, paths: list[str]) -> SourcedValue:
                 if OmegaConf.is_config(value):
                     value = OmegaConf.to_container(value, resolve=True, throw_on_missing=True)
                 items[key] = with_value(item, value)
+                if path in SHELL_OPTIONS and _has_lost_variable(item.value, value):
+                    items[key] = dataclasses.replace(items[key], note=STORED_VARIABLE.format(option=path))
             elif _is_table(item):
                 items[key] = walk(item, content[key], f"{path}.")
         return dataclasses.replace(table, value=items)
@@ -87,6 +93,10 @@ def _resolved(given: SourcedValue, paths: list[str]) -> SourcedValue:
     except OmegaConfBaseException as error:
         reason = f"{error.full_key or 'a value'} cannot be resolved: {reason_of(error).rstrip('.')}."
         raise ConfigError(reason, where=lookup(given, str(error.full_key), given).where) from error
+
+
+def _has_lost_variable(before: object, after: object) -> bool:
+    return str(after).count("oc.env") < str(before).count("oc.env")
 
 
 def _under_all_names(given: SourcedValue) -> SourcedValue:

@@ -28,7 +28,7 @@ def in_shape(source: SourcedValue) -> SourcedValue:
 
     Raises ConfigError if the source sets an option twice.
     """
-    tables = _with_nested_keys(source, lambda path: _is_ours(path) and not _is_dictionary(None, path))
+    tables = _with_nested_keys(source, lambda path: _is_ours(path) and not _dictionary_on(None, path))
     return _with_new_names(with_dataloader_sources(tables))
 
 
@@ -39,7 +39,7 @@ def without_headings(merged: SourcedValue) -> SourcedValue:
 
 def in_shape_for(base: Any, merged: SourcedValue) -> SourcedValue:
     """Nest the dotted keys and remove the bare headings within the other sections of a base configuration, or None."""
-    tables = _with_nested_keys(merged, lambda path: not _is_dictionary(base, path))
+    tables = _with_nested_keys(merged, lambda path: not _dictionary_on(base, path))
     return _without_bare(tables, lambda path: not _holds_value(base, path))
 
 
@@ -75,15 +75,21 @@ def _is_dictionary(base: Any, path: str) -> bool:
     return isinstance(default, Mapping) or (default is None and may_be_one)
 
 
+def _dictionary_on(base: Any, path: str) -> str:
+    """Return the first option on a path that is a dictionary, or an empty string."""
+    names = path.split(".")
+    tables = (".".join(names[:depth]) for depth in range(1, len(names) + 1))
+    return next((table for table in tables if _is_dictionary(base, table)), "")
+
+
 def _holds_value(base: Any, path: str) -> bool:
     """Return whether null at a path would replace a value, rather than a table or nothing."""
-    names = path.split(".")
-    tables = [".".join(names[:depth]) for depth in range(1, len(names))]
-    if (dictionary := next((table for table in tables if _is_dictionary(base, table)), None)) is None:
+    table = path.rpartition(".")[0]
+    if not (dictionary := _dictionary_on(base, table)):
         return isinstance(_default(base, path), str | int | float | list | tuple)
     # ``monarch.callback_options`` has a table for each callback.
     has_tables = any(typing.get_origin(each) is dict for each in typing.get_args(_type_of(base, dictionary))[1:])
-    return not (has_tables and dictionary == tables[-1])
+    return not (has_tables and dictionary == table)
 
 
 # Dotted keys ---------------------------------------------------------------------------------------------------------

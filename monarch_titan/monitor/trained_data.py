@@ -39,7 +39,7 @@ class TrainedData:
     def __init__(self, started: events.RunStarted | None) -> None:
         self._step_batches = started.step_batches if started else 0
         self._has_outer_steps = started.has_outer_steps if started else True
-        self._step_tokens = started.rank_tokens * started.ranks_per_replica if started else 0
+        self._step_tokens = started.step_tokens if started else 0
         self._ranks = started.num_replicas * started.ranks_per_replica if started else 0
         self._first_step = 0
         """The step of the state that was loaded last."""

@@ -47,8 +47,9 @@ def tokens_line(run: RunState) -> str:
 
 
 def _step_tokens(start: RunState) -> int:
-    started = start.started
-    return started.rank_tokens * started.ranks_per_replica * started.num_replicas if started else 0
+    if (started := start.started) is None:
+        return 0
+    return (started.step_tokens or started.rank_tokens * started.ranks_per_replica) * started.num_replicas
 
 
 def _causes(run: RunState) -> Iterator[str]:

@@ -31,7 +31,7 @@ def expand_variables(text: str, where: str) -> str:
     """
 
     def value(match: re.Match[str]) -> str:
-        name = match[1].strip()
+        name = match[1].strip().strip("'\"")
         if name in os.environ:
             return os.environ[name]
         if match[2] is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import tomllib
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
@@ -70,13 +71,14 @@ def changed_options(point: ResumePoint, resolved: str) -> list[str]:
     return list(changed_values(point, resolved))
 
 
-def changed_values(point: ResumePoint, resolved: str) -> dict[str, tuple[Any, Any]]:
+def changed_values(point: ResumePoint, resolved: str, also: Sequence[str] = ()) -> dict[str, tuple[Any, Any]]:
     """Return the options with which a start trains differently from the start that saved its checkpoint.
 
     Each has its value then and now, or ``...`` where it is not stored.
 
     Args:
         resolved: the text of this start's ``config.toml``.
+        also: options that count although they are among ``OF_THE_CLUSTER``.
     """
     if point.step_dir is None:
         return {}
@@ -89,7 +91,8 @@ def changed_values(point: ResumePoint, resolved: str) -> dict[str, tuple[Any, An
         if name.rpartition(".")[2] in OF_ONE_START:
             counts = now.get(name) not in (None, -1, [])
         else:
-            counts = not any(is_within(name, each) for each in OF_THE_CLUSTER)
+            is_of_cluster = any(is_within(name, each) for each in OF_THE_CLUSTER)
+            counts = not is_of_cluster or any(is_within(name, each) for each in also)
         if counts and before.get(name) != now.get(name):
             changed[name] = before.get(name, ...), now.get(name, ...)
     return changed

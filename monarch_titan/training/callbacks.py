@@ -26,6 +26,8 @@ logger = logging.getLogger(__name__)
 CALLBACKS = "callbacks"
 """The name of the callbacks' part of the state."""
 
+DURING_TRAINING = ("on_step", "on_log", "on_validation", "on_outer_step", "on_heal", "on_end")
+
 ERASES_STATE = (
     "replaces {path} of the callback's state, which had just been loaded, so each restart erases it: create it in "
     "on_setup, or in on_begin only if no state was loaded"
@@ -158,13 +160,13 @@ def options(config: Monarch, path: str) -> dict[str, Any]:
 def call(callbacks: Mapping[str, Callback], method: str, *arguments: Any) -> None:
     """Call a method of each callback in order. Raises CallbackFailed, which names the failing callback.
 
-    In a trainer, ``sys.exit(0)`` stands for ``end_all``.
+    During training, ``sys.exit(0)`` stands for ``end_all``.
     """
     for path, callback in callbacks.items():
         try:
             getattr(callback, method)(*arguments)
         except SystemExit as exit_:
-            if exit_.code or not hasattr(callback, "trainer"):  # the controller's callbacks have no trainer
+            if exit_.code or method not in DURING_TRAINING:
                 raise
             callback.end_all()  # one rank cannot leave alone, and the last step has yet to be saved
         except Exception as error:
@@ -198,8 +200,9 @@ class Callbacks:
         for callback in self._callbacks.values():
             callback.trainer = trainer
         self._healed = False
-        self._loaded: set[str] = set()
-        """The callbacks whose state has been loaded."""
+        self._loaded: dict[str, Values] = {}
+        """The loaded state of each callback whose ``on_begin`` is still to come."""
+        self._has_begun = False
 
     def parts(self) -> list[Part]:
         """Return their part of the state."""
@@ -216,12 +219,12 @@ class Callbacks:
 
     def begin(self) -> None:
         """Call ``on_begin``, and warn of each callback in which that erases a part of the loaded state."""
+        self._has_begun = True
         for path, callback in self._callbacks.items():
-            has_on_begin = getattr(callback.on_begin, "__func__", None) is not Callback.on_begin
-            is_watched = has_on_begin and path in self._loaded
-            loaded = _state_values(callback) if is_watched else {}
+            loaded = self._loaded.pop(path, None)
+            before = {} if loaded is None else _state_values(callback)
             call({path: callback}, "on_begin")
-            if is_watched and (paths := erased(loaded, _state_values(callback), _state_values(callback))):
+            if loaded is not None and (paths := erased(loaded, before, _state_values(callback))):
                 self._warn(f"{path}.on_begin", ERASES_STATE.format(path=paths[0].partition("]")[0] + "]"))
 
     def call(self, method: str, *arguments: Any) -> None:
@@ -266,8 +269,9 @@ class Callbacks:
         states = pickles.loads(state["states"], state.get("tensors", {})) if state else {}
         for path, callback in self._callbacks.items():
             if path in states:
+                if not self._has_begun and getattr(callback.on_begin, "__func__", None) is not Callback.on_begin:
+                    self._loaded[path] = values_of(states[path])
                 callback.load_state_dict(states[path])
-                self._loaded.add(path)
         self._clock.set_lr_factor(state.get("lr_factor", 1.0))
 
 

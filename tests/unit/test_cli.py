@@ -166,6 +166,18 @@ def test_other_errors_are_bugs_and_keep_their_traceback(outcome, file):
             "write: monarch-titan train torchtitan.module=llama3 torchtitan.config=llama3_8b training.seq_len=4 "
             "compile.enable=true",
         ),
+        (
+            [
+                "--config",
+                "x.toml",
+                "--dump-folder=a",
+                "--checkpoint.no-enable",
+                "--compile.components",
+                "model",
+                "loss",
+            ],
+            "monarch-titan train x.toml dump_folder=a checkpoint.enable=false 'compile.components=[model,loss]'",
+        ),
         (["plan", "--module", "monarch_titan", "--config", "x.toml", "--hosts", "2"], "plan x.toml --hosts 2"),
         (["chaos", "x.toml", "--mtbf", "0"], "argument --mtbf: must be greater than 0, got 0"),
         (["train", "x.toml", "--verbose"], "unrecognized arguments: --verbose (see"),

@@ -44,6 +44,8 @@ class RunStarted(Event):
     """The id of the run, which stays the same when the run resumes from its checkpoints; empty in older files."""
     start_id: str = ""
     """The id of this start, as in its checkpoints' manifests; empty in older files."""
+    step_tokens: int = 0
+    """Tokens per step and replica, which its ranks need not divide; 0 where ``rank_tokens`` is, and in older files."""
     step_batches: int = 0
     """Batches per step and rank, as ``outer_step`` counts them; 0 in older files."""
     has_outer_steps: bool = True

@@ -175,7 +175,12 @@ class PackedSource:
             missing = self._seq_len
             return packed
 
+        addition = 0
         for document in documents:
+            # The data may have ended here before files were added. Readers that take turns must all pad that sample.
+            if pieces and self._addition() != addition:
+                yield sample()
+            addition = self._addition()
             is_chat = isinstance(document, LabelledChat)
             if isinstance(document, LabelledChat):
                 if len(document.inputs) > missing:
@@ -196,6 +201,10 @@ class PackedSource:
                     yield sample()
         if pieces and (is_chat or self.pads_last_piece):
             yield sample()
+
+    def _addition(self) -> int:
+        is_one_pass = self.pads_last_piece and not self.infinite
+        return self.corpus.addition_at(self.cursor) if is_one_pass and isinstance(self.corpus, Corpus) else 0
 
     def _unread_ids(
         self, reader: Reader, earlier: EarlierReaders, shard: int, num_shards: int

@@ -10,6 +10,7 @@ Nothing here needs torch, so that a path can be checked before a process starts.
 
 from __future__ import annotations
 
+import bisect
 import copy
 import dataclasses
 import errno
@@ -152,6 +153,10 @@ class Corpus:
     def has_grown(self) -> bool:
         """Whether a later start of the run has added files."""
         return len(self._counts) > 1
+
+    def addition_at(self, cursor: Cursor) -> int:
+        """Return how often files had been added when the cursor's file was listed."""
+        return bisect.bisect_right(self._counts, cursor.file)
 
     def resume_from(self, saved: object) -> None:
         """Check that a checkpoint's fingerprint is that of these files, or of their first ones. Raises ConfigError."""

@@ -15,6 +15,7 @@ from monarch_titan.config import recipes
 from monarch_titan.config.loader import find, load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import lookup
 from monarch_titan.options.variables import expand_variables
 from tests.support.threads.run import CHECKPOINTS, CONFIG
 from tests.support.titan import option
@@ -172,6 +173,8 @@ def found(text, *arguments):
 def test_dots_stay_in_the_keys_of_a_dictionary():
     text = "monarch.kubernetes:\n  resources: {amd.com/gpu: 8, amd: 1}\n"
     assert found(text) == {"monarch": {"kubernetes": {"resources": {"amd.com/gpu": 8, "amd": 1}}}}
+    options = found("monarch.callback_options.Mine: {rates: {layers.0: 1}}")["monarch"]["callback_options"]
+    assert options == {"Mine": {"rates": {"layers.0": 1}}}
 
 
 def test_dotted_key_changes_an_item_of_the_list_in_an_earlier_file():
@@ -190,6 +193,11 @@ def test_shell_code_in_yaml_may_refer_to_options():
     assert found(text)["monarch"]["slurm"]["setup"] == "cd out ${USER} ${folder} ${oc.env:A,out}"
 
 
+def test_variable_that_a_resolver_puts_into_shell_code_gets_a_note():
+    given = find(written("mine.yaml", "monarch.slurm.setup: export A=${oc.decode:${oc.env:MT_SECRET}}"))
+    assert "use no secret there" in lookup(given, "monarch.slurm.setup").note
+
+
 def test_variables_keep_their_rule_behind_references():
     config = OmegaConf.create(
         {
@@ -197,7 +205,11 @@ def test_variables_keep_their_rule_behind_references():
             "steps": {"4": 400},
             "cluster": {"setup": SETUP},
             "job": {
-                "monarch": {"num_replicas": "${nodes}", "spares": "${oc.decode:${nodes}}", "slurm": "${cluster}"},
+                "monarch": {
+                    "num_replicas": "${nodes}",
+                    "spares": "${oc.decode:${oc.select:nodes}}",
+                    "slurm": "${cluster}",
+                },
                 "training": {"steps": "${steps.${nodes}}"},
             },
         }

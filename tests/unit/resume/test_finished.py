@@ -46,6 +46,14 @@ def test_another_rate_is_refused_by_name(run, status):
     run.train(CHECKPOINTS, "optimizer.lr=0.5", "training.steps=12")
 
 
+def test_other_replicas_are_another_value_of_a_sweep_unless_they_export(run):
+    finish(run)
+    with pytest.raises(ConfigError, match=r"with monarch.num_replicas = 2, so 1 would train nothing"):
+        finish(run, "monarch.num_replicas=1")
+    finish(run, "monarch.num_replicas=1", WITH_MODEL)
+    assert (run.folder / "replica_0" / "model" / "step-8").is_dir()
+
+
 def test_ranks_start_for_a_model_that_is_newly_wanted_or_missing(run):
     model = run.folder / "replica_0" / "model" / "step-8"
     finish(run, *WITHOUT_PEERS)

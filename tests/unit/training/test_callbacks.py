@@ -2,6 +2,7 @@
 
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -89,6 +90,27 @@ class Adding(InSetup):
         self.count, self.starts, self.steps, _ = state.values()
 
 
+class AppliesLater(Counting):
+    count = torch.zeros(1)
+    loaded = None
+
+    def on_begin(self):
+        self.count = torch.zeros(1) if self.loaded is None else self.loaded
+
+    def load_state_dict(self, state):
+        self.loaded = state["count"]
+
+    on_heal = on_begin
+
+
+class NewObject(Counting):
+    def on_begin(self):
+        self.count = SimpleNamespace(best=9.0)
+
+    def on_outer_step(self, outer_step):
+        self.count.best = 1.0
+
+
 class EmptyList(Counting):
     def on_begin(self):
         self.count = []
@@ -127,7 +149,9 @@ def last_counts(run):
     return {event.replica: event.values["count"] for event in run.events(Metrics)}
 
 
-@pytest.mark.parametrize("callback", [InSetup, Copying, OnlyIfEmpty, Adding, Registering, RegisteringLate])
+@pytest.mark.parametrize(
+    "callback", [InSetup, Copying, OnlyIfEmpty, Adding, AppliesLater, Registering, RegisteringLate]
+)
 def test_state_survives_a_kill_and_a_resume_without_a_warning(run, callback):
     run.before(step=6, replica=1, do=kill)
     run.train(CHECKPOINTS, chosen(callback))
@@ -143,7 +167,7 @@ def test_callback_that_registers_a_state_can_be_added_to_a_run(run):
     assert last_counts(run) == {0: 1, 1: 1}
 
 
-@pytest.mark.parametrize("callback", [InBegin, InBoth, EmptyList, Zero, InPlace])
+@pytest.mark.parametrize("callback", [InBegin, InBoth, EmptyList, NewObject, Zero, InPlace])
 def test_state_that_on_begin_erases_is_named_once_it_has_been_loaded(run, callback):
     run.train(CHECKPOINTS, chosen(callback), "training.steps=4")
     assert not run.events(CodeWarning)

@@ -167,3 +167,15 @@ def test_resharding_repeats_no_batch_that_a_sync_delay_has_left_uncommitted(run,
         run.train(*options, *DELAY, "checkpoint.interval=4")
     run.train(*options, "monarch.num_replicas=3", "monarch.recovery.heal_within_window=false")
     assert trained_documents(run) == documents
+
+
+def test_padded_sample_of_a_small_source_hides_nothing_of_a_file_that_is_added_behind_it(run, tmp_path):
+    """Three readers take turns with one document's samples. Two are stopped before the sample that ends it."""
+    (tmp_path / "texts").mkdir()
+    (tmp_path / "texts" / "a.txt").write_text("a" * 18)
+    options = "torchtitan.config=on_texts", f"dataloader.dataset_path='{tmp_path}/texts'", *FINITE, CHECKPOINTS
+    run.train(*options, "monarch.num_replicas=3", "training.steps=1")
+    (tmp_path / "texts" / "b.txt").write_text("b" * 40)
+    run.train(*options, "monarch.num_replicas=3")
+    text = "".join(trained_documents(run))
+    assert (text.count("a"), text.count("b")) == (18, 40)
