@@ -21,9 +21,7 @@ from monarch_titan.titan.configuration.one_optimizer import without_overridden
 MISSING = "???"
 """OmegaConf's mark for a value that an argument must give."""
 
-STORED_VARIABLE = (
-    "{option} has a variable inside another reference, so its value is stored: use no secret there"
-)
+STORED_VARIABLE = "{option} has a variable inside another reference, so its value is stored: use no secret there"
 
 
 def with_arguments(recipe: SourcedValue, overrides: Iterable[str] = ()) -> SourcedValue:

@@ -45,7 +45,6 @@ def test_program_names_its_data_and_gives_callbacks_as_objects(tmp_path: Path) -
     assert [event.values for event in run.events(Metrics)] == [{"first": 1}, {"second": 1}, {"plain": 1}]
 
 
-@pytest.mark.ci
 def test_replica_of_two_ranks_heals_with_its_callback(tmp_path):
     options = (
         *("monarch.num_replicas=2", "fault_tolerance.sync_steps=5"),

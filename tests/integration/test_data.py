@@ -21,7 +21,7 @@ from monarch_titan.control.events import (
     Step,
 )
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from tests.support.runs.harness import SMALL, TrainingRun, kill
+from tests.support.runs.harness import TrainingRun, kill
 from tests.support.runs.scaling import scale
 from tests.support.runs.warm import warmed
 
@@ -131,7 +131,7 @@ def test_corpus_that_grows_during_a_run_is_trained_once_through_a_kill_and_a_sto
 def test_replicas_train_until_the_longer_shard_ends(tmp_path, method):
     (tmp_path / "texts").mkdir()
     for name, steps in (("a", 1), ("b", 6)):
-        (tmp_path / "texts" / f"{name}.txt").write_text(name * (steps * 32 + 5))
+        (tmp_path / "texts" / f"{name}.txt").write_text(name * (steps * 32 - 5))
     options = [
         "data.sources=[{path:texts}]",
         "dataloader.infinite=false",
@@ -148,14 +148,14 @@ def test_replicas_train_until_the_longer_shard_ends(tmp_path, method):
     assert f"All data is trained. Saved at step {last.step}" in run.terminal()
 
 
-def test_torchrun_trains_a_file_until_its_data_ends(tmp_path):
-    (tmp_path / "text.txt").write_text("x" * (3 * 32 + 5))
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]
-    command += warmed(
-        [sys.executable, "-m", "monarch_titan", "train", str(SMALL), "monarch.num_replicas=1", "dump_folder=run"]
-    )
-    command += ["dataloader.dataset_path=text.txt", "dataloader.infinite=false"]
+def test_torchrun_trains_until_the_data_of_its_last_rank_ends(tmp_path):
+    (tmp_path / "job.toml").write_text("checkpoint.enable = true\ntraining = { seq_len = 32, local_batch_size = 1 }\n")
+    (tmp_path / "texts.jsonl").write_bytes(jsonl(["x" * 5, "y" * (3 * 32 + 5)]))
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--no-python"]
+    command += warmed([sys.executable, "-m", "monarch_titan", "train", "job.toml", "dump_folder=run"])
+    command += ["torchtitan.module=tests.support.runs.words", "torchtitan.config=llama3"]
+    command += ["dataloader.dataset_path=texts.jsonl"]
     with TrainingRun(tmp_path, command=command) as run:
         assert run.finish() == 0, run.terminal()
-    assert [path.name for path in run.folder.glob("checkpoint/**/step-*")] == ["step-3"]
+    assert [path.name for path in run.folder.glob("checkpoint/**/step-*")] == ["step-4"]
     assert run.events() == []

@@ -71,8 +71,9 @@ def test_data_that_ends_does_so_on_all_ranks_at_once(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *options, *validation, *paths, "checkpoint.last_save_in_hf=true") as run:
         assert run.finish() == 0, run.terminal()
         assert [event.step for event in run.events(Validation)] == [1, 5, 10]
-        assert run.events(OuterStep)[-1].step == 12, "4 * 101 tokens for one rank, 32 a step"
-    model = transformers.AutoModelForCausalLM.from_pretrained(run.folder / "replica_0" / "model" / "step-12")
+        assert run.events(OuterStep)[-1].step == 13, "4 * 101 tokens for one rank, 32 a step"
+        assert "some of it was left" in run.terminal(), "the dataloader has its own __iter__"
+    model = transformers.AutoModelForCausalLM.from_pretrained(run.folder / "replica_0" / "model" / "step-13")
     tokens = torch.tensor([ByteTokenizer().encode("text " * 60)])
     assert model(tokens, labels=tokens).loss < run.events(Validation)[-1].loss + 0.1
 

@@ -70,7 +70,7 @@ def test_padding_moves_neither_the_loss_nor_the_experts(tmp_path):
         options = [f"torchtitan.module={words.__name__}", "torchtitan.config=deepseek_v3", "checkpoint.enable=true"]
         options += ["dataloader.dataset_path=data.jsonl", "training.seq_len=32", f"training.local_batch_size={batch}"]
         options += ["monarch.procs_per_host=2", "fault_tolerance.enable=false", "debug.seed=0", "metrics.log_freq=1"]
-        (config := folder / "job.toml").touch()
+        (config := folder / "job.toml").write_text("training.disable_cuda_graphs = true\n")
         with TrainingRun(folder, *options, "parallelism.expert_parallel_degree=2", config=config) as run:
             assert run.finish() == 0, run.terminal()
         (step,) = run.events(Step)

@@ -71,7 +71,6 @@ def start(folder, patterns, *options):
 
 
 @pytest.mark.parametrize("name", PROJECTS)
-@pytest.mark.ci(case="own_loop")
 @pytest.mark.ci(case="subclasses")
 def test_one_replica_has_the_batches_losses_weights_and_calls_of_torchrun(under_torchrun, tmp_path, name):
     (expected,) = under_torchrun[name]

@@ -90,7 +90,6 @@ def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
 
 
 @pytest.mark.parametrize("commit", JOBS)
-@pytest.mark.ci(case="1baaa91d")  # format 3
 @pytest.mark.ci(case="267767a0")  # format 4
 def test_chats_are_reported_and_keep_their_losses(
     commit: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -110,7 +109,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[s3.Server]:
 
 @pytest.mark.parametrize("commit", JOBS)
 @pytest.mark.parametrize("with_folder", [False, True], ids=["alone", "with_folder"])
-@pytest.mark.ci(case="alone-1baaa91d")  # layout 1
+@pytest.mark.ci(case="alone-1baaa91d")  # layout 1, format 3
 @pytest.mark.ci(case="alone-11c887a7")  # layout 2
 def test_bucket_keeps_its_losses_and_its_step(
     commit: str,

@@ -54,6 +54,7 @@ def test_an_error_is_cut_to_its_first_line(error, line, reason):
     assert (one_line(error), reason_of(error)) == (line, reason)
 
 
+@pytest.mark.slow
 def test_a_message_that_begins_with_an_option_has_it_as_a_field():
     start = re.compile(r"""f?['"](\w+\.\w|dump_folder |hf_assets_path |\{(option|OPTION)\}|\{path\}\.)""")
     without = [

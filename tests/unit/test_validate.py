@@ -170,6 +170,7 @@ def test_wrong_value_names_file_line_and_option(tmp_path_factory, data):
     assert "must be" in error
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.data())
 def test_wrong_key_names_file_line_and_the_nearest_right_one(tmp_path_factory, data):

@@ -36,7 +36,7 @@ def _can_pad(loader: Any) -> bool:
 
 def with_last_pieces(loader: Any) -> Any:
     """Let a new dataloader keep the tokens at the end of its data. Call it before the dataloader has workers."""
-    if _can_pad(loader):
+    if isinstance(loader, LocalTextDataLoader):
         loader.texts.pad_last_pieces()
     return loader
 

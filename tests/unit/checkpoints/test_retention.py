@@ -35,6 +35,7 @@ def test_lower_limit_of_an_abandoned_start_keeps_no_later_step():
     assert expired(History(tuple(starts)), dict.fromkeys(range(1, 6), 3), 3) == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", [(), ("checkpoint.folder=s3://runs/a",)], ids=["disk", "bucket"])
 def test_limit_that_is_lowered_in_the_runs_own_file_keeps_the_earlier_steps(run, bucket, url):
     run.train(*SAVING, *url, "checkpoint.keep_latest_k=0")

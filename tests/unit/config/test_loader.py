@@ -449,6 +449,7 @@ def test_configuration_of_titans_own_torchft_trainer_is_one_of_ours(write):
     assert owners == ["OptimizersContainer", "CheckpointManager"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "override"),
     [

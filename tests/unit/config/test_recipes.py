@@ -88,6 +88,7 @@ def test_published_recipe_composes(name):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", ["cluster", "data", "float8", "float8_comm", "replicas"])
 def test_every_option_composes_and_says_something_of_its_own(group):
     options = published_groups("deepseek_v3_16b_float8")[group]
@@ -182,6 +183,7 @@ def test_choice_takes_the_place_of_an_option():
     assert "converters" not in published("deepseek_v3_671b_float8", float8="off")["torchtitan"]
 
 
+@pytest.mark.slow
 def test_float8_can_be_switched_off():
     names = [name for name in PUBLISHED if "float8" in published_groups(name)]
     assert "deepseek_v3_671b_float8" in names

@@ -136,6 +136,7 @@ def test_truncated_stream_is_reported_once_and_the_next_file_is_read(tmp_path, n
     assert [document for _, document in corpus.read(read[-4][0])] == [document for _, document in read[-4:]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.jsonl", "a.txt", "a.bin"])
 def test_first_document_of_a_huge_file_needs_little_memory(tmp_path, name):
     with (tmp_path / name).open("wb") as file:

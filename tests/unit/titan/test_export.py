@@ -69,6 +69,7 @@ def assert_same(found, expected):
         assert found[name].dtype == tensor.dtype and torch.equal(found[name], tensor), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "function"), DEBUG_MODELS)
 def test_weights_are_those_that_the_adapter_gives_for_all_at_once(tmp_path, family, function, monkeypatch):
     monkeypatch.setattr(export, "FILE_BYTES", 2**18)

@@ -59,6 +59,7 @@ def test_tritons_compiler_and_tuner_are_noticed(monkeypatch, tmp_path):
         upstream.on_compilation(lambda: None)
 
 
+@pytest.mark.slow
 def test_key_of_a_compiled_graph_has_the_tag_but_not_tritons_variable(monkeypatch):
     from torch._inductor.codecache import compiled_fx_graph_hash
 

@@ -105,6 +105,7 @@ def test_microbatch_consists_of_the_samples_of_local_text(texts):
     assert deeper.loss_token_counts.tolist() == [48, int(batch.positions.count_nonzero())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["local_text", "workers", "grain"])
 def test_positions_are_exact_despite_prefetching(texts, kind):
     config = LocalTextDataLoader.Config(dataset_path=texts, num_workers=int(kind == "workers"))

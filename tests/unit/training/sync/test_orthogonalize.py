@@ -158,6 +158,7 @@ def test_damage_in_the_buffer_never_reaches_the_model(moment, value, float8):
     assert_is_mean(pair[0], updates, (1, 1), atol=0.2 if float8 else 1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("factor", "grows"), [(0.9, False), (1.1, True)])
 @pytest.mark.parametrize(
     "outer", [{"momentum": 0.8}, {"lr": 1.0, "momentum": 0.0, "nesterov": False}, {"lr": 1.0, "momentum": 0.5}]
