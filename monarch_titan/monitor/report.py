@@ -26,6 +26,7 @@ from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
 from monarch_titan.monitor.trained_lines import data_line, tokens_line, trained_steps
 from monarch_titan.resume.look import find_run
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.shared_files import Unreadable
 from monarch_titan.titan.configuration.changed_defaults import without_version
 from monarch_titan.titan.configuration.stored_options import overrides_to_resume
@@ -59,7 +60,8 @@ def report(run_dir: Path, console: Console) -> int:
     """Print the report of the last run in a dump folder. Returns the exit code: 2 when there is none, else 0."""
     path = RunFolder(run_dir).events
     try:
-        is_alive = path.exists() and requests.is_running(run_dir)  # first, or a run that ends now would seem killed
+        # This comes first, or a run that ends in between would seem killed.
+        is_alive = shared_files.exists(path) and requests.is_running(run_dir)
         summary = RunSummary.read(path)
     except Unreadable:
         raise

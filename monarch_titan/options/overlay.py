@@ -264,13 +264,12 @@ def _type_error(given: SourcedValue, hint: Any, option: str) -> ConfigError:
     name = given.legacy_name or option
     if name != option and name not in EVERYDAY:
         name += f" ({option} now)"
+    error = WrongKey.must(name, f"be {_rule(hint)}", shown)
     kinds, _ = _kinds(hint)
     # In a DictConfig, YAML has already turned 24:00:00 into 86400, and off into false.
     lacks_quotes = isinstance(given.value, int | float) and (str in kinds or "off" in _choices(kinds))
-    advice = "put quotes around the value as you wrote it." if lacks_quotes else ""
-    error = WrongKey.must(name, f"be {_rule(hint)}", shown, cause=advice, where=given.where)
-    error.option = option
-    return error
+    advice = " Put quotes around the value as you wrote it." if lacks_quotes else ""
+    return WrongKey(error.message + advice, option=option, related=error.related, where=given.where)
 
 
 def _rule(hint: Any) -> str:

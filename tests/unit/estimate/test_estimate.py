@@ -462,7 +462,7 @@ def test_micro_batches_in_flight(schedule, batch, in_flight):
             LLAMA,
             2,
             degrees(pp=2, pipeline_parallel_microbatch_size=3),
-            by_release("must be a positive divisor of training.local_batch_size (4), got 3.", "must be a multiple of"),
+            by_release("training.local_batch_size (4) must be evenly divisible by", "must be a multiple of"),
         ),
         (
             LLAMA,

@@ -74,7 +74,8 @@ def earlier_run(folder, config, *, without=()):
 
 @pytest.mark.parametrize(("recipe", "components"), [(LLAMA, []), ("deepseek_v3_16b_float8", ["loss"])])
 def test_run_that_began_uncompiled_stays_so_until_it_is_told(tmp_path, recipe, components):
-    before = f"compile.enable={bool(components)}", "compile.components=[loss]"
+    regions = "[loss]" if components else by_release("[model,loss]", "[loss]")
+    before = f"compile.enable={bool(components)}", f"compile.components={regions}"
     earlier_run(tmp_path, load(recipe, folder := f"dump_folder={tmp_path}", *before))
     loaded = load_given(find(recipe, [folder]))
     assert not installed.titan_options(loaded.config).compiled
