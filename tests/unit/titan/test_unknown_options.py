@@ -31,7 +31,6 @@ def write(tmp_path):
         (OLD + "[training]\nstepz = 5\n", 5, "training.stepz", "training.steps"),
         (NEW + "[training]\nseq_ln = 5\n", 5, "training.seq_ln", "training.seq_len"),
         (NEW + "[trainin]\nsteps = 5\n", 4, "trainin", "training"),
-        ("steps = 5\n" + NEW, 1, "steps", "training.steps"),
         (NEW + "[checkpoint]\nenabled = true\n", 5, "checkpoint.enabled", "checkpoint.enable"),
         (NEW + "[lr_scheduler]\nwarmup_step = 1\n", 5, "lr_scheduler.warmup_step", "lr_scheduler.warmup_steps"),
         (NEW + "[validator]\nfrq = 1\n", 5, "validator.frq", "validator.freq"),
@@ -43,6 +42,12 @@ def test_a_typo_gives_one_line_and_exit_code_2(write, capsys, command, text, lin
     assert main([command, str(file)]) == 2
     expected = f"monarch-titan: error: {file}:{line}: unknown option {wrong}; did you mean {right}?\n"
     assert capsys.readouterr().err == expected
+
+
+def test_key_without_its_table_gets_its_line(write, capsys):
+    assert main(["train", str(file := write("steps = 5\n" + NEW))]) == 2
+    advice = "did you mean training.steps? Write training.steps = 5 above the first table."
+    assert capsys.readouterr().err == f"monarch-titan: error: {file}:1: unknown option steps; {advice}\n"
 
 
 @pytest.mark.parametrize(
