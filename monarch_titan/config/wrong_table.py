@@ -10,7 +10,7 @@ from monarch_titan.config.toml_text import inline
 from monarch_titan.errors import UnknownOption, closest
 from monarch_titan.options.given import SourcedValue, is_within, leaves, lookup
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import current_name
+from monarch_titan.titan.configuration.names import SHORT_NAMES, current_name
 
 TYPO = 0.8
 """The similarity from which a key counts as a misspelling of an option in its own table."""
@@ -27,9 +27,12 @@ def suggesting_other_tables(given: SourcedValue) -> Generator[None]:
     except UnknownOption as error:
         keys = [(key, item) for key, item in leaves(given) if is_within(key, error.option)]
         # A typo is reported at once. The list of all options takes the seconds in which TorchTitan loads.
-        if not keys or _is_typo(error) or not (meant := _option_named_like(keys[0][0])):
+        if not keys or _is_typo(error):
             raise
         key, item = keys[0]
+        # A short name has the line that people write, also where the installed release has a longer one.
+        if not (meant := error.suggestion if error.suggestion in SHORT_NAMES else _option_named_like(key)):
+            raise
         message = f"unknown option {key}; did you mean {meant}? {_advice(given, meant, item)}."
         moved = UnknownOption(message, option=error.option, where=item.where)
         moved.suggestion = meant

@@ -710,7 +710,9 @@ def on_two_texts(folder):
 class TwoEpochs(MonarchTrainer):
     def batch_generator(self, data_iterable):
         for _ in range(2):
-            yield from data_iterable
+            for batch in data_iterable:
+                self.metrics_processor.data_loading_times.append(0.0)  # TorchTitan 0.3 divides by their number
+                yield batch
         raise self.DataExhausted
 
 
@@ -725,6 +727,7 @@ def test_own_loop_that_draws_first_ends_with_its_shard_and_trains_no_padding(run
     class UntilTheEnd(MonarchTrainer):
         def train(self):
             for batch in self.dataloader:
+                self.metrics_processor.data_loading_times.append(0.0)
                 count_step(self)
                 self.train_step(iter([batch]))
 
