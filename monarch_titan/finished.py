@@ -31,7 +31,7 @@ OF_A_SWEEP = (
 """Options that would give another model, but that may also change for a start which only exports."""
 
 OF_READING = ("num_workers", "persistent_workers", "pin_memory", "prefetch_factor")
-"""Options of a dataloader that nobody sweeps."""
+"""Options of a dataloader that set how the data is read, not which data is trained."""
 
 
 class AlreadyFinished(Exception):
