@@ -59,7 +59,8 @@ def _default(base: Any, path: str) -> Any:
     """Return the default of an option or a table under any of its names, or None if it is unknown."""
     if _is_ours(path):
         return lookup(_our_defaults(), new_path(path))
-    return lookup(base, path) if lookup(base, path) is not None else lookup(base, current_name(path))
+    default = lookup(base, path)
+    return lookup(base, current_name(path)) if default is None else default
 
 
 def _type_of(base: Any, path: str) -> Any:
