@@ -56,6 +56,7 @@ def files_of(folder):
 
 
 @pytest.mark.parametrize("text", READ_AT_A_START)
+@pytest.mark.ci(case="step-8/")
 def test_start_outlasts_a_short_error_and_a_lasting_one_changes_nothing(run, monkeypatch, text):
     run.train(*SAVING)
     run_ids = run.events(RunStarted, "run_id")

@@ -143,6 +143,7 @@ def test_the_worst_rank_is_the_first_of_its_pipeline_rank():
         (MOE, {"ep": 2, "pp": 2, "dp_replicate": 2}, 2),
     ],
 )
+@pytest.mark.ci(case="base1")
 def test_ranks_together_hold_every_parameter_once_in_each_copy(base, layout, copies):
     model = MetaModel(configure(base, layers=2, **degrees(**layout), parallelism__pipeline_parallel_schedule="1F1B"))
     held = 0

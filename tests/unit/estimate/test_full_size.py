@@ -231,6 +231,7 @@ def test_run_that_has_used_gloo_keeps_it(tmp_path, monkeypatch, without, then, k
 
 
 @pytest.mark.parametrize("recipe", RUNS)
+@pytest.mark.ci(case="llama3_8b")
 def test_defaults_keep_98_percent_of_a_lone_replicas_speed(recipe):
     job = planned(recipe)
     assert 0.98 <= job.efficiency < 0.999 and all(share > 0 for share in job.shares.values())

@@ -66,6 +66,7 @@ def test_no_number_of_extra_hosts_beats_the_recommended_one(replicas, hosts):
         ("--repair-days 1 --host-mtbf-days 50", 0, {"repair_days": 1, "mtbf_days": 50}),
     ],
 )
+@pytest.mark.ci(case="spares")
 def test_plan_counts_repairs(capsys, options, extra, assumed):
     job = ["llama3_8b_diloco", "monarch.hosts_per_replica=16", "training.steps=500000", *options.split()]
     assert main(["plan", *job, "--speed", "1000"]) == 0

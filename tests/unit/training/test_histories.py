@@ -178,12 +178,14 @@ def kill_at(moment):
 
 @pytest.mark.parametrize("moment", [*TRAINING, *RETURNING, "TrainerFinished"])
 @pytest.mark.parametrize("report", [0.00001, 0.1], ids=["last reports arrive", "last reports are lost"])
+@pytest.mark.ci(case="are lost")
 def test_kill_at_any_moment(moment, report):
     result = holds(short(*kill_at(moment), options=NO_COPIES, report=report, start=7.0))
     assert {event.replica for event in result.of(ReplicaFinished)} == {0, 1, 2}
 
 
 @pytest.mark.parametrize("moment", TRAINING)
+@pytest.mark.ci(case="sum")
 def test_spare_takes_over_at_any_moment(moment):
     result = holds(short(*kill_at(moment), options={"monarch.spares": 1}, start=8.0))
     (failed,) = (line for line in result.trace if "ReplicaFailed" in line)
@@ -202,6 +204,7 @@ def test_scaling_during_a_recovery(moment):
 
 @pytest.mark.parametrize(("step", "moment"), [(0, "built"), (6, "forward"), (8, "sum")])
 @pytest.mark.parametrize("replicas", [1, 4])
+@pytest.mark.ci(case="forward")
 def test_scaling_at_any_time(replicas, step, moment):
     result = holds(short(Fault("scale", step, moment, replicas=replicas), options={"monarch.max_replicas": 4}))
     assert {event.replica for event in result.of(ReplicaLeft)} == set(range(replicas, 3))
@@ -426,6 +429,7 @@ def an_hour_old(plant, options=PAIR):
     ],
     ids=["step", "batch"],
 )
+@pytest.mark.ci(case="batch")
 def test_cause_that_passes_ends_nothing(history):
     result = holds(history)
     assert len(result.of(ReplicaFailed)) > 4 and result.of(RepeatEnded)[-1].outcome == "trained"
