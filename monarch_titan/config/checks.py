@@ -35,7 +35,7 @@ from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 from monarch_titan.training import callbacks
-from monarch_titan.training.sync.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
+from monarch_titan.training.sync.outer.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
 
 if TYPE_CHECKING:
     from monarch_titan.options.schedulers import Kubernetes

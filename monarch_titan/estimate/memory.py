@@ -31,10 +31,11 @@ from monarch_titan.estimate import orthogonalizing
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.model_parts import local
-from monarch_titan.training.sync import buckets, sum_check
+from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.exchange import has_error_feedback
 from monarch_titan.training.sync.headroom import AMPLE_SHARE, USABLE_SHARE
-from monarch_titan.training.sync.outer_optimizer import is_custom
+from monarch_titan.training.sync.outer.outer_optimizer import is_custom
+from monarch_titan.training.sync.synchronous import buckets
 from monarch_titan.training.tensors import PIECE
 
 if TYPE_CHECKING:

@@ -34,10 +34,10 @@ from monarch_titan.training.state.recovery import Recovery
 from monarch_titan.training.state.rejoin import Rejoin
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import Sync
-from monarch_titan.training.sync.diloco import OuterSync
-from monarch_titan.training.sync.gradients import GradientSync
+from monarch_titan.training.sync.outer.diloco import OuterSync
 from monarch_titan.training.sync.pace import Pace
 from monarch_titan.training.sync.quorum import ReplicaManager
+from monarch_titan.training.sync.synchronous.gradients import GradientSync
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -38,9 +38,9 @@ from monarch_titan.training.state.recovery import Recovery
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import StepTokens, Sync, SyncResult
 from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.gradients import NoGradients, StepSuperseded
 from monarch_titan.training.sync.pace import Pace
 from monarch_titan.training.sync.quorum import PeersFinished, TooFewReplicas
+from monarch_titan.training.sync.synchronous.gradients import NoGradients, StepSuperseded
 from monarch_titan.training.tensors import digest
 
 

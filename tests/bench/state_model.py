@@ -83,7 +83,7 @@ def _watch():
     from monarch_titan.training.state.recovery import Recovery
     from monarch_titan.training.state.server import StateServer
     from monarch_titan.training.state.writer import SnapshotWriter
-    from monarch_titan.training.sync.diloco import OuterSync
+    from monarch_titan.training.sync.outer.diloco import OuterSync
 
     longest, running = {}, []
 

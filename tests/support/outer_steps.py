@@ -13,8 +13,8 @@ from torch.distributed import ReduceOp
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.state.parts import Part, StateTable, Use
-from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.sync.global_request import GlobalRequest
+from monarch_titan.training.sync.outer.diloco import OuterSync
 from tests.support.numbers import shards
 
 ROWS = 4 * 2 * (3 * (4 + 8) + 1)

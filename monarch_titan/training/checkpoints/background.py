@@ -43,8 +43,8 @@ from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.sync.base import Sync
-from monarch_titan.training.sync.diloco import SYNC
-from monarch_titan.training.sync.fragments import RESIDUAL
+from monarch_titan.training.sync.outer.diloco import SYNC
+from monarch_titan.training.sync.outer.fragments import RESIDUAL
 from monarch_titan.training.tensors import from_rank_0, local
 
 MIN_FREE_BYTES = 2**16

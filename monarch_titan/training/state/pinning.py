@@ -18,7 +18,7 @@ from monarch_titan.snapshots.slots import RankSlots
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.training.sync.exchange import has_error_feedback
-from monarch_titan.training.sync.fragments import split
+from monarch_titan.training.sync.outer.fragments import split
 from monarch_titan.training.tensors import local, sharded
 
 logger = logging.getLogger(__name__)

@@ -34,7 +34,7 @@ from monarch_titan.training.state.peer_status import (
     step_to_reach,
 )
 from monarch_titan.training.step_vote import StepVote
-from monarch_titan.training.sync.diloco import OuterSync
+from monarch_titan.training.sync.outer.diloco import OuterSync
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import from_rank_0
 

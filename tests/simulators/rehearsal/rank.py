@@ -39,7 +39,7 @@ from monarch_titan.training.context import Assignment
 from monarch_titan.training.loop import Loop
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.state.parts import Use
-from monarch_titan.training.sync.overlap import Overlap
+from monarch_titan.training.sync.synchronous.overlap import Overlap
 from monarch_titan.training.tensors import local
 from tests.simulators.accelerator import device
 from tests.simulators.accelerator.group import HollowGroup

@@ -35,11 +35,11 @@ from monarch_titan.training.loop import Loop
 from monarch_titan.training.state import peer_status, recovery, rejoin
 from monarch_titan.training.state.parts import StateTable, Use
 from monarch_titan.training.state.writer import SnapshotWriter
-from monarch_titan.training.sync import buckets
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.exchange import Exchange
-from monarch_titan.training.sync.overlap import Overlap
 from monarch_titan.training.sync.quorum import ReplicaManager
+from monarch_titan.training.sync.synchronous import buckets
+from monarch_titan.training.sync.synchronous.overlap import Overlap
 from tests.simulators.histories.reading import read
 from tests.simulators.soak import mutations
 from tests.simulators.soak.audit import Audit

@@ -23,7 +23,7 @@ from monarch_titan.control.events import LighthouseStarted, ReplicaStarted, from
 from monarch_titan.float8.fsdp import Message
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.checkpoints import save
-from monarch_titan.training.sync.fragments import Fragment
+from monarch_titan.training.sync.outer.fragments import Fragment
 from monarch_titan.training.sync.process_groups import AbortableGloo, AbortableNCCL
 from tests.support.clusters.network import INTERFACE
 from tests.support.titan import rows_of

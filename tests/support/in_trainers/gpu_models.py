@@ -18,8 +18,8 @@ from monarch_titan import config_registry, titan, upstream
 from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.callbacks import Callback
-from monarch_titan.training.sync import fragments
 from monarch_titan.training.sync.headroom import Headroom
+from monarch_titan.training.sync.outer import fragments
 from monarch_titan.training.sync.quorum import ReplicaManager
 
 _patches = contextlib.ExitStack()

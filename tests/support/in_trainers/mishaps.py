@@ -16,7 +16,7 @@ from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.snapshots import rdma, transfer
 from monarch_titan.snapshots.memory import Memory
 from monarch_titan.training.checkpoints import files
-from monarch_titan.training.sync.fragments import Fragment
+from monarch_titan.training.sync.outer.fragments import Fragment
 from tests.support.patches import before
 from tests.support.stores import until
 

@@ -13,8 +13,9 @@ import torch
 
 from monarch_titan.gpu_check.nccl import new_store
 from monarch_titan.runtime import tasks
-from monarch_titan.training.sync import buckets, sum_check
+from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.process_groups import AbortableNCCL, QuorumPeers
+from monarch_titan.training.sync.synchronous import buckets
 from monarch_titan.training.tensors import on_side_stream, queue_on_side_stream
 from tests.support.nccl.peers import OVERLAPPED, start_default_group
 from tests.support.nccl.sums import LAYER_NUMEL, MODEL_NUMEL, Manager, Steps

@@ -11,8 +11,8 @@ from torch.distributed.fsdp import fully_shard
 
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.exchange import Exchange, has_error_feedback
-from monarch_titan.training.sync.overlap import Overlap
 from monarch_titan.training.sync.quorum import ReplicaManager
+from monarch_titan.training.sync.synchronous.overlap import Overlap
 from monarch_titan.training.tensors import local
 
 LAYERS = 4

@@ -28,8 +28,8 @@ from monarch_titan.titan import MetaModel
 from monarch_titan.titan.model import model_size
 from monarch_titan.titan.model.model_parts import local
 from monarch_titan.training.sync import sum_check
-from monarch_titan.training.sync.fragments import Fragment
-from monarch_titan.training.sync.outer_optimizer import outer_optimizer
+from monarch_titan.training.sync.outer.fragments import Fragment
+from monarch_titan.training.sync.outer.outer_optimizer import outer_optimizer
 from tests.support.outer_steps import pseudo_gradient
 from tests.support.titan import by_release, mesh_state, model_of, optim, optimizers, says, set_option
 

@@ -25,7 +25,7 @@ from monarch_titan.control.events import (
 from monarch_titan.control.restart import Restart
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.batches.data_position import Batches, Shards
-from monarch_titan.training.sync.fragments import Fragment
+from monarch_titan.training.sync.outer.fragments import Fragment
 from monarch_titan.training.sync.process_groups import QuorumPeers, member_numbers
 from tests.simulators.histories.generate import draw
 from tests.simulators.histories.history import ALL, Fault, FaultHistory, Plant, Timing
@@ -283,7 +283,7 @@ def test_healed_replica_has_its_full_weight_from_the_next_window_on(step):
 
 def keep_local_weights_of_the_peer(monkeypatch):
     monkeypatch.setattr(Fragment, "heal", Fragment.load_state_dict)
-    monkeypatch.setattr("monarch_titan.training.sync.diloco.OuterSync._stand_ins", lambda _: {})
+    monkeypatch.setattr("monarch_titan.training.sync.outer.diloco.OuterSync._stand_ins", lambda _: {})
 
 
 def apply_each_delay(monkeypatch):
@@ -299,7 +299,7 @@ def stay_at_the_start_of_the_shard(monkeypatch):
 
 
 def commit_any_batches(monkeypatch):
-    monkeypatch.setattr("monarch_titan.training.sync.diloco.OuterSync._can_commit_batches", lambda _: True)
+    monkeypatch.setattr("monarch_titan.training.sync.outer.diloco.OuterSync._can_commit_batches", lambda _: True)
 
 
 def ignore_newer_checkpoints(monkeypatch):

@@ -15,8 +15,8 @@ from monarch_titan.training.batches.data_shards import LockstepBatches
 from monarch_titan.training.batches.validation import NotValidated, Validations
 from monarch_titan.training.outliers.meter import Drift, Meter, StepLoss
 from monarch_titan.training.outliers.rule import WindowStats
-from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.global_request import GlobalRequest
+from monarch_titan.training.sync.outer.fragments import Fragment
 from tests.simulators.wires import Hub, together
 from tests.support.outer_steps import pseudo_gradient
 

@@ -211,7 +211,7 @@ def test_changes_of_a_gradient_are_counted_but_not_under_a_public_name_or_throug
         for tensor in (torch.ones(2), sharded):
             before = upstream.changes_of(tensor)
             tensor.data.mul_(2)
-            assert upstream.changes_of(tensor) == before, "the checksums of training.sync.overlap can go"
+            assert upstream.changes_of(tensor) == before, "the checksums of training.sync.synchronous.overlap can go"
             tensor.mul_(2)
             assert upstream.changes_of(tensor) > before and not hasattr(tensor, "version")
 

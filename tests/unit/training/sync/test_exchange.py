@@ -21,9 +21,9 @@ from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.gradients import GradientSync
 from monarch_titan.training.sync.process_groups import AbortableGloo, QuorumPeers, member_name
 from monarch_titan.training.sync.quorum import ReplicaManager
+from monarch_titan.training.sync.synchronous.gradients import GradientSync
 from tests.simulators.wires import together
 from tests.support import outer_steps
 from tests.support.float8_exchange import FLOAT8, SIZES, Peers, replicas, same

@@ -16,9 +16,9 @@ from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.snapshots.snapshot import is_plain
 from monarch_titan.training.state.host_tensors import HostTensors
 from monarch_titan.training.state.writer import SnapshotWriter
-from monarch_titan.training.sync.fragments import Fragment, OnHost
 from monarch_titan.training.sync.headroom import Headroom
-from monarch_titan.training.sync.outer_optimizer import is_custom
+from monarch_titan.training.sync.outer.fragments import Fragment, OnHost
+from monarch_titan.training.sync.outer.outer_optimizer import is_custom
 from monarch_titan.training.tensors import local, local_gradient, shard_like
 
 logger = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from torch.distributed.tensor import Replicate, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.training.sync import whole_matrices
-from monarch_titan.training.sync.whole_matrices import axes_of, divide_work, map_whole
+from monarch_titan.training.sync.outer import whole_matrices
+from monarch_titan.training.sync.outer.whole_matrices import axes_of, divide_work, map_whole
 from tests.simulators.wires import together
 
 

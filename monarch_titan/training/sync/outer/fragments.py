@@ -1,6 +1,6 @@
 """A fragment of the parameters with its outer state: global parameters, momentum and FP8's residual.
 
-That state is on the parameters' device or in host memory (``training.sync.placement``). All arithmetic runs on the
+That state is on the parameters' device or in host memory (``placement.py``). All arithmetic runs on the
 device, so the place changes no bit. From host memory, an outer step passes over the state twice:
 
     before the sum    global parameters in: their checksum, their distance, and the pseudo-gradient      4 bytes
@@ -23,8 +23,8 @@ import torch.distributed as dist
 from monarch_titan.snapshots.snapshot import VERSION, is_plain
 from monarch_titan.training.state.host_tensors import HostTensors
 from monarch_titan.training.sync.comparison import HAS_CHANGED, StateDamaged
-from monarch_titan.training.sync.outer_check import OuterStepCheck
-from monarch_titan.training.sync.residual import Residual
+from monarch_titan.training.sync.outer.outer_check import OuterStepCheck
+from monarch_titan.training.sync.outer.residual import Residual
 from monarch_titan.training.tensors import (
     PIECE,
     Signature,

@@ -16,12 +16,12 @@ from torchft.local_sgd import DiLoCo
 from monarch_titan.control.fingerprint import difference
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.training.sync import diloco
-from monarch_titan.training.sync.float_buffers import FloatBuffers
-from monarch_titan.training.sync.fragments import Fragment, split
-from monarch_titan.training.sync.outer_optimizer import outer_optimizer, outer_sgd
+from monarch_titan.training.sync.outer import diloco
+from monarch_titan.training.sync.outer.float_buffers import FloatBuffers
+from monarch_titan.training.sync.outer.fragments import Fragment, split
+from monarch_titan.training.sync.outer.outer_optimizer import outer_optimizer, outer_sgd
+from monarch_titan.training.sync.outer.residual import Residual
 from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.sync.residual import Residual
 from tests.support.outer_steps import (
     DESCRIPTION,
     TAIL,

@@ -1,11 +1,11 @@
 """``semi_sync_method = "none"``: replicas average their gradients at every step, as in data parallelism.
 
 The quorum forms before the forward pass. The gradients times the replica's weight are summed in float32 or FP8, most of
-them during the backward pass (``training.sync.overlap``). The weight is the number of tokens in the replica's loss,
+them during the backward pass (``overlap.py``). The weight is the number of tokens in the replica's loss,
 relative to a full step. If a peer fails in the sum, the survivors retry with the same gradients. If the peers commit
 without this replica, it loads their state, which includes its gradients if they arrived, and continues at their step.
 
-Everything else that the update depends on is in ``training.sync.shared_update``.
+Everything else that the update depends on is in ``training.sync.synchronous.shared_update``.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from monarch_titan.training.sync.comparison import SharedState, StateDamaged
 from monarch_titan.training.sync.frozen import Frozen
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.headroom import Headroom
-from monarch_titan.training.sync.in_place import InPlaceSum
-from monarch_titan.training.sync.overlap import Overlap
 from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.sync.shared_update import SharedUpdate
-from monarch_titan.training.sync.weight_sums import WeightSums
+from monarch_titan.training.sync.synchronous.in_place import InPlaceSum
+from monarch_titan.training.sync.synchronous.overlap import Overlap
+from monarch_titan.training.sync.synchronous.shared_update import SharedUpdate
+from monarch_titan.training.sync.synchronous.weight_sums import WeightSums
 from monarch_titan.training.tensors import digest, fetch, local, parameters_of, quick_checksum, total_norm
 
 logger = logging.getLogger(__name__)

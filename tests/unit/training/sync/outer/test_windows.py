@@ -9,9 +9,9 @@ import torch.distributed.checkpoint as dcp
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import OuterOptimizer
 from monarch_titan.training.sync.base import StepTokens
-from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.residual import Residual
+from monarch_titan.training.sync.outer.fragments import Fragment
+from monarch_titan.training.sync.outer.residual import Residual
 from tests.support.outer_steps import TAIL, Differ, Peers, Replica, load, model, replicas
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS

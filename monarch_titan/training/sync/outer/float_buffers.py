@@ -1,4 +1,4 @@
-"""The float buffers of a model, which outer steps average. See ``training.sync.diloco``."""
+"""The float buffers of a model, which outer steps average. See ``training.sync.outer.diloco``."""
 
 from __future__ import annotations
 

@@ -19,8 +19,8 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.training.outliers.base import Guard
-from monarch_titan.training.sync import orthogonalize
-from monarch_titan.training.sync.outer_optimizer import stable_alpha
+from monarch_titan.training.sync.outer import orthogonalize
+from monarch_titan.training.sync.outer.outer_optimizer import stable_alpha
 from tests.support.float8_exchange import FLOAT8, Peers, same
 from tests.support.outer_steps import Replica
 from tests.support.whole_updates import ON, equalized

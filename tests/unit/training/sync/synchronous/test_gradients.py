@@ -13,7 +13,7 @@ from monarch_titan.training.rank import share
 from monarch_titan.training.sync import comparison
 from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.gradients import GradientSync, StepSuperseded
+from monarch_titan.training.sync.synchronous.gradients import GradientSync, StepSuperseded
 from monarch_titan.training.tensors import digest
 from tests.support.numbers import shards
 from tests.support.outer_steps import DESCRIPTION

@@ -4,25 +4,25 @@ DiLoCo (https://arxiv.org/abs/2311.08105). With g the global parameters of the l
 i after its inner steps, each replica contributes the pseudo-gradient d_i = g - p_i, and
 
     d = sum_i(w_i d_i) / sum_i(w_i)        one all-reduce of a flat buffer, see ``training.sync.buffer``
-    g <- outer_optimizer(g, d)             by default SGD with Nesterov momentum, see ``training.sync.outer_optimizer``
+    g <- outer_optimizer(g, d)             by default SGD with Nesterov momentum, see ``outer_optimizer.py``
     p_i <- (1 - alpha) g + alpha p_i       alpha is 0 by default
 
 w_i is the number of tokens in the replica's loss, divided by that of full steps since its last outer step: 1 unless
 labels are masked, or it has skipped steps because it is slow (``training.sync.pace``) or has healed. Every healing
 starts from p_i = g, with the steps so far skipped. Frozen parameters take no part.
-With ``orthogonalize``, each replica first changes the matrices of d_i: see ``training.sync.orthogonalize``.
+With ``orthogonalize``, each replica first changes the matrices of d_i: see ``training.sync.outer.orthogonalize``.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
 global parameters and the momentum are float32: 8 bytes per local parameter, on the GPU or in host memory
-(``training.sync.placement``). FP8 error feedback adds 4 bytes for ``Fragment.residual``, the replica's last
+(``training.sync.outer.placement``). FP8 error feedback adds 4 bytes for ``Fragment.residual``, the replica's last
 quantization error, which is added to its next pseudo-gradient. The buffer takes the 4 bytes of the gradients.
 
 With a delay, the buffer is sent that many inner steps before the outer step while training continues. The updates of
 these steps are only in p_i, so they have weight alpha, and the committed data position is the one at sending time.
 
 Float buffers, such as router biases, are averaged with the same weights. A replica whose parameters are not finite
-fails instead of sending them. ``training.sync.attempt`` checks the sum, and ``training.sync.outer_check`` the new g.
+fails instead of sending them. ``training.sync.attempt`` checks the sum, and ``outer_check.py`` the new g.
 
 After the last inner step, every fragment that was trained since its last outer step takes another, with no delay and
 alpha 0. All replicas thus end with the same model for any number of steps.
@@ -65,14 +65,14 @@ from monarch_titan.training.sync.base import PeerSync, Request, StepTokens, Sync
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.comparison import HAS_CHANGED, SharedState, StateDamaged
 from monarch_titan.training.sync.exchange import has_error_feedback
-from monarch_titan.training.sync.float_buffers import FloatBuffers
-from monarch_titan.training.sync.fragments import RESIDUAL, Fragment, Survey, split
 from monarch_titan.training.sync.frozen import HAVE_CHANGED, Frozen
 from monarch_titan.training.sync.global_request import MAX_STEPS_CUT, GlobalRequest
-from monarch_titan.training.sync.orthogonalize import Orthogonalizer
-from monarch_titan.training.sync.outer_check import OuterStepCheck
-from monarch_titan.training.sync.outer_optimizer import is_custom, outer_optimizer, ramped_momentum
-from monarch_titan.training.sync.placement import Placement
+from monarch_titan.training.sync.outer.float_buffers import FloatBuffers
+from monarch_titan.training.sync.outer.fragments import RESIDUAL, Fragment, Survey, split
+from monarch_titan.training.sync.outer.orthogonalize import Orthogonalizer
+from monarch_titan.training.sync.outer.outer_check import OuterStepCheck
+from monarch_titan.training.sync.outer.outer_optimizer import is_custom, outer_optimizer, ramped_momentum
+from monarch_titan.training.sync.outer.placement import Placement
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import digest, from_all_ranks, local, on_device, on_side_stream, quick_checksum
 

@@ -13,8 +13,8 @@ import torch
 
 from monarch_titan.training.state.host_tensors import HostTensors
 from monarch_titan.training.state.writer import SnapshotWriter
-from monarch_titan.training.sync.buckets import GradientBucket
 from monarch_titan.training.sync.buffer import SumBuffer
+from monarch_titan.training.sync.synchronous.buckets import GradientBucket
 from monarch_titan.training.tensors import local_gradient
 
 

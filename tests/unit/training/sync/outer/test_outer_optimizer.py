@@ -10,7 +10,7 @@ from monarch_titan import load
 from monarch_titan.config.notes import notes
 from monarch_titan.config.writer import to_toml
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
-from monarch_titan.training.sync.outer_optimizer import ramped_momentum
+from monarch_titan.training.sync.outer.outer_optimizer import ramped_momentum
 from tests.support import outer_steps
 from tests.support.float8_exchange import same
 from tests.support.outer_steps import replicas

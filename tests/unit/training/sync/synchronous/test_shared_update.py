@@ -6,8 +6,8 @@ import torch
 from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.sync.base import NO_TOKENS, StepTokens
 from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.gradients import GradientSync
-from monarch_titan.training.sync.shared_update import LARGEST_BUFFER
+from monarch_titan.training.sync.synchronous.gradients import GradientSync
+from monarch_titan.training.sync.synchronous.shared_update import LARGEST_BUFFER
 from tests.support.float8_exchange import Peers
 from tests.support.numbers import shards
 from tests.support.threads.run import SYNCHRONOUS

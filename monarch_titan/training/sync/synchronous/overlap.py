@@ -6,7 +6,7 @@ the replica's weight changes afterwards, ``is_outdated`` finds that, and all mem
 changes of a tensor, except those through ``.data``. So with a user's code, the gradients also get checksums.
 
 A bucket duplicates its gradients, so they remain for another attempt. It is allocated when it is sent, by which time
-the activations of its layer are free. A GPU without room for that has ``training.sync.in_place``.
+the activations of its layer are free. A GPU without room for that has ``training.sync.synchronous.in_place``.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing import NamedTuple
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.training.sync.buckets import GradientBucket, divide
 from monarch_titan.training.sync.buffer import SumBuffer
-from monarch_titan.training.sync.in_place import InPlaceSum
+from monarch_titan.training.sync.synchronous.buckets import GradientBucket, divide
+from monarch_titan.training.sync.synchronous.in_place import InPlaceSum
 from monarch_titan.training.tensors import parameters_of, signature
 
 logger = logging.getLogger(__name__)

@@ -7,11 +7,12 @@ import torch
 
 from monarch_titan.control.events import OuterStep
 from monarch_titan.training.batches.data_position import CommittedBatches
-from monarch_titan.training.sync import buckets, headroom
+from monarch_titan.training.sync import headroom
 from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.gradients import GradientSync
-from monarch_titan.training.sync.overlap import FIRST_PAUSE_STEPS
+from monarch_titan.training.sync.synchronous import buckets
+from monarch_titan.training.sync.synchronous.gradients import GradientSync
+from monarch_titan.training.sync.synchronous.overlap import FIRST_PAUSE_STEPS
 from tests.support.float8_exchange import FLOAT8, Peers
 from tests.support.numbers import shards
 from tests.support.threads.actions import kill_at_once, lose_sum, scale_gradients

@@ -23,7 +23,7 @@ import torch.distributed as dist
 
 from monarch_titan import titan, upstream
 from monarch_titan.training.outliers.rule import OVERFLOW
-from monarch_titan.training.sync.whole_matrices import Axes, axes_of, divide_work, map_whole
+from monarch_titan.training.sync.outer.whole_matrices import Axes, axes_of, divide_work, map_whole
 from monarch_titan.training.tensors import PIECE, largest_element, rank_count
 
 ROUNDING = 1.01

@@ -1,0 +1,1 @@
+"""Outer steps: DiLoCo and local SGD. Start with ``diloco.py``."""
