@@ -30,7 +30,7 @@ from monarch_titan.control.folder.event_backlog import merge_backlogs
 from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import check_memory, memory_warnings
+from monarch_titan.estimate.job import check_memory, gpu_warnings
 from monarch_titan.finished import require_work
 from monarch_titan.host.forkserver_early import discard_server
 from monarch_titan.host.host_check import FLOAT8_COMM, FLOAT8_EXPERTS
@@ -318,7 +318,7 @@ def _run_started(
         spares=config.monarch.spares,
         rank_tokens=step_tokens // ranks,
         notes=[*data.lines, *lines, *notes(config)],
-        warnings=[*data.warnings, *memory_warnings(config)],
+        warnings=[*data.warnings, *gpu_warnings(config)],
         exportable=exportable,
         run_id=run_id or start_id,
         start_id=start_id,

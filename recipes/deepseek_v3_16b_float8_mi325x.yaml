@@ -8,6 +8,8 @@ training:
   local_batch_size: 8  # of 4,096 tokens: 1M tokens per step on 32 GPUs
 activation_checkpoint:
   mode: none  # the activations fit, so nothing is computed twice
+fault_tolerance:
+  outer_state: gpu  # it fits, but with less room than auto asks for. With a larger batch or a smaller GPU, use auto
 optimizer:
   param_groups:
     "0":

@@ -227,6 +227,7 @@ def _check_and_measure(
     """Check the configuration, add lines to ``data`` and ``notes``, and return its estimate and its error."""
     from monarch_titan.config.checks import check
     from monarch_titan.config.vocabulary import require_same_vocabulary, template_notes
+    from monarch_titan.estimate.formats import format_error
     from monarch_titan.estimate.job import measure
     from monarch_titan.estimate.throughput import local_gpu
     from monarch_titan.resume.data import list_data
@@ -245,6 +246,8 @@ def _check_and_measure(
             notes += listed.warnings
             is_exportable(config, notes, previous)
             config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
+            if wrong_format := format_error(config):
+                raise wrong_format
             try:
                 estimate = measure(config)
             except InspectionFailed as failure:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan, upstream
+from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config import legacy, published, references
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options, needs_checkpoints
@@ -56,6 +57,8 @@ Source = str | os.PathLike[str] | Mapping[Any, Any]
 """A file, a recipe's name, or a ``DictConfig``."""
 
 YAML = (".yaml", ".yml")
+
+OUTER_STATE = "fault_tolerance.outer_state"
 
 STAYS_UNCOMPILED = (
     "the model stays uncompiled, as when the run began; new runs of this recipe use compile.enable=true "
@@ -111,6 +114,12 @@ def _recipe(name: str, overrides: Iterable[str]) -> SourcedValue:
     choices, rest = recipes.split(overrides, name)
     recipe = recipes.read(name, choices)
     given = _with_arguments(recipe, rest)
+    # A recipe of ours has come to force the GPU. A run that began without that may have filled the GPU by other means.
+    is_forced = lookup(recipe, OUTER_STATE) is not None
+    is_ours = is_forced and recipes.origins(name, choices)[OUTER_STATE].file.is_relative_to(recipes.PUBLISHED.resolve())
+    if is_ours and _resumes_with_automatic_place(given):
+        recipe = without(recipe, OUTER_STATE)
+        given = _with_arguments(recipe, rest)
     if "compile" not in recipe.value or not _resumes_uncompiled(given):
         return given
     origins = recipes.origins(name, choices)
@@ -131,11 +140,20 @@ def _with_arguments(recipe: SourcedValue, overrides: Iterable[str]) -> SourcedVa
 
 def _resumes_uncompiled(given: SourcedValue) -> bool:
     """Return whether the options resume a run whose model was not compiled, on any version of TorchTitan."""
-    if (folder := lookup(_expand_home(given), "dump_folder")) is None:
-        return False
-    with previous_in(folder.text or str(folder.value), given) as previous:
+    with _previous_of(given) as previous:
         run = run_defaults(previous)
     return run is not None and not run.value(COMPILE)
+
+
+def _resumes_with_automatic_place(given: SourcedValue) -> bool:
+    with _previous_of(given) as previous:
+        return bool(previous.step) and lookup(previous.config(), OUTER_STATE) == "auto"
+
+
+def _previous_of(given: SourcedValue) -> contextlib.AbstractContextManager[ResumePoint]:
+    if (folder := lookup(_expand_home(given), "dump_folder")) is None:
+        return contextlib.nullcontext(NEW_RUN)
+    return previous_in(folder.text or str(folder.value), given)
 
 
 @installed.explaining_forks()

@@ -242,9 +242,9 @@ def _remat(
     except ConfigError:  # the checks of every command report it, with its file and line
         return REMAT, "selective", "the memory cannot be estimated"
     reason = f"a rank needs {needed / GIB:,.1f} of {memory / GIB:,.1f} GiB"
-    if cpu and estimate.host_bytes:
-        purpose = "for copies in host memory" if estimate.host_copies else "to heal or to save"
-        reason += f", and {estimate.host_bytes / GIB:,.1f} more {purpose}"
+    if cpu and estimate.host.peak:
+        purpose = "for copies in host memory" if estimate.host.has_copies else "to heal or to save"
+        reason += f", and {estimate.host.peak / estimate.procs_per_host / GIB:,.1f} more {purpose}"
     return REMAT, mode, reason
 
 

@@ -16,14 +16,16 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from monarch_titan import titan, upstream
-from monarch_titan.control.copies import MEMORY_SHARE
 from monarch_titan.errors import ConfigError
+from monarch_titan.estimate.formats import format_error
+from monarch_titan.estimate.host import Host, count_host, gib, usual_free_bytes
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
+    from rich.text import Text
 
     from monarch_titan.estimate.memory import Memory
     from monarch_titan.estimate.orthogonalizing import Orthogonalizing
@@ -77,25 +79,7 @@ class Estimate:
     """Notes on settings that are valid but inefficient."""
     advice: dict[str, list[str]]
     """For each memory item, the options that would reduce it and are not in use yet."""
-    host_copies: int = 0
-    """The number of hosts that keep a rank's copies in their memory."""
-    snapshots: bool = False
-    """Whether the run heals or saves checkpoints, which takes a snapshot of the state if there are no copies."""
-
-    @property
-    def host_bytes(self) -> int:
-        """The host memory for the largest rank's copies or, without copies, for its snapshot."""
-        if self.host_copies:
-            return self.host_copies * max(group.memory.slots for group in self.groups)
-        return max(group.memory.without_copies(snapshots=self.snapshots) for group in self.groups)
-
-    @property
-    def copies_line(self) -> str:
-        """A one-line description of the host memory that copies or snapshots need."""
-        size = self.procs_per_host * self.host_bytes
-        if not self.host_copies:
-            return f"host memory to heal or to save in the background: {_gib(size)} per host"
-        return f"copies in host memory: {_gib(size)} per host, off with less than {_gib(int(size / MEMORY_SHARE))} free"
+    host: Host
 
     @property
     def worst(self) -> RankGroup:
@@ -133,17 +117,18 @@ class Estimate:
         beyond = " beyond a step's" if only_saving_fails else ""
         remedies = self.advice.get(item, [])
         return (
-            f'monarch.target_gpu "{self.gpu}" has {_gib(size)}, and rank {group.rank} of each replica needs '
-            f"{_gib(group.memory.total)}. The largest item{beyond} is {_gib(largest)} for its {item}."
+            f'monarch.target_gpu "{self.gpu}" has {gib(size)}, and rank {group.rank} of each replica needs '
+            f"{gib(group.memory.total)}. The largest item{beyond} is {gib(largest)} for its {item}."
             + (f" Smaller with: {'; '.join(remedies)}." if remedies else "")
         )
 
 
 @inspecting("the memory cannot be estimated")
-def measure(config: MonarchTrainer.Config) -> Estimate:
+def measure(config: MonarchTrainer.Config, host_bytes: float | None = None) -> Estimate:
     """Shard the model for each pipeline rank and count its memory.
 
     This changes neither the configuration nor global state, and takes about a second per pipeline rank.
+    ``host_bytes`` is a host's free memory, by default that of the usual host of ``monarch.target_gpu``.
 
     Raises ConfigError if the degrees do not fit the model, or if TorchTitan rejects the configuration. For a model
     that cannot be counted, that is an InspectionFailed.
@@ -151,18 +136,18 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
     installed.parallelism().check_parallelism(config)
     if not (options := installed.titan_options(config)).is_language_model:
         raise InspectionFailed.must("torchtitan.config", "give a language model to be measured", options.model_name)
-    if (gpu := config.monarch.target_gpu) is not None:
-        capacity(gpu)
+    usual = usual_free_bytes(config)  # this also checks the name of the GPU
+    free = host_bytes or usual
 
     model = installed.meta_model(config)
     groups = []
     notes = []
     for rank in model.first_ranks():
         with model.on_rank(rank) as rank_model:
-            groups.append(_rank_group(model, rank_model))
+            groups.append(_rank_group(model, rank_model, free))
             notes += _padding_notes(rank_model)
     dims = model.dims
-    recovery = config.monarch.recovery
+    host = count_host(config, [group.memory for group in groups], free)
     parameters, active = titan.parameter_counts(model.whole)
     return Estimate(
         num_replicas=config.monarch.num_replicas,
@@ -174,19 +159,20 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
         active=active,
         groups=groups,
         model=model.whole,
-        gpu=gpu,
-        host_copies=0 if recovery.copy_interval == 0 else 1 + recovery.copies,
-        snapshots=config.monarch.num_replicas > 1 or options.checkpoints,
-        notes=[*_host_notes(config, groups), *_idle_notes(config), *notes, *_attention_notes(model.whole)],
+        gpu=config.monarch.target_gpu,
+        host=host,
+        notes=[*_host_notes(host, groups), *_idle_notes(config), *notes, *_attention_notes(model.whole)],
         advice=_advice(config, active != parameters),
     )
 
 
-def memory_warnings(config: MonarchTrainer.Config) -> list[str]:
-    """Return a warning if the job does not fit ``monarch.target_gpu``. An estimate is no reason to refuse a start."""
+def gpu_warnings(config: MonarchTrainer.Config) -> list[str]:
+    """Return a warning if the job does not suit ``monarch.target_gpu``. The hosts may have other GPUs."""
     if config.monarch.target_gpu is None:
         return []
     try:
+        if error := format_error(config):
+            return [f"the job will probably fail: {error}"]
         shortage = measure(config).shortage()
     except ConfigError:  # the model cannot be counted
         return []
@@ -222,7 +208,7 @@ def check_memory(config: MonarchTrainer.Config) -> None:
         )
 
 
-def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel) -> RankGroup:
+def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel, host_bytes: float) -> RankGroup:
     from monarch_titan.estimate import orthogonalizing
     from monarch_titan.estimate.memory import bucket_sizes, exchanged_numel, rank_memory
 
@@ -237,15 +223,15 @@ def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel) -> RankGroup:
         buckets=bucket_sizes(model.config, rank_model),
         tensors=len(rank_model.shards()),
         stages=len(rank_model.modules),
-        memory=rank_memory(model.config, rank_model),
+        memory=rank_memory(model.config, rank_model, host_bytes),
         orthogonalizing=orthogonalizing.count(model.config, rank_model),
     )
 
 
-def _host_notes(config: MonarchTrainer.Config, groups: list[RankGroup]) -> list[str]:
+def _host_notes(host: Host, groups: list[RankGroup]) -> list[str]:
     """Return a note on the items that a full GPU keeps in host memory."""
     items = sorted({item for group in groups for item in group.memory.streamed})
-    shared = "" if config.monarch.recovery.copy_interval == 0 else ", as a part of the copies"
+    shared = ", as a part of the copies" if host.has_copies else ""
     return [f"Host memory keeps the {item}{shared}. monarch-titan plan shows the time for that." for item in items]
 
 
@@ -343,26 +329,31 @@ def render(estimate: Estimate) -> RenderableType:
     for item in worst.memory.items:
         if any(group.memory.items.get(item) for group in groups):
             name = f"{item}, in place of the gradients" if item == EXCHANGE and worst.memory.freed else item
-            table.add_row(name, *(_gib(group.memory.items.get(item, 0)) for group in groups))
-    table.add_row("peak", *(_gib(group.memory.total) for group in groups), style="bold")
+            table.add_row(name, *(gib(group.memory.items.get(item, 0)) for group in groups))
+    table.add_row("peak", *(gib(group.memory.total) for group in groups), style="bold")
     for item in worst.memory.host:
-        table.add_row(f"{item} (host)", *(_gib(group.memory.host[item]) for group in groups))
+        table.add_row(f"{item} (host)", *(gib(group.memory.host[item]) for group in groups))
     lines = [*map(Text, estimate.layout.split("; ")), Text(size), Text(), table]
-    if estimate.host_bytes:
-        lines.append(Text(estimate.copies_line))
+    lines += host_lines(estimate)
     lines += [Text(f"note: {note}") for note in estimate.notes]
     if estimate.gpu is not None:
         verb, style = ("does not fit", "red") if estimate.shortage() else ("fits", "green")
-        lines.append(Text(f"{verb} in {estimate.gpu} ({_gib(capacity(estimate.gpu))})", style=style))
+        lines.append(Text(f"{verb} in {estimate.gpu} ({gib(capacity(estimate.gpu))})", style=style))
     return Group(*lines)
+
+
+def host_lines(estimate: Estimate) -> list[Text]:
+    """Render the memory of a host."""
+    from rich.text import Text
+
+    lines = [Text(line) for line in estimate.host.lines()]
+    if shortage := estimate.host.shortage():
+        lines.append(Text(f"warning: {shortage}", style="yellow"))
+    return lines
 
 
 def _plural(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
-def _gib(size: int) -> str:
-    return f"{size / GIB:,.2f} GiB"
 
 
 def _count_text(number: int) -> str:

@@ -26,11 +26,12 @@ from typing import TYPE_CHECKING
 import torch
 
 from monarch_titan import titan
-from monarch_titan.control.copies import SLOTS
+from monarch_titan.control.copies import MEMORY_SHARE, SLOTS
 from monarch_titan.estimate import orthogonalizing
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.model_parts import local
+from monarch_titan.training.state.snapshot_sizes import outer_sizes
 from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.exchange import has_error_feedback
 from monarch_titan.training.sync.headroom import AMPLE_SHARE, USABLE_SHARE
@@ -99,14 +100,14 @@ class Memory:
         """Bytes of host memory that healing or a background checkpoint takes for a while, if there are no copies."""
         return self.copied - self.derived
 
-    def without_copies(self, *, snapshots: bool) -> int:
-        """Return the most host memory in a run without copies. A snapshot may last until the next exchange."""
-        return (self.snapshot if snapshots else 0) + sum(self.host[item] for item in self.streamed)
+    @property
+    def streamed_bytes(self) -> int:
+        return sum(self.host[item] for item in self.streamed)
 
     @property
     def slots(self) -> int:
         """Bytes of host memory for a rank's copies on one host. They include the items that are ``streamed``."""
-        beside = sum(self.host[item] for item in self.streamed) if self.is_mirrored else 0
+        beside = self.streamed_bytes if self.is_mirrored else 0
         return SLOTS * self.snapshot + self.derived + beside
 
     @property
@@ -123,21 +124,23 @@ class Memory:
         return sum(self.state.values()) + sum(self.training.values()) - self.apart
 
 
-def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> Memory:
-    """Count the bytes of one rank."""
+def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, host_bytes: float) -> Memory:
+    """Count the bytes of one rank, whose host has ``host_bytes`` free."""
     section = config.fault_tolerance
     if not section.enable or installed.titan_options(config).offloads:
         return _memory(config, rank_model, overlaps=False)
     room = math.inf if (gpu := config.monarch.target_gpu) is None else capacity(gpu)
+    on_host = MEMORY_SHARE * host_bytes / config.monarch.procs_per_host
     if section.semi_sync_method == "none":
-        return _synchronous(config, rank_model, USABLE_SHARE * room)
+        return _synchronous(config, rank_model, USABLE_SHARE * room, on_host)
     memory = _memory(config, rank_model, overlaps=False)
     keeps_gradients = bool(config.monarch.callbacks)
     on_gpu = replace(memory, freed=0 if keeps_gradients or section.applied_delay else memory.state["gradients"])
     # A checkpoint follows an outer step, and finds the same memory free.
     peak = max(memory.in_a_step, sum(memory.state.values()) + sum(memory.saving.values()) - on_gpu.freed)
     is_ample = peak + (sum(memory.exchange.values()) if keeps_gradients else 0) <= AMPLE_SHARE * room
-    if is_custom(section) or section.outer_state == "gpu" or (section.outer_state == "auto" and is_ample):
+    chooses_gpu = section.outer_state == "auto" and (is_ample or memory.state[OUTER_STATE] > on_host)
+    if is_custom(section) or section.outer_state == "gpu" or chooses_gpu:
         return on_gpu
     shards = [local(parameter).numel() for _, parameter in _parameters(rank_model)]
     piece = min(sum(shards), max([PIECE, *shards]))
@@ -151,14 +154,14 @@ def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> M
     )
 
 
-def _synchronous(config: MonarchTrainer.Config, rank_model: titan.RankModel, usable: float) -> Memory:
+def _synchronous(config: MonarchTrainer.Config, rank_model: titan.RankModel, usable: float, on_host: float) -> Memory:
     memory = _memory(config, rank_model, overlaps=False)
     sizes = bucket_sizes(config, rank_model)
     all_buckets = FP32 * sum(sizes)
     if memory.in_a_step + all_buckets <= usable:
         return _memory(config, rank_model, overlaps=True)
     is_float32 = memory.state["gradients"] == all_buckets
-    if sum(memory.state.values()) + all_buckets <= usable or not is_float32:
+    if sum(memory.state.values()) + all_buckets <= usable or not is_float32 or all_buckets > on_host:
         return memory
     exchange = {EXCHANGE: memory.exchange[EXCHANGE] - all_buckets + FP32 * max(sizes)}
     return replace(
@@ -171,7 +174,7 @@ def _memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, *, overl
     parameters = list(_parameters(rank_model))
     buffers = [buffer for module in rank_model.modules for buffer in module.buffers()]
     lasting = state_memory(config, parameters)
-    _, exchange = _between_replicas(config, parameters)
+    exchange = _exchange_bytes(config, parameters)
     sharded = lasting.state
     options = installed.titan_options(config)
     sizes = installed.model_size()
@@ -208,26 +211,25 @@ def _memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, *, overl
 
 def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> Memory:
     """Count only the state that belongs to some parameters, which may be shards or whole."""
+    outer = outer_sizes(config, parameters)
     state = {
         # The shard's storage, which FSDP pads to the size of the largest rank's.
         "parameters": sum(local(p).untyped_storage().nbytes() for _, p in parameters),
         "gradients": sum(_nbytes(p) for _, p in parameters if p.requires_grad),
         "optimizer states": installed.model_size().optimizer_bytes(config, parameters),
-        OUTER_STATE: _between_replicas(config, parameters)[0],
+        OUTER_STATE: sum(outer.tensors),
     }
     section = config.fault_tolerance
     diloco = section.enable and section.semi_sync_method == "diloco"
     resets = diloco and section.num_fragments == 1 and not section.fragment_update_alpha
     frozen = sum(local(p).untyped_storage().nbytes() for _, p in parameters if not _is_exchanged(config, p))
     derived = state["parameters"] - frozen if resets else 0
-    numel = exchanged_numel(config, parameters)
-    residual = FP32 * numel if _has_residual(config, numel) else 0
     return Memory(
         state=state,
         training={},
         exchange={},
         derived=derived,
-        residual=residual,
+        residual=sum(outer.residuals),
         is_mirrored=config.monarch.recovery.copies > 0,
     )
 
@@ -250,12 +252,6 @@ def bucket_sizes(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> 
     return [bucket.numel for bucket in buckets.divide(rank_model.modules, trained)]
 
 
-def _has_residual(config: MonarchTrainer.Config, numel: int) -> bool:
-    section = config.fault_tolerance
-    fragment = -(-numel // (section.num_fragments if section.semi_sync_method == "diloco" else 1))
-    return section.enable and section.semi_sync_method != "none" and has_error_feedback(config.float8_comm, fragment)
-
-
 def _parameters(rank_model: titan.RankModel) -> Iterator[tuple[str, torch.Tensor]]:
     for module in rank_model.modules:
         yield from module.named_parameters()
@@ -265,31 +261,19 @@ def _nbytes(tensor: torch.Tensor) -> int:
     return local(tensor).nbytes
 
 
-def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> tuple[int, int]:
-    """Return the bytes of the outer optimizer's state and of the temporary buffer of an exchange.
+def _exchange_bytes(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> int:
+    """Return the bytes of the temporary buffer of an exchange.
 
     Fragments are assumed to have equal sizes. This is approximate, because they consist of whole parameters.
     """
     section = config.fault_tolerance
     if not section.enable:
-        return 0, 0
-    numel = exchanged_numel(config, parameters)
-    match section.semi_sync_method:
-        case "none":
-            return 0, FP32 * (numel + sum_check.size(numel))
-        case "local_sgd":
-            outer_tensors = 1
-            fragment = numel
-        case "diloco":
-            outer_tensors = 2 if section.outer_optimizer.momentum else 1
-            fragment = -(-numel // section.num_fragments)
-        case method:
-            raise AssertionError(f"unknown method: {method}")
+        return 0
+    fragment = -(-exchanged_numel(config, parameters) // section.num_fragments)
     exchange = FP32 * (fragment + sum_check.size(fragment))
-    if _has_residual(config, numel):
-        # Add the residual and the quantized sum. The other communication buffers are small.
-        return (outer_tensors + 1) * FP32 * numel, exchange + fragment * 33 // 32
-    return outer_tensors * FP32 * numel, exchange
+    if section.semi_sync_method != "none" and has_error_feedback(config.float8_comm, fragment):
+        return exchange + fragment * 33 // 32  # the quantized sum. The other communication buffers are small
+    return exchange
 
 
 def _fsdp_buffers(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> dict[str, int]:

@@ -59,6 +59,9 @@ COPY_SECONDS = 350e-6
 CHECKPOINT_SECONDS = 3e-3
 """The same for a checkpoint."""
 
+PINNING_RATE = 1e9
+"""Assumed bytes per second at which a rank pins new host memory."""
+
 OVERLAP = 0.9
 """The share of a step before its optimizer, during which a snapshot is written."""
 
@@ -199,8 +202,9 @@ class Pause:
 
 def copies(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step: float) -> Pause:
     """Return the cost of copies in host memory, if the hosts have room for them."""
-    if (interval := config.monarch.recovery.copy_interval) == 0:
+    if not estimate.host.has_copies:
         return Pause()
+    interval = config.monarch.recovery.copy_interval
     rank = estimate.worst
     seconds = rank.tensors * COPY_SECONDS + max(0.0, rank.memory.changing / rates.pinned - OVERLAP * step)
     seconds += _checking_seconds(rank, rates, with_state=False)
@@ -250,16 +254,28 @@ def transfer_seconds(config: MonarchTrainer.Config, estimate: Estimate, rates: R
 
 
 def checkpoints(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step: float) -> tuple[Pause, float]:
-    """Return the cost of checkpoints, and the seconds for which each is written in the background."""
+    """Return the cost of checkpoints, and the seconds for which each is written."""
     options = installed.titan_options(config)
     rank = estimate.worst
     if not options.checkpoints or options.load_only:
         return Pause(), 0.0
     interval = max(options.checkpoint_interval, config.fault_tolerance.interval if config.fault_tolerance.enable else 1)
     writing = estimate.procs_per_host * checkpoint_bytes(config, estimate) / rates.disk
-    seconds = rank.tensors * CHECKPOINT_SECONDS + max(0.0, rank.memory.snapshot / rates.pinned - OVERLAP * step)
-    seconds += _checking_seconds(rank, rates, with_state=True)
-    return Pause(interval=interval, seconds=seconds + max(0.0, writing - interval * step)), writing
+    seconds = rank.tensors * CHECKPOINT_SECONDS + _checking_seconds(rank, rates, with_state=True)
+    if estimate.host.saves_in_background:
+        seconds += max(0.0, rank.memory.snapshot / rates.pinned - OVERLAP * step) + max(0.0, writing - interval * step)
+    else:
+        seconds += writing
+    return Pause(interval=interval, seconds=seconds), writing
+
+
+def pinning_seconds(config: MonarchTrainer.Config, estimate: Estimate) -> float:
+    """Return the time in which the ranks of a restarted replica pin the memory for their snapshots."""
+    return (
+        0.0
+        if installed.titan_options(config).offloads
+        else estimate.host.pinned / estimate.procs_per_host / PINNING_RATE
+    )
 
 
 def healing_seconds(estimate: Estimate, rate: float, rates: Rates) -> float:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import diloco_cost, overheads, repairs
+from monarch_titan.estimate.formats import format_error
 from monarch_titan.estimate.job import Estimate, measure
 from monarch_titan.estimate.overheads import Exchange, Pause
 from monarch_titan.estimate.rates import Rates
@@ -43,7 +44,7 @@ class Assumptions:
     repair_days: float = repairs.REPAIR_DAYS
     """Mean time of a host's repair."""
     recovery: float = 120.0
-    """Seconds until a failed replica trains again, if it has hosts."""
+    """Seconds until a failed replica has started again, if it has hosts."""
     network: float | None = None
     """Bytes per second from one GPU to other replicas. Defaults to the GPU's bandwidth to other hosts."""
     speed: float | None = None
@@ -56,6 +57,8 @@ class Plan:
     """The estimated performance of a job."""
 
     estimate: Estimate
+    wrong_format: str
+    """The error for a number format that the GPU lacks, or ""."""
     costs: Costs
     layout: Layout
     gpu: Gpu
@@ -69,6 +72,8 @@ class Plan:
     """The part of ``waiting`` in which the ranks orthogonalize their update."""
     copying: float
     """Seconds that a restarted replica needs to receive a peer's state, or a replica without peers to load its own."""
+    pinning: float
+    """Seconds in which a restarted replica or a spare pins its host memory."""
     heals_at_once: bool
     """Whether a replica heals within the window. Otherwise it waits for an outer step, and all replicas wait for it."""
     copies: Pause
@@ -77,7 +82,7 @@ class Plan:
     checkpoint_bytes: float
     """The size of a checkpoint of all replicas."""
     writing: float
-    """Seconds for which a checkpoint is written in the background."""
+    """Seconds for which a checkpoint is written."""
     loading: float
     """Seconds in which the ranks verify and load a checkpoint."""
     loading_bytes: float
@@ -154,6 +159,11 @@ class Plan:
         return self.estimate.num_replicas - 1 < self.min_replicas
 
     @property
+    def absence(self) -> float:
+        """Seconds from a failure until the replica asks for its state."""
+        return self.assumed.recovery + self.pinning
+
+    @property
     def hosts(self) -> int:
         """The hosts of all replicas."""
         return self.estimate.num_replicas * self.estimate.hosts_per_replica
@@ -192,7 +202,7 @@ class Plan:
         if not self.mirrored:
             return sync_steps / 2
         # A copy is out of date if the peers take an outer step during the recovery.
-        usable = sync_steps if self.others_wait else max(0.0, sync_steps - self.assumed.recovery / self.step)
+        usable = sync_steps if self.others_wait else max(0.0, sync_steps - self.absence / self.step)
         return (usable * min(usable, self.copies.interval) + sync_steps**2 - usable**2) / (2 * sync_steps)
 
     def lost(self, sync_steps: int) -> tuple[float, float]:
@@ -203,7 +213,7 @@ class Plan:
         window = sync_steps * self.step + self.waiting
         replicas = self.estimate.num_replicas
         lost = window * self.lost_steps(sync_steps) / sync_steps
-        lost += self.assumed.recovery * (replicas if self.others_wait else 1)
+        lost += self.absence * (replicas if self.others_wait else 1)
         lost += self.copying * (1 if self.heals_at_once else replicas)
         return self.waiting / window, min(1.0, self.failures * lost)
 
@@ -316,6 +326,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
     steps = installed.titan_options(config).steps
     return Plan(
         estimate=estimate,
+        wrong_format=str(format_error(config) or ""),
         costs=model,
         layout=replica_layout,
         gpu=gpu,
@@ -325,6 +336,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         waiting=waiting,
         orthogonalizing=orthogonalizing(gpu),
         copying=healing if replicas > 1 or mirrored else loading,
+        pinning=overheads.pinning_seconds(config, estimate),
         heals_at_once=monarch.recovery.heal_within_window and sync_steps > 1,
         copies=Pause(interval=copies.interval) if assumed.speed else copies,  # a measured speed includes them
         checkpoints=checkpoints,
@@ -376,9 +388,10 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
         async_tp=options.async_tp,
         resharded=options.reshards,
         dispatches_per_host=options.dispatches_per_host,
-        gathered_bytes=1 if float8.all_gather else options.param_bytes,
-        reduced_bytes=1 if float8.reduce_scatter else options.reduce_bytes,
-        reduces_all_to_all=float8.reduce_scatter,
-        dispatched_bytes=1.5 if float8.expert_dispatch else 2,  # tokens come back in bf16
+        gathered_bytes=options.param_bytes,
+        reduced_bytes=options.reduce_bytes,
+        gathers_float8=float8.all_gather,
+        reduces_float8=float8.reduce_scatter,
+        dispatched_bytes=1.75 if float8.expert_dispatch else 2,  # results and both gradients are sent in bf16
         muon=config.torchtitan.optimizer == "muon",
     )

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from monarch_titan.estimate import diloco_cost, repairs
+from monarch_titan.estimate.job import host_lines
 from monarch_titan.estimate.plan import DAY, Plan
 from monarch_titan.estimate.throughput import ROCM
 from monarch_titan.titan import installed
@@ -47,7 +48,7 @@ def render(job: Plan, alternatives: Sequence[Plan] = (), other_method: Plan | No
         *map(Text, estimate.layout.split("; ")),
         Text(f"{estimate.gpu}, {job.network * 8 / 1e9:,.0f} Gbit/s from each to other replicas"),
         Text(_rates_line(job)),
-        *([Text(shortage, style="red")] if (shortage := estimate.shortage()) else []),
+        *(Text(each, style="red") for each in (job.wrong_format, estimate.shortage()) if each),
         Text(),
         Text(f"{job.speed:,.0f} tokens/s per GPU, {total_speed:,.0f} in total; MFU {job.mfu:.0%}", style="bold"),
         *map(Text, installed.mfu_notes()),
@@ -56,7 +57,7 @@ def render(job: Plan, alternatives: Sequence[Plan] = (), other_method: Plan | No
         if job.costs.experts and job.gpu.kernels is ROCM:
             sections.append(Text(ROUGH))
         sections += [Text(), _step_table(job)]
-    sections += [Text(), *map(Text, _overhead_lines(job))]
+    sections += [Text(), *map(Text, _overhead_lines(job)), Text(), *host_lines(estimate)]
     if job.checkpoints.interval:
         sections += [Text(), *map(Text, _storage_lines(job))]
     sections += [Text(), *map(Text, _failure_lines(job))]
@@ -108,7 +109,6 @@ def _rates_line(job: Plan) -> str:
 
 
 def _overhead_lines(job: Plan) -> Iterator[str]:
-    estimate = job.estimate
     shares = job.shares
     replicas = job.estimate.num_replicas
     yield f"{job.efficiency:.2%} of the speed of a single replica without copies and checkpoints:"
@@ -131,9 +131,7 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
     if interval := job.copies.interval:
         cost = "" if job.assumed.speed else f": {shares['copies']:.2%} of the time"
         steps = "step" if interval == 1 else f"{round(interval, 1):g} steps"
-        yield f"- {estimate.copies_line}; one every {steps}{cost}"
-    elif estimate.host_bytes:
-        yield f"- {estimate.copies_line}"
+        yield f"- a copy in host memory every {steps}{cost}"
     if interval := job.checkpoints.interval:
         yield (
             f"- a checkpoint of {_size(job.checkpoint_bytes)} every {interval} steps takes {job.writing:,.0f} s, "
@@ -173,14 +171,15 @@ def _failure_lines(job: Plan) -> Iterator[str]:
     days = 1 / (DAY * job.failures * replicas)
     expected = f"expected failures: one every {days:.1f} days ({assumed.days:g} days per host). Each costs"
     share = f"{1 - job.kept:.2%} of all work"
+    pinning = f" ({job.pinning:,.0f} s to pin host memory)" if round(job.pinning) else ""
     if replicas == 1:
         saved = "the last copy" if job.mirrored else "the last checkpoint" if job.checkpoints.interval else "the start"
-        restart = f"{assumed.recovery + job.copying:,.0f} s for the restart"
+        restart = f"{job.absence + job.copying:,.0f} s for the restart{pinning}"
         yield f"{expected} {job.lost_steps(job.sync_steps):,.0f} steps since {saved}, and {restart}: {share}"
         return
     window = "a step" if job.sync_steps == 1 else f"{job.lost_steps(job.sync_steps):.0f} steps"
     waiting = "" if job.heals_at_once else "all replicas "
-    waits = f"all replicas {assumed.recovery:g} s" if job.others_wait else f"{assumed.recovery:g} s"
+    waits = f"{'all replicas ' if job.others_wait else ''}{job.absence:,.0f} s{pinning}"
     copying = f"{waiting}{job.copying:.1f} s for the state transfer"
     yield f"{expected} the failed replica {window} and {waits}, and {copying}: {share}"
 

@@ -99,6 +99,10 @@ class Gpu:
     per_host: int = 8
     """The number of GPUs that ``link`` connects."""
     kernels: Kernels = CUDA
+    host_memory: float = 2e12
+    """The free bytes of the usual host of ``per_host`` GPUs. The system and the processes have the rest of 2 TiB."""
+    formats: tuple[str, ...] = ("float8",)
+    """The number formats that TorchTitan's converters accept it for, by the first word of their names."""
 
 
 _instinct = partial(Gpu, network=50e9, kernels=ROCM)
@@ -111,9 +115,18 @@ _instinct = partial(Gpu, network=50e9, kernels=ROCM)
 # Measured matrix products: for NVIDIA and the MI355X the table "Maximum Achievable Matmul FLOPS" of Stas Bekman's
 # Machine Learning Engineering, for MI300X and MI325X AMD's "Measuring Max-Achievable FLOPs, part 2". The A100 has no
 # FP8. The MI355X's FP8 rate is taken as twice its bf16 rate, for lack of a measurement. Other rates are the vendors'.
+#
+# Hosts: NVIDIA's DGX systems have 2 TB. Hosts of MI300X are commonly sold with 2 TB, and the later ones with 3 TB.
 GPUS = {
     "A100-80GB": Gpu(
-        memory=79.14, peak=312e12, bf16=271.2e12, float8=271.2e12, bandwidth=2.0e12, link=300e9, network=25e9
+        memory=79.14,
+        peak=312e12,
+        bf16=271.2e12,
+        float8=271.2e12,
+        bandwidth=2.0e12,
+        link=300e9,
+        network=25e9,
+        formats=(),
     ),
     "H100-80GB": Gpu(
         memory=79.14, peak=989e12, bf16=794.5e12, float8=1402.6e12, bandwidth=3.35e12, link=450e9, network=50e9
@@ -122,11 +135,22 @@ GPUS = {
         memory=139.72, peak=989e12, bf16=794.5e12, float8=1453.4e12, bandwidth=4.8e12, link=450e9, network=50e9
     ),
     "B200": Gpu(
-        memory=178.35, peak=2250e12, bf16=1745e12, float8=3432.5e12, bandwidth=8.0e12, link=900e9, network=50e9
+        memory=178.35,
+        peak=2250e12,
+        bf16=1745e12,
+        float8=3432.5e12,
+        bandwidth=8.0e12,
+        link=900e9,
+        network=50e9,
+        formats=("float8", "mxfp8", "nvfp4"),
     ),
     "MI300X": _instinct(memory=191.69, peak=1307e12, bf16=708e12, float8=1273e12, bandwidth=5.3e12, link=448e9),
-    "MI325X": _instinct(memory=255.69, peak=1307e12, bf16=843e12, float8=1519e12, bandwidth=6.0e12, link=448e9),
-    "MI355X": _instinct(memory=287.98, peak=2516e12, bf16=1565e12, float8=3130e12, bandwidth=8.0e12, link=537e9),
+    "MI325X": _instinct(
+        memory=255.69, peak=1307e12, bf16=843e12, float8=1519e12, bandwidth=6.0e12, link=448e9, host_memory=3e12
+    ),
+    "MI355X": _instinct(
+        memory=287.98, peak=2516e12, bf16=1565e12, float8=3130e12, bandwidth=8.0e12, link=537e9, host_memory=3e12
+    ),
 }
 
 
@@ -196,9 +220,11 @@ class Layout:
     dispatches_per_host: bool = False
     """Whether a token is sent once per host instead of once per expert."""
     gathered_bytes: float = 2
+    """The bytes of an element in FSDP's own buffers, even if it is sent in FP8."""
     reduced_bytes: float = 4
-    reduces_all_to_all: bool = False
-    """Whether the reduce-scatter is an all-to-all, as in FP8."""
+    gathers_float8: bool = False
+    reduces_float8: bool = False
+    """Whether gradients are sent in FP8, for which the reduce-scatter is an all-to-all."""
     dispatched_bytes: float = 2
     muon: bool = False
 
@@ -232,7 +258,7 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
     once = 0.0
     if layout.resharded:
         sent = 2 * gather + reduction
-        copied = held * 2 * (2 * layout.gathered_bytes + layout.reduced_bytes) / (COPY_EFFICIENCY * gpu.bandwidth)
+        copied = held * _fsdp_traffic(layout) / (COPY_EFFICIENCY * gpu.bandwidth)
         per_pass["FSDP"] = max(0.0, sent - 0.9 * computed) + OVERLAP_SLOWDOWN * sent + copied
     else:
         once = (gather + reduction) / 2
@@ -290,8 +316,19 @@ def _fsdp(model: Costs, gpu: Gpu, layout: Layout) -> tuple[float, float, float]:
         elements += gathered
         ring += gathered / (min(link, card * on_host) if layout.ranks > gpu.per_host else link)
         all_to_all += max(gathered / link, whole * (1 - on_host / shards) / card)
-    reduction = all_to_all if layout.reduces_all_to_all else ring
-    return elements, ring * layout.gathered_bytes, reduction * layout.reduced_bytes
+    gather = ring * (1 if layout.gathers_float8 else layout.gathered_bytes)
+    return elements, gather, all_to_all if layout.reduces_float8 else ring * layout.reduced_bytes
+
+
+def _fsdp_traffic(layout: Layout) -> float:
+    """Return the bytes per gathered element that two all-gathers and a reduce-scatter move in the GPU's memory."""
+    gather = 2 * layout.gathered_bytes
+    if layout.gathers_float8:
+        gather += 1 + layout.gathered_bytes  # unpacking
+    reduction = 2 * layout.reduced_bytes
+    if layout.reduces_float8:
+        reduction += layout.reduced_bytes + 1 + 1  # packing, and the sum of what arrives
+    return 2 * gather + reduction
 
 
 def sensitivity(seconds: Callable[[Gpu], float], gpu: Gpu) -> dict[str, float]:

@@ -198,7 +198,7 @@ class Trainings:
                 "host memory, with the processes",
                 run.host_bytes / GIB,
                 "GiB",
-                2 * self._ranks * estimate.host_bytes / GIB,
+                2 * estimate.host.peak / GIB,
             ),
         ]
         message = f"60 steps in windows of 20; {f'copies were off: {off[0].reason}' if off else 'with copies'}"

@@ -100,6 +100,7 @@ class HostServer:
             **self._network_verbs,
             "keep": store.keep,
             "reserve": store.reserve,
+            "room": store.room,
             "write": store.write,
             "drop": store.drop,
             "listen": self._listen,

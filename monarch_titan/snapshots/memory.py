@@ -44,6 +44,7 @@ class Mapping(mmap.mmap):
         self._pinned: dict[int, Callable[[], None] | None] = {}
         """Offset of a range -> the function that unpins it, or None if pinning it has failed."""
         self.pin_error = ""
+        self.address = self.tensor(0, 1).data_ptr()
 
     def tensor(self, offset: int, size: int) -> torch.Tensor:
         """Return a range as uint8, with a storage of exactly that size."""
@@ -56,7 +57,7 @@ class Mapping(mmap.mmap):
         """
         if offset in self._pinned:
             return False
-        address = self.tensor(offset, 1).data_ptr()
+        address = self.address + offset
         if error := upstream.pin_memory(device, address, size):
             self.pin_error = error
         self._pinned[offset] = None if error else functools.partial(upstream.unpin_memory, device, address)
@@ -94,6 +95,10 @@ class Loan(NamedTuple):
     offsets: list[int]
     tensors: list[torch.Tensor]
     """Each block as uint8."""
+
+    @property
+    def sizes(self) -> list[int]:
+        return [each.nbytes for each in self.tensors]
 
 
 class Memory:
@@ -142,7 +147,21 @@ class Memory:
 
     def lend(self, sizes: Sequence[int], taken: Collection[int]) -> Loan:
         """Allocate blocks that no snapshot overwrites until ``take_back``."""
-        offsets = self.allocate(sizes, taken)
+        return self._lend(self.allocate(sizes, taken), sizes)
+
+    def lend_again(self, tensors: Sequence[torch.Tensor]) -> Loan:
+        """Lend the blocks of those tensors that ``tensor`` has returned, with their contents."""
+        found = [(offset, each.nbytes) for each in tensors if (offset := self._offset_of(each)) is not None]
+        return self._lend([offset for offset, _ in found], [size for _, size in found])
+
+    def _offset_of(self, tensor: torch.Tensor) -> int | None:
+        address = tensor.data_ptr()
+        for _, _, mapping, mapped_from in self._segments if tensor.nbytes else ():
+            if 0 <= address - mapping.address < len(mapping):
+                return mapped_from + address - mapping.address
+        return None
+
+    def _lend(self, offsets: list[int], sizes: Sequence[int]) -> Loan:
         tensors = [self.tensor(block) for block in zip(offsets, sizes, strict=True)]
         self.lent |= dict(zip(map(_extent, tensors), offsets, strict=True))
         return Loan(self, offsets, tensors)
@@ -184,9 +203,10 @@ class Memory:
         return segment.mapping, offset - segment.mapped_from
 
     def discard(self, block: Range) -> None:
-        """Free the memory of a block that nothing reads."""
-        mapping, offset = self.locate(block[0])
-        mapping.discard(offset, block[1])
+        """Free the memory of a block that no snapshot has, unless it is lent."""
+        if block[0] not in self.lent.values():
+            mapping, offset = self.locate(block[0])
+            mapping.discard(offset, block[1])
 
     def tensor(self, block: Range) -> torch.Tensor:
         """Return a range within a segment as uint8."""

@@ -59,7 +59,7 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """The parts of a snapshot. Their tensors are views of a slot, so copy them."""
+    """The parts of a snapshot. Their tensors are views of a slot, so copy them, or call ``lend_again``."""
 
     parts: Parts
     transport: str
@@ -145,6 +145,10 @@ class RankSlots:
         """Raise Refused unless this host has room for ``size`` bytes for each of ``ranks`` ranks of this replica."""
         self._ask(self.store, "reserve", **self._owner, size=size, ranks=ranks)
 
+    def free_bytes(self) -> int:
+        """Return the memory that this host has for snapshots, including that of the present ones."""
+        return self._ask(self.store, "room")["free"]
+
     def in_use(self) -> set[int]:
         """Return the slots that are being read."""
         return {*self._ask(self.store, "labels", **self._owner)["in_use"], *(label.slot for label in list(self._held))}
@@ -162,8 +166,8 @@ class RankSlots:
         self.kept = slot
 
     def stop_keeping(self) -> None:
-        """Keep no further copies, and free the memory unless a snapshot is in use."""
-        self.keeps_copies = self.keeps_memory = False
+        """Keep no further copies, and free the memory if nothing needs it."""
+        self.keeps_copies = False
         self.release()
 
     def release(self, label: Label | None = None) -> None:
@@ -214,8 +218,10 @@ class RankSlots:
         """Return pinned blocks that are in no snapshot. Before the memory grows, the older snapshot is given up.
 
         Args:
-            earlier: a loan of these sizes. It is returned again if no snapshot has it.
+            earlier: it is returned again if it has these sizes, and no snapshot has it.
         """
+        if earlier is not None and earlier.sizes != list(sizes):  # a state that was loaded without a momentum
+            earlier = None
         loan = self._lend(NO_SLOT, sizes, earlier, may_grow=False)
         loan = loan or self._lend(self._dispensable_slot(), sizes, earlier, may_grow=True)
         assert loan is not None
@@ -223,6 +229,11 @@ class RankSlots:
         if any(pins):
             self._warn_if_unpinned(loan.memory)
         return loan
+
+    def lend_again(self, tensors: Sequence[torch.Tensor]) -> Loan | None:
+        """Within ``read``, lend the blocks of those of its tensors that are in this rank's memory, if it has any."""
+        with self._lock:
+            return None if self._memory is None else self._memory.lend_again(tensors)
 
     def _lend(self, slot: int, sizes: Sequence[int], earlier: Loan | None, *, may_grow: bool) -> Loan | None:
         with self._emptied(slot) as (connection, memory, taken):
@@ -387,6 +398,10 @@ class RankSlots:
             parts: dict[str, PickledPart] = {
                 name: part for name, part in pickle.loads(structure).items() if wanted(name)
             }
+            memory = self._memory
+            if connection.is_local and memory is not None and memory.inode == os.fstat(descriptor).st_ino:
+                yield Received(load_parts(parts, lambda index: memory.tensor(blocks[index])), "memory")
+                return
             if connection.is_local:
                 file = functools.cache(lambda: Mapping(descriptor, 0))  # a state without tensors has an empty file
                 yield Received(load_parts(parts, lambda index: file().tensor(*blocks[index])), "memory")

@@ -140,12 +140,14 @@ class Store:
         connection.send()
 
     def reserve(self, connection: Connection, replica: int, rank: int, size: int, ranks: int) -> None:
-        """Reserve ``size`` bytes for a rank, if there is room for all ``ranks`` of its replica here."""
+        """Reserve ``size`` bytes for a rank, if there is room for as much for all ``ranks`` of its replica here.
+
+        Their own reservations do not count. These may be for something smaller, until they ask for the same.
+        """
         with self._lock:
-            own = [each for key, each in self._reserved.items() if key[0] == replica and key[1] != rank]
             peers = sum(each for key, each in self._reserved.items() if key[0] != replica)
-            needed = peers + sum(own) + size * max(1, ranks - len(own))
-            free = self._available() + sum(512 * os.fstat(file.descriptor).st_blocks for file in self._files.values())
+            needed = peers + size * ranks
+            free = self._free_bytes()
             if size and needed > MEMORY_SHARE * free:
                 raise Refused(
                     f"they need {needed / 2**30:,.2f} GiB on {socket.gethostname()}, more than "
@@ -153,6 +155,15 @@ class Store:
                 )
             self._reserved[replica, rank] = size
         connection.send()
+
+    def room(self, connection: Connection) -> None:
+        """Reply with the free memory. That of the snapshots counts as free."""
+        with self._lock:
+            free = self._free_bytes()
+        connection.send(free=free)
+
+    def _free_bytes(self) -> int:
+        return self._available() + sum(512 * os.fstat(file.descriptor).st_blocks for file in self._files.values())
 
     def write(self, connection: Connection, replica: int, rank: int, slot: int) -> None:
         """Empty a slot, and tell the rank which blocks it must not touch."""

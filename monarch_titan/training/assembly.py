@@ -32,6 +32,7 @@ from monarch_titan.training.state.healing import frozen_parameters
 from monarch_titan.training.state.parts import Part, StateTable, Use
 from monarch_titan.training.state.recovery import Recovery
 from monarch_titan.training.state.rejoin import Rejoin
+from monarch_titan.training.state.snapshot_sizes import healing_bytes
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import Sync
 from monarch_titan.training.sync.outer.diloco import OuterSync
@@ -79,6 +80,7 @@ def build_loop(
     else:
         data = _shared_data(config, context, clock, built)
         writer = manager.server.writer
+        writer.add_to_healing(healing_bytes(config, built.model_parts))
         sync = _peer_sync(config, manager, clock, data, built)
         table = StateTable([*built.parts, *data.parts(), *sync.parts()])
         manager.serve(table.select(Use.QUORUM))
@@ -184,6 +186,7 @@ def _peer_sync(
         guard=guard,
         writer=manager.server.writer,
         saving_bytes=_saving_bytes(config, built),
+        awaits_state=manager.must_heal,
     )
 
 

@@ -235,7 +235,7 @@ class Rank(titan.Adapter):
         if context.sources.heals and upstream.accelerator() is not None and not self.options.offloads:
             with context.progress.waiting(Phase.PAUSE):
                 # A user's trainer may have another model and optimizer than its configuration says.
-                pin_slots(writer.slots, self.config, self.model_parts if self.is_stock else [], self.device)
+                pin_slots(writer, self.config, self.model_parts if self.is_stock else [], self.device)
                 on_all_ranks(True, self.device)  # rank 0 connects for all ranks
         return writer
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -32,7 +33,15 @@ def pin_memory(device: torch.device, address: int, size: int) -> str:
     if not hasattr(module := torch.get_device_module(device), "cudart"):
         return f"torch has no call for that on {device.type}"
     portable = 1
-    code = int(module.cudart().cudaHostRegister(address, size, portable))
+    index = module.current_device() if device.index is None else device.index
+
+    def register() -> int:
+        module.set_device(index)  # or the new thread would open GPU 0
+        return int(module.cudart().cudaHostRegister(address, size, portable))
+
+    # A refusal stays the last error of its thread, and torch would raise it after that thread's next kernel.
+    with ThreadPoolExecutor(1, "pinning") as thread:
+        code = thread.submit(register).result()
     return f"the driver's error {code}" if code else ""
 
 

@@ -30,7 +30,8 @@ def built(package: str, build: Callable[[Path], None]) -> Path:
     folder = ROOT / "build" / f"{package}-{torch.__version__}"
     described = folder / f"tests_{package}-0.dist-info"
     described.mkdir(parents=True, exist_ok=True)
-    sources = [path for path in (Path(__file__).with_name(package)).iterdir() if path.suffix in (".cpp", ".h")]
+    simulators = Path(__file__).parent
+    sources = [*simulators.glob(f"{package}/*.cpp"), *simulators.glob("*/*.h")]  # they share headers
     inputs = [TORCH_LIBRARIES, Path(inspect.getfile(build)), *sources]
     with (folder / "lock").open("w", encoding="ascii") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # several test files need it

@@ -218,7 +218,7 @@ class Replica:
 
 
 def pseudo_gradient(fragment):
-    values = torch.empty(fragment.numel)
+    values = torch.empty(fragment.state.numel)
     fragment.write_pseudo_gradient(values)
     return values
 

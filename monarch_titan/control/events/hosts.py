@@ -148,5 +148,5 @@ class FallbackUsed(Event):
 
     hosts: list[str]
     subject: str
-    """``fork server``, ``pinned memory``, ``RDMA``, ``ROCm`` or ``bucket``."""
+    """``fork server``, ``host memory``, ``pinned memory``, ``RDMA``, ``ROCm`` or ``bucket``."""
     reason: str

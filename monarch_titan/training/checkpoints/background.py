@@ -44,7 +44,7 @@ from monarch_titan.training.progress import Phase
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.sync.base import Sync
 from monarch_titan.training.sync.outer.diloco import SYNC
-from monarch_titan.training.sync.outer.fragments import RESIDUAL
+from monarch_titan.training.sync.outer.state import RESIDUAL
 from monarch_titan.training.tensors import from_rank_0, local
 
 MIN_FREE_BYTES = 2**16

@@ -28,7 +28,6 @@ from monarch_titan.control.reports import CopyKept
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.connection import Refused
 from monarch_titan.snapshots.slots import Written
 from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.snapshots.store import Label
@@ -127,7 +126,7 @@ class Copies:
         if staged is None:
             snapshot = self._contents.capture()
             reserved = self._location is not None and self._slots.keeps_copies
-            if not reserved and self._lack_of_room(sum(tensor.nbytes for tensor in snapshot.tensors)):
+            if not reserved and self._writer.lack_of_room(sum(tensor.nbytes for tensor in snapshot.tensors)):
                 return None
             # New memory is touched and pinned at about 1 GB/s, for which training would wait each time.
             self._slots.keeps_memory = upstream.accelerator() is not None
@@ -227,23 +226,12 @@ class Copies:
         hosts = {(self._host - offset) % monarch.hosts_per_replica for offset in range(1 + copies)}
         self._slots.keep_only([rank for rank in range(monarch.ranks_per_replica) if rank // per_host in hosts])
         size = self._contents.full_bytes(snapshot, at_outer_steps=monarch.recovery.copy_interval is None)
-        if reason := self._lack_of_room((1 + copies) * size):
+        if reason := self._writer.lack_of_room((1 + copies) * size):
             self._turn_off(reason)
             return False
         writers, stores = zip(*from_all_ranks((secrets.token_hex(8), self._slots.address())), strict=True)
         self._location = CopyLocation(writer=writers[0], stores=stores[::per_host], copies=copies)
         return True
-
-    def _lack_of_room(self, size: int) -> str:
-        """Reserve ``size`` bytes for this rank. Returns the reason if a rank has no room, and else an empty string."""
-        reason = ""
-        try:
-            self._slots.reserve(size, self._monarch.procs_per_host)
-        except Refused as error:
-            reason = str(error)
-        if reason := max(from_all_ranks(reason)):
-            self._slots.reserve(0)
-        return reason
 
     def _start(self, snapshot: Snapshot, slot: int, *, hold: bool) -> Future[Written]:
         assert self._location is not None
@@ -281,6 +269,7 @@ class Copies:
         self._failures += 1
         self._slots.protect(self._complete_slot)
         if self._failures >= TRIES:
+            self._slots.keeps_memory = False
             self._turn_off(reason)
 
     def _turn_off(self, reason: str) -> None:

@@ -56,6 +56,16 @@ class HostTensors:
                 self.release(waits=False)
                 self._loan = loan
 
+    def keep(self, loaded: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Replace the present tensors by those of a snapshot that is being read, and return the new ones.
+
+        Those that are in this rank's own blocks stay there. A clone of each would take half a snapshot's memory again.
+        """
+        self.release()
+        self._loan = self._writer.slots.lend_again(loaded)
+        lent = {each.data_ptr() for each in self._loan.tensors} if self._loan else ()
+        return [each if each.data_ptr() in lent else each.clone() for each in loaded]
+
     def release(self, *, waits: bool = True) -> None:
         """Give the memory back. The present tensors must not be used any more.
 

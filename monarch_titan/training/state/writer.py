@@ -33,9 +33,14 @@ from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.snapshots.store import Label
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
-from monarch_titan.training.tensors import on_side_stream
+from monarch_titan.training.tensors import from_all_ranks, on_side_stream
 
 logger = logging.getLogger(__name__)
+
+
+def _warn(context: ReplicaContext, subject: str, reason: str) -> None:
+    logger.warning(reason)
+    context.report(FallbackUsed(hosts=[context.hostname], subject=subject, reason=reason))
 
 
 def open_slots(context: ReplicaContext, monarch: Monarch) -> RankSlots:
@@ -45,11 +50,7 @@ def open_slots(context: ReplicaContext, monarch: Monarch) -> RankSlots:
         if context.rank % monarch.procs_per_host == 0:
             context.report(TransportLimited(replica=context.replica, reason=reason))
 
-    @functools.cache  # once for each reason
-    def warn(subject: str, reason: str) -> None:
-        logger.warning(reason)
-        context.report(FallbackUsed(hosts=[context.hostname], subject=subject, reason=reason))
-
+    warn = functools.cache(functools.partial(_warn, context))  # once for each reason
     rdma = None
     transport = monarch.state_transport
     if context.actor is not None and transport != "tcp" and monarch.data_shards > 1:
@@ -65,8 +66,12 @@ class SnapshotWriter:
 
     def __init__(self, context: ReplicaContext, monarch: Monarch) -> None:
         self.slots = open_slots(context, monarch)
+        self._context = context
         self._progress = context.progress
         self._ranks_per_host = monarch.procs_per_host
+        self._has_peers = monarch.data_shards > 1
+        self._healing_bytes = 0
+        self._free_at_start: int | None = None
         self._idle = threading.Event()
         """Set when the last snapshot has ended."""
         self._idle.set()
@@ -144,12 +149,40 @@ class SnapshotWriter:
 
     def has_room(self, size: int) -> bool:
         """Return whether each rank of this host can have ``size`` bytes of its memory."""
+        if reason := self._refusal(size):
+            logger.info("no room in host memory: %s", reason)
+        return not reason
+
+    def lack_of_room(self, size: int) -> str:
+        """Reserve ``size`` bytes for this rank. Returns the reason if a rank has no room, and else an empty string.
+
+        All ranks of the replica call this together.
+        """
+        if reason := max(from_all_ranks(self._refusal(size))):
+            self._refusal(0)
+        return reason
+
+    def _refusal(self, size: int) -> str:
         try:
             self.slots.reserve(size, self._ranks_per_host)
         except OSError as error:
-            logger.info("no room in host memory: %s", error)
-            return False
-        return True
+            return str(error) or repr(error)
+        return ""
+
+    def add_to_healing(self, size: int) -> None:
+        """Count ``size`` more bytes for this rank while it heals or serves a peer, and warn if the host lacks them."""
+        if not self._has_peers or self._context.rank % self._ranks_per_host:
+            return
+        if self._free_at_start is None:
+            try:
+                self._free_at_start = self.slots.free_bytes()
+            except OSError:  # the first snapshot reports it
+                return
+        self._healing_bytes += size * self._ranks_per_host
+        if self._healing_bytes > self._free_at_start:
+            sizes = f"{self._healing_bytes / 2**30:,.2f} GiB of host memory, and {self._free_at_start / 2**30:,.2f} GiB"
+            reason = f"healing will probably fail: it needs {sizes} are free. Use more monarch.hosts_per_replica."
+            _warn(self._context, "host memory", reason)
 
     def finish(self) -> None:
         """Wait until all snapshots are in the store."""

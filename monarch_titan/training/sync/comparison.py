@@ -32,6 +32,13 @@ class StateDamaged(RuntimeError):
     """A check has found wrong numbers in this replica's state. It restarts from a peer, a copy or a checkpoint."""
 
 
+class StateChanged(StateDamaged):
+    """The state no longer matches the checksums of its last outer step."""
+
+    def __init__(self, message: str = HAS_CHANGED) -> None:
+        super().__init__(message)
+
+
 class SharedState(NamedTuple):
     """The values that a synchronisation method puts into a ``Fingerprint``."""
 
@@ -70,14 +77,14 @@ class Comparison:
     def check(self, section: torch.Tensor) -> None:
         """Keep the attempt from committing if the fingerprints in the summed ``section`` differ.
 
-        Raises StateDamaged if no member has kept its state since the last outer step.
+        Raises StateChanged if no member has kept its state since the last outer step.
         """
         if not self._manager.exchanged():
             return
         rows = section.view(-1, COLUMNS).long().tolist()
         members = {replica: _read(row) for replica, row in enumerate(rows) if row[0]}
         if all(member.changed for member in members.values()):
-            raise StateDamaged(HAS_CHANGED)
+            raise StateChanged
         if difference(members):
             self._manager.reject(members)
 

@@ -5,7 +5,8 @@
 // that was forked cannot use them where its parent has. Whoever gets one of these wrong gets an error, as on a GPU.
 //
 // With SIM_HOLLOW, large tensors have addresses that are never touched, and operators only work out their shapes. So a
-// device holds hundreds of gigabytes, while counts, indices and flags keep their values.
+// device holds hundreds of gigabytes, while counts, indices and flags keep their values. Its allocations are listed,
+// and the bytes of the CPU's tensors are counted.
 #define AT_PER_OPERATOR_HEADERS  // those of all operators add 10 s to compiling
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
@@ -41,6 +42,7 @@
 #include <thread>
 #include <vector>
 
+#include "same_device.h"
 #include "wide_product.h"
 
 namespace {
@@ -78,6 +80,7 @@ const bool kHollow = !variable("SIM_HOLLOW").empty();
 bool is_hollow(const at::Tensor& tensor) {
     if (!kHollow || !tensor.defined() || tensor.is_cpu()) return false;
     const bool routes = tensor.scalar_type() == at::kLong || tensor.scalar_type() == at::kBool;  // tokens to experts
+    if (tensor.scalar_type() == at::kByte) return tensor.numel() > 1 << 18;  // as snapshots view a tensor of float32
     return tensor.numel() > (routes ? 1 << 22 : 1 << 16);
 }
 
@@ -204,46 +207,71 @@ C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);
 
 // Memory --------------------------------------------------------------------------------------------------------------
 
-// Bytes in use on all devices of this process, and the most that there were.
-std::atomic<int64_t> used{0}, most{0};
+// Bytes in use, and the most that there were.
+struct Usage {
+    std::atomic<int64_t> used{0}, most{0};
 
-void count_memory(int64_t bytes) {
-    const int64_t now = used += bytes;
-    for (int64_t before = most; before < now && !most.compare_exchange_weak(before, now);) {}
+    void add(int64_t bytes) {
+        const int64_t now = used += bytes;
+        for (int64_t before = most; before < now && !most.compare_exchange_weak(before, now);) {}
+    }
+};
+Usage on_devices, of_host;
+
+// Three numbers for each call of a hollow device's allocator: see ``tests/simulators/rehearsal/allocator.py``.
+auto& calls = *new std::vector<int64_t>;
+
+void note_call(const void* block, size_t size) {
+    std::lock_guard<std::mutex> lock(mutex);
+    calls.insert(calls.end(), {int64_t(block), int64_t(size), size ? chosen[current] : 0});
 }
 
 // Zeros that take memory only where they are written.
 struct Untouched {
+    Usage& usage;
     const size_t size;
     const bool mapped = size > 1 << 16;
     void* const data = mapped ? mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0)
                               : calloc(size, 1);
 
-    explicit Untouched(size_t bytes) : size(bytes) {
+    Untouched(Usage& counted, size_t bytes) : usage(counted), size(bytes) {
         TORCH_CHECK(data != MAP_FAILED, "sim cannot map ", size, " bytes");
-        count_memory(int64_t(size));
+        usage.add(int64_t(size));
+        if (&usage == &on_devices) note_call(this, size);
     }
     ~Untouched() {
-        count_memory(-int64_t(size));
+        usage.add(-int64_t(size));
+        if (&usage == &on_devices) note_call(this, 0);
         mapped ? void(munmap(data, size)) : free(data);
     }
+
+    c10::DataPtr owned_by(c10::Device device) {
+        return {data, this, [](void* owner) { delete static_cast<Untouched*>(owner); }, device};
+    }
 };
+
+// The CPU's allocator beside a hollow device. What an operator needs to compute on the CPU is not the host's.
+struct HostMemory final : c10::Allocator {
+    c10::DataPtr allocate(size_t size) override {
+        if (computing || size <= 1 << 16) return c10::GetDefaultCPUAllocator()->allocate(size);
+        return (new Untouched(of_host, size))->owned_by(c10::kCPU);
+    }
+    void copy_data(void* to, const void* from, size_t size) const override { std::memcpy(to, from, size); }
+};
+const bool counts_host = kHollow && (c10::SetCPUAllocator(new HostMemory), true);
 
 struct Memory final : c10::Allocator {
     c10::DataPtr allocate(size_t size) override {
         touch();
         claim(current);
-        if (kHollow && size > 0) {
-            auto* block = new Untouched(size);
-            return {block->data, block, [](void* owner) { delete static_cast<Untouched*>(owner); }, {kType, current}};
-        }
+        if (kHollow && size > 0) return (new Untouched(on_devices, size))->owned_by({kType, current});
         void* data = size == 0 ? nullptr : c10::GetCPUAllocator()->raw_allocate(size);
-        count_memory(int64_t(malloc_usable_size(data)));
+        on_devices.add(int64_t(malloc_usable_size(data)));
         return {data, data, raw_deleter(), {kType, current}};
     }
     c10::DeleterFnPtr raw_deleter() const override {
         return [](void* data) {
-            used -= int64_t(malloc_usable_size(data));
+            on_devices.used -= int64_t(malloc_usable_size(data));
             if (data != nullptr) c10::GetCPUAllocator()->raw_deallocate(data);
         };
     }
@@ -279,23 +307,6 @@ at::Tensor on_host(const at::Tensor& tensor) {
 }
 
 // Operators -----------------------------------------------------------------------------------------------------------
-
-// Refuses what a GPU refuses: tensors of several devices. Numbers and indices may come from the host.
-void check_devices(const c10::OperatorHandle& op, const torch::jit::Stack& stack) {
-    const auto& schema = op.schema();
-    const bool indexes = schema.name().find("index") != std::string::npos;
-    std::optional<c10::Device> found;
-    const auto look = [&](const at::Tensor& tensor) {
-        if (!tensor.defined() || (tensor.is_cpu() && (tensor.dim() == 0 || indexes))) return;
-        if (!found) found = tensor.device();
-        TORCH_CHECK(*found == tensor.device(), schema.name(), " was given tensors on ", *found, " and ", tensor.device());
-    };
-    for (auto value = stack.end() - ptrdiff_t(schema.arguments().size()); value != stack.end(); ++value) {
-        if (value->isTensor()) look(value->toTensor());
-        if (value->isTensorList())
-            for (const at::Tensor& tensor : value->toTensorVector()) look(tensor);
-    }
-}
 
 // Random numbers, as on a GPU, follow from a seed and from how many were drawn: DTensor sets both for each shard.
 std::mutex drawing;
@@ -506,11 +517,18 @@ TORCH_LIBRARY(sim, m) {
         std::lock_guard<std::mutex> lock(drawing);
         seed = new_seed, drawn = new_drawn;
     });
-    m.def("used_memory() -> int", [] { return int64_t(used); });
+    m.def("used_memory() -> int", [] { return int64_t(on_devices.used); });
     m.def("bytes_from_host() -> int", [] { return int64_t(from_host); });
-    m.def("most_memory() -> int", [] { return int64_t(most); });
+    m.def("most_memory() -> int", [] { return int64_t(on_devices.most); });
     m.def("waits_and_bytes_to_host() -> int[]", [] { return std::vector<int64_t>{waits, to_host}; });
-    m.def("forget_most_memory() -> ()", [] { most = int64_t(used); });
+    m.def("forget_most_memory() -> ()", [] { on_devices.most = int64_t(on_devices.used); });
+    m.def("add_host_memory(int bytes) -> int", [](int64_t bytes) { return of_host.add(bytes), int64_t(of_host.used); });
+    m.def("take_most_host_memory() -> int", [] { return of_host.most.exchange(of_host.used); });
+    m.def("empty_cache() -> ()", [] { if (kHollow) note_call(nullptr, 0); });
+    m.def("take_allocator_calls() -> int[]", [] {
+        std::lock_guard<std::mutex> lock(mutex);
+        return std::exchange(calls, {});
+    });
     m.def("busy(float seconds) -> ()", [](double seconds) {
         const Guard guard;
         const auto work = std::chrono::duration_cast<Clock::duration>(std::chrono::duration<double>(seconds));

@@ -123,7 +123,7 @@ def reset_peak_memory_stats(device: Any = None) -> None:
 
 
 def empty_cache() -> None:
-    return
+    torch.ops.sim.empty_cache()
 
 
 pinned: dict[int, int] = {}

@@ -10,7 +10,16 @@ bootstrap, the proxy threads, the socket transport, errors and aborts. These fil
     operators.cpp              torch's kernels, by those of the CPU
     rocm_faults.py             gives NCCL the faults of RCCL's versions
 
-``build.environment`` compiles them, and returns the variables with which a process has such GPUs.
+``build.environment`` compiles them, and returns the variables with which a process has such GPUs. ``STAND_IN_MEMORY``
+gives the bytes of each, and ``STAND_IN_LARGEST_PIN`` the bytes beyond which the driver refuses to pin host memory.
+
+Torch's checks are part of its kernels' callers, so they are replaced too:
+
+    restored     the thread's last error after a launch; all tensors on one GPU; the driver's refusal of memory beyond
+                 the GPU's, of a page that is pinned twice, and of a copy that is pinned in part
+    the CPU's    shapes, dtypes and indices. A wrong index raises at once, and not at a later wait
+    missing      dtypes, alignments and sizes that only a GPU's kernel refuses; the warnings about kernels that are not
+                 deterministic; the limits of a grid. They exist only within the code that launches the real kernel
 """
 
 from __future__ import annotations

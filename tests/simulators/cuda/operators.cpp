@@ -1,7 +1,7 @@
 // Torch's operators for the stand-in's devices, whose kernels cannot run: those of the CPU compute instead.
 //
 // Copies and fills, which are all that an exchange needs, are queued on the stream. Any other operator waits for it.
-// The allocator, streams, events and collectives stay torch's own.
+// The allocator, streams, events and collectives stay torch's own. __init__.py lists the checks that come with a kernel.
 #define AT_PER_OPERATOR_HEADERS  // those of all operators add 10 s to compiling
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/Context.h>
@@ -16,11 +16,19 @@
 
 #include <set>
 
+#include "../accelerator/same_device.h"
 #include "../accelerator/wide_product.h"
 
 extern "C" int cudaLaunchHostFunc(void* stream, void (*function)(void*), void* data);
+extern "C" int cudaGetLastError();
 
 namespace {
+
+// Torch asks for the thread's last error after each launch, and so finds that of any earlier call that has failed.
+void check_launch() {
+    const int error = cudaGetLastError();
+    TORCH_CHECK(error == 0, "CUDA error ", error, " at a launch");
+}
 
 // They launch no kernel, or they do it through fill_ and copy_.
 const std::set<std::string> kUnchanged = {
@@ -40,6 +48,7 @@ c10::Stream stream_of(const at::Tensor& tensor) { return c10::impl::VirtualGuard
 
 void enqueue(const c10::Stream& stream, std::function<void()> work) {
     using Work = decltype(work);
+    check_launch();
     cudaLaunchHostFunc(stream.native_handle(), [](void* owned) { (*std::unique_ptr<Work>(static_cast<Work*>(owned)))(); },
                        new Work(std::move(work)));
 }
@@ -69,6 +78,8 @@ at::Generator on_host(at::Generator generator, int64_t numbers) {
 }
 
 void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
+    check_devices(op, *stack);
+    check_launch();
     if (wide_product(op, *stack)) return;
     const auto& arguments = op.schema().arguments();
     c10::IValue* const given = &*stack->end() - arguments.size();

@@ -27,7 +27,13 @@ struct CUevent_st {
 
 namespace {
 
-constexpr size_t kMemory = size_t(16) << 30;
+size_t limit(const char* variable, size_t otherwise) {
+    const char* given = std::getenv(variable);
+    return given ? std::strtoull(given, nullptr, 10) : otherwise;
+}
+
+size_t device_bytes() { return limit("STAND_IN_MEMORY", size_t(16) << 30); }
+
 constexpr int kMaxDevices = 16;
 
 struct Allocation {
@@ -42,6 +48,7 @@ struct State {
     CUstream_st defaults[kMaxDevices];
     std::vector<CUstream_st*> streams;
     std::map<const char*, Allocation> memory;
+    size_t used[kMaxDevices] = {};
 };
 State& state() {
     static State& state = *new State;
@@ -55,15 +62,25 @@ int refuse(cudaError_t error) { return last_error = error; }
 
 int remember(const void* address, size_t size, cudaMemoryType type) {
     const std::lock_guard lock(state().mutex);
-    const bool added = state().memory.insert({static_cast<const char*>(address), {size, type, current}}).second;
-    return added ? cudaSuccess : refuse(cudaErrorHostMemoryAlreadyRegistered);
+    const auto* first = static_cast<const char*>(address);
+    auto after = state().memory.lower_bound(first + size);
+    if (after != state().memory.begin() && (--after, first < after->first + after->second.size))
+        return refuse(cudaErrorHostMemoryAlreadyRegistered);
+    if (type == cudaMemoryTypeDevice) {
+        if (state().used[current] + size > device_bytes()) return refuse(cudaErrorMemoryAllocation);
+        state().used[current] += size;
+    }
+    state().memory.insert({first, {size, type, current}});
+    return cudaSuccess;
 }
 
 size_t forget(const void* address) {
     const std::lock_guard lock(state().mutex);
     const auto removed = state().memory.extract(static_cast<const char*>(address));
     if (!removed) fail("memory was freed that is not allocated");
-    return removed.mapped().size;
+    const auto [size, type, device] = removed.mapped();
+    if (type == cudaMemoryTypeDevice) state().used[device] -= size;
+    return size;
 }
 
 Allocation allocation_of(const void* address) {
@@ -77,7 +94,14 @@ Allocation allocation_of(const void* address) {
 int allocate(void** out, size_t size, cudaMemoryType type) {
     size = std::max<size_t>(size, 1);
     *out = mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-    return *out == MAP_FAILED ? refuse(cudaErrorMemoryAllocation) : remember(*out, size, type);
+    if (*out == MAP_FAILED) return refuse(cudaErrorMemoryAllocation);
+    const int error = remember(*out, size, type);
+    if (error) munmap(*out, size);
+    return error;
+}
+
+bool is_pinned_in_part(const void* address, size_t size) {
+    return size && allocation_of(address).type != allocation_of(static_cast<const char*>(address) + size - 1).type;
 }
 
 }  // namespace
@@ -127,8 +151,13 @@ EXPORT int cudaGetLastError() { return std::exchange(last_error, cudaSuccess); }
 EXPORT int cudaPeekAtLastError() { return last_error; }
 EXPORT int cudaDeviceCanAccessPeer(int* can, int, int) { return *can = 0, cudaSuccess; }
 EXPORT int cudaDeviceGetStreamPriorityRange(int* low, int* high) { return *low = 0, *high = -5, cudaSuccess; }
-EXPORT int cudaMemGetInfo(size_t* free, size_t* total) { return *free = *total = kMemory, cudaSuccess; }
 EXPORT int cudaDeviceSetLimit() { return cudaSuccess; }
+
+EXPORT int cudaMemGetInfo(size_t* free, size_t* total) {
+    const std::lock_guard lock(state().mutex);
+    *total = device_bytes(), *free = *total - std::min(*total, state().used[current]);
+    return cudaSuccess;
+}
 
 EXPORT int cudaDeviceGetPCIBusId(char* name, int size, int device) {
     std::snprintf(name, size, "0000:%02x:00.0", 0xe0 + device);
@@ -138,7 +167,7 @@ EXPORT int cudaDeviceGetPCIBusId(char* name, int size, int device) {
 EXPORT int cudaGetDeviceProperties(cudaDeviceProp* out, int device) {
     *out = {};
     std::strcpy(out->name, "stand-in");
-    out->major = 9, out->totalGlobalMem = kMemory, out->pciBusID = 0xe0 + device, out->uuid.bytes[0] = char(device);
+    out->major = 9, out->totalGlobalMem = device_bytes(), out->pciBusID = 0xe0 + device, out->uuid.bytes[0] = char(device);
     out->multiProcessorCount = 132, out->warpSize = 32, out->regsPerMultiprocessor = 65536;
     out->maxThreadsPerBlock = 1024, out->maxThreadsPerMultiProcessor = 2048;
     return cudaSuccess;
@@ -240,9 +269,13 @@ EXPORT int cudaFree(void* address) {
 }
 
 EXPORT int cudaFreeHost(void* address) { return cudaFree(address); }
-EXPORT int cudaHostRegister(void* address, size_t size) { return remember(address, size, cudaMemoryTypeHost); }
 EXPORT int cudaHostUnregister(void* address) { return forget(address), cudaSuccess; }
 EXPORT int cudaHostGetDevicePointer(void** out, void* address) { return *out = address, cudaSuccess; }
+
+EXPORT int cudaHostRegister(void* address, size_t size) {
+    if (size > limit("STAND_IN_LARGEST_PIN", SIZE_MAX)) return refuse(cudaErrorInvalidValue);
+    return remember(address, size, cudaMemoryTypeHost);
+}
 
 // NCCL creates a pool for each communicator, and takes nothing from it for the collectives that are modelled.
 EXPORT int cudaMemPoolCreate(cudaMemPool_t* pool) { return *pool = nullptr, cudaSuccess; }
@@ -257,6 +290,7 @@ EXPORT int cudaPointerGetAttributes(cudaPointerAttributes* out, void* address) {
 
 // Memory that is not pinned is read before the call returns, and written before it returns.
 EXPORT int cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind, cudaStream_t stream) {
+    if (is_pinned_in_part(to, size) || is_pinned_in_part(from, size)) return refuse(cudaErrorInvalidValue);
     if (allocation_of(from).type == cudaMemoryTypeUnregistered) {
         const auto staged = std::make_shared<std::string>(static_cast<const char*>(from), size);
         stream_of(stream).enqueue([=] { std::memcpy(to, staged->data(), size); });

@@ -71,7 +71,7 @@ def full_gpus():
             f"{sync}.headroom.Headroom.fits_now": lambda *_: False,
             f"{sync}.synchronous.buckets._layers": lambda _, parameters: [[index] for index in range(len(parameters))],
             f"{sync}.synchronous.buckets.MIN_NUMEL": 1,
-            f"{sync}.outer.fragments.PIECE": 100,
+            f"{sync}.outer.state.PIECE": 100,
         }
     )
 

@@ -1,8 +1,8 @@
-"""Rank 0 of replica 0 takes three steps, with an outer step and a checkpoint after the second, and writes counts.json.
+"""Rank 0 of replica 0 plays one of the ``SCENES``, and writes counts.json.
 
-After the third step, it serves a peer and heals from that state. The device has the memory of ``monarch.target_gpu``.
-Windows have 2 steps, because each step counts the same. Copies follow each step, as at the start of any run.
-In the synchronous mode, the outer step is what follows the backward pass. Kernels are counted only for the exchange.
+The device has the memory of ``monarch.target_gpu``. Windows have 2 steps, because each step counts the same, and a
+checkpoint follows each. Copies follow each step, as at the start of any run. In the synchronous mode, the outer step is
+what follows the backward pass. Kernels are counted only for the exchange.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import dataclasses
 import functools
 import json
 import os
+import pickle
 import sys
 import time
 from collections import Counter
@@ -26,24 +27,26 @@ import torch
 from monarch_titan import titan
 from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import load
+from monarch_titan.control.events import FallbackUsed
+from monarch_titan.control.sources import NextQuorum, Sources
 from monarch_titan.estimate import overheads
+from monarch_titan.estimate.host import usual_free_bytes
 from monarch_titan.estimate.job import measure
 from monarch_titan.estimate.throughput import capacity
-from monarch_titan.host.services import HostServer
-from monarch_titan.snapshots.slots import Place
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.snapshots.store import Store
 from monarch_titan.titan import compat, installed
 from monarch_titan.training.checkpoints.background import BackgroundSaves
 from monarch_titan.training.context import Assignment
 from monarch_titan.training.loop import Loop
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.state.parts import Use
+from monarch_titan.training.state.server import MANAGER, StateServer
 from monarch_titan.training.sync.synchronous.overlap import Overlap
 from monarch_titan.training.tensors import local
 from tests.simulators.accelerator import device
 from tests.simulators.accelerator.group import HollowGroup
 from tests.simulators.rehearsal import stand_ins
+from tests.simulators.rehearsal.host import Host, described, received
 from tests.simulators.rehearsal.kernels import KernelCount
 from tests.support.stores import context_of
 
@@ -52,6 +55,8 @@ OPTIONS = (
     *("compile.enable=false", "debug.moe_force_load_balance=true", "debug.seed=0", "comm.trace_buf_size=0"),
     *("fault_tolerance.sync_steps=2", "checkpoint.interval=2"),
 )
+
+PEERS_STATE = "peer.pickle"
 
 
 class Parts:
@@ -118,16 +123,18 @@ class Enough(BaseException):
     """Ends the loop before its next step."""
 
 
-def stop_after(trainer, steps, then):
-    step, taken = trainer.train_step, []
+def play(trainer, scene):
+    """Train one step for each ``yield`` of a generator, which continues before the next step."""
+    step = trainer.train_step
 
     def step_unless_enough(data):
-        if len(taken) == steps:
-            then()
+        if next(scene, Enough) is Enough:
             raise Enough
-        taken.append(step(data))
+        step(data)
 
     trainer.train_step = step_unless_enough
+    with contextlib.suppress(Enough):
+        trainer.train()
 
 
 def plain_trainer(config):
@@ -139,8 +146,10 @@ def plain_trainer(config):
     return compat.plain_trainer(config)
 
 
-def member(config, parts):
-    context = context_of(lighthouse="nowhere", dump_folder=os.path.abspath("run/replica_0"))
+def member(config, parts, events, returns):
+    history = {"attempt": 1, "sources": Sources((NextQuorum(),))} if returns else {}
+    folder = os.path.abspath("run/replica_0")
+    context = context_of(lighthouse="nowhere", dump_folder=folder, report=events.append, **history)
     (place := Assignment(context.progress)).give(context)
     trainer = config.build(place=place)
     writer = trainer.manager.server.writer
@@ -153,58 +162,112 @@ def member(config, parts):
     return trainer
 
 
-def serve_and_heal(trainer, parts):
-    """Send the state as in a quorum, and load it while the gradients of the last step exist."""
-    manager, loop = trainer.manager, trainer.membership
-    table, writer = loop.recovery._table, loop.writer
-    writer.finish()
+def serve(trainer):
+    """Take the snapshot for a peer that heals in a quorum, and hold it."""
+    loop = trainer.membership
+    parts = loop.recovery._table.save(Use.QUORUM) | {MANAGER: trainer.manager.state_dict(), "held": False}
+    snapshot = Snapshot(parts, loop.sync._stand_ins())
+    return loop.writer.start(snapshot).result(), snapshot
 
-    def serve():
-        return writer.start(Snapshot(table.save(Use.QUORUM), loop.sync._stand_ins())).result()
 
-    def heal(label):
-        with writer.slots.read(Place(store=writer.slots.store, replica=manager.context.replica, label=label)) as state:
-            table.load(Use.QUORUM, state.parts)
+def heal(trainer, description):
+    loop = trainer.membership
+    loop.writer.finish()
+    with received(loop.writer.slots, description) as state:
+        loop.recovery._table.load(Use.QUORUM, state.parts)
 
+
+def only_steps(trainer, parts, host, steps):
+    yield from range(steps)
+
+
+def steps_and_healing(trainer, parts, host, steps):
+    """After the steps, serve a peer, and heal while the gradients of the last step exist."""
+    yield from range(steps)
     calls = SimpleNamespace(serve=serve, heal=heal)
     parts.watch("serving", calls, "serve")
     parts.watch("healing", calls, "heal")
-    calls.heal(calls.serve().label)
+    written, snapshot = calls.serve(trainer)
+    description = described(written, snapshot)
+    trainer.membership.writer.slots.release(written.label)
+    calls.heal(trainer, description)
 
 
-def estimated(config):
-    estimate = measure(config)
+def slow_readers(trainer, parts, host, steps):
+    """Three windows. A checkpoint is written until after the second outer step, and a peer reads until the third."""
+    slots, held = trainer.membership.writer.slots, []
+    release, start = Copies.release, BackgroundSaves.start
+
+    def start_after_readers(*arguments):
+        while held:
+            slots.release(held.pop().label)
+        start(*arguments)
+
+    BackgroundSaves.start = start_after_readers
+    Copies.release = lambda _, written: held.append(written)
+    yield from range(3)
+    Copies.release = release
+    yield from range(2)
+    host.note_peak("checkpoint")
+    written, snapshot = serve(trainer)
+    held.append(written)
+    Path(PEERS_STATE).write_bytes(pickle.dumps(description := described(written, snapshot)))
+    del written, snapshot
+    yield
+    host.note_peak("serving")
+    heal(trainer, description)
+    host.note_peak("healing")
+
+
+def returning(trainer, parts, host, steps):
+    """A new process heals in a quorum from the state that ``slow_readers`` has left, and takes that outer step."""
+    host.note_peak("returning")
+    yield from ()
+
+
+SCENES = {each.__name__: each for each in (only_steps, steps_and_healing, slow_readers, returning)}
+
+
+def estimated(config, host):
+    estimate = measure(config, host)
     exchange = overheads.exchange_with_host_traffic(config, estimate.worst)
     memory = estimate.worst.memory
     sizes = {"changing": memory.changing, "snapshot": memory.snapshot, "slots": memory.slots, "items": memory.items}
     sizes |= {"written": overheads.checkpoint_bytes(config, estimate), "peak": memory.total}
     sizes |= {"kernels": exchange.kernels, "streamed": exchange.streamed}
+    sizes |= {"host_peak": estimate.host.peak, "host_has_copies": estimate.host.has_copies}
+    sizes["host_warnings"] = [each for each in (estimate.shortage(), estimate.host.shortage()) if each]
     sizes["orthogonalizing"] = dataclasses.asdict(estimate.worst.orthogonalizing)
     return sizes | {"collectives": exchange.collectives, "sent": exchange.sent, "traffic": exchange.traffic}
 
 
-def main(recipe, options, plain, layers, steps):
-    config, parts, written = load(recipe, *OPTIONS, *options), Parts(), []
+def main(recipe, options, plain, layers, steps, scene, host_bytes):
+    config, parts, written, events = load(recipe, *OPTIONS, *options), Parts(), [], []
     model, monarch = installed.titan_options(config).model, config.monarch
     model.layers = model.layers[: layers or None]
     keep_defaults(config)
-    counts = {} if plain else {"estimate": estimated(config)}
+    host_bytes = host_bytes or usual_free_bytes(config)
+    returns = scene == "returning"
+    counts = {} if plain or returns else {"estimate": estimated(config, host_bytes)}
     ranks = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(monarch.ranks_per_replica)}
     os.environ.update(ranks, MASTER_ADDR="127.0.0.1", MASTER_PORT="1", XDG_RUNTIME_DIR=os.getcwd())
-    store = HostServer(os.getcwd(), Store(shared=False, available=lambda: 2**44)).store
-    device.MEMORY = capacity(monarch.target_gpu)
+    host = Host(host_bytes, monarch.procs_per_host)
+    device.MEMORY = counts["capacity"] = capacity(monarch.target_gpu)
+    StateServer.order = lambda server, *_: received(server.writer.slots, pickle.loads(Path(PEERS_STATE).read_bytes()))
     with stand_ins.all_of(monarch.num_replicas, monarch.ranks_per_replica, written):
-        trainer = plain_trainer(config) if plain else member(config, parts)
+        trainer = plain_trainer(config) if plain else member(config, parts, events, returns)
         parts.watch("step", trainer, "train_step")
-        stop_after(trainer, steps, then=lambda: plain or serve_and_heal(trainer, parts))
-        with contextlib.suppress(Enough):
-            trainer.train()
+        play(trainer, SCENES[scene](trainer, parts, host, steps))
+    host.note_peak("end")
     if not plain:
         shards = [local(each) for part in trainer.model_parts for each in part.parameters()]
         counts |= {"parameters": sum(map(torch.numel, shards)), "tensors": len(shards), "written": sum(written)}
         counts["monitor"] = HollowGroup.monitors[0]
-        counts["slots"] = sum(os.fstat(file.descriptor).st_size for file in store._files.values())
-    Path("counts.json").write_text(json.dumps(counts | {"parts": parts.counts, "peak": parts.peak}), encoding="utf-8")
+        counts["slots"] = sum(os.fstat(file.descriptor).st_size for file in host.store._files.values())
+        counts["warnings"] = [each.reason for each in events if isinstance(each, FallbackUsed)]
+    counts |= {"parts": parts.counts, "peak": parts.peak, "host": host.peaks, "host_bytes": host.size}
+    torch.save(torch.tensor(torch.ops.sim.take_allocator_calls()), "calls.pt")
+    Path("counts.json").write_text(json.dumps(counts), encoding="utf-8")
 
 
 if __name__ == "__main__":

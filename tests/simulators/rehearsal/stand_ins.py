@@ -19,24 +19,28 @@ from monarch_titan.training.checkpoints import files, save
 from monarch_titan.training.sync import process_groups
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.process_groups import member_name
+from monarch_titan.training.sync.quorum import NEEDS_STATE
 from tests.simulators.accelerator.group import HollowGroup
 from tests.support.comparisons.float8_numbers import CAPABILITY
 
 
 def peers(replicas, ranks):
-    """The other ranks of the replica, and a lighthouse that always has all replicas in its quorum."""
+    """The other ranks of the replica, and a lighthouse that always has all replicas in its quorum, and heals ours."""
     quorum = SimpleNamespace(
         **dict.fromkeys(("replica_rank", "max_replica_rank", "max_step"), 0),
         **dict.fromkeys(("replica_world_size", "max_world_size"), replicas),
         quorum_id=1,
-        heal=False,
         recover_dst_replica_ranks=[],
-        recover_src_replica_rank=None,
+        recover_src_replica_rank=1,
         store_address="",
         recover_src_manager_address="",
         replica_ids=[member_name(replica, 0) for replica in range(replicas)],
     )
-    client = SimpleNamespace(_quorum=lambda **_: quorum, should_commit=lambda rank, step, vote, timeout: vote)
+    client = SimpleNamespace(
+        _quorum=lambda step, **_: SimpleNamespace(**vars(quorum), heal=step == NEEDS_STATE),
+        _checkpoint_metadata=lambda *_, **__: "",
+        should_commit=lambda rank, step, vote, timeout: vote,
+    )
     store, new_group = dist.HashStore(), dist.new_group
     is_right = SumBuffer._is_right
 
@@ -87,7 +91,7 @@ def disk(written):
 
 def host_memory():
     """Large copies within host memory are left out, as those of the device are. They would touch gigabytes."""
-    copy, to = torch.Tensor.copy_, torch.Tensor.to
+    copy, to, clone = torch.Tensor.copy_, torch.Tensor.to, torch.Tensor.clone
 
     def is_large(tensor):
         return type(tensor) is torch.Tensor and tensor.is_cpu and tensor.numel() > 2**20
@@ -98,7 +102,10 @@ def host_memory():
     def to_unless_large(tensor, *where, **options):
         return tensor if is_large(tensor) and where == ("cpu",) else to(tensor, *where, **options)
 
-    return [mock.patch.multiple(torch.Tensor, copy_=copy_unless_large, to=to_unless_large)]
+    def clone_unless_large(tensor, **options):
+        return torch.empty_like(tensor) if is_large(tensor) else clone(tensor, **options)
+
+    return [mock.patch.multiple(torch.Tensor, copy_=copy_unless_large, to=to_unless_large, clone=clone_unless_large)]
 
 
 def _attention(q, k, v):

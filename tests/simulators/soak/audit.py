@@ -73,7 +73,7 @@ class Audit(mt.Callback):
         if not (sync := self.trainer.membership.sync).window:
             return local(self._embedding).detach()
         (fragment,) = (each for each in sync.fragments if EMBEDDING in each._names)
-        return fragment.globals[fragment._names.index(EMBEDDING)]
+        return fragment.state.globals[fragment._names.index(EMBEDDING)]
 
     def damage(self):
         """After a backward pass, spoil a gradient if the batch is a bad one, or by chance a weight or a moment."""

@@ -71,7 +71,9 @@ class Cues(mt.Callback):
                     for weight in self.trainer.model_parts[0].parameters():
                         weight.mul_(1e12)
             case "corrupt":
-                self.trainer.membership.sync.fragments[0].globals[0].view(-1)[0] += 1e-4  # too little for the guard
+                self.trainer.membership.sync.fragments[0].state.globals[0].view(-1)[0] += (
+                    1e-4  # too little for the guard
+                )
             case "say":
                 said.touch()
             case "hear":

@@ -24,6 +24,7 @@ from monarch_titan.float8.fsdp import Message
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.sync.outer.fragments import Fragment
+from monarch_titan.training.sync.outer.state import OuterState
 from monarch_titan.training.sync.process_groups import AbortableGloo, AbortableNCCL
 from tests.support.clusters.network import INTERFACE
 from tests.support.titan import rows_of
@@ -284,11 +285,11 @@ def _spoil_next_window() -> None:
 
 def _corrupt_next_outer_step() -> None:
     """Flip what a broken memory may flip: one value of the global parameters, within the bounds of the step."""
-    step = Fragment._update
+    step = OuterState.update
 
-    def step_wrongly(self: Fragment, *arguments: Any) -> None:
-        Fragment._update = step  # type: ignore[method-assign]
+    def step_wrongly(self: OuterState, *arguments: Any) -> None:
+        OuterState.update = step  # type: ignore[method-assign]
         step(self, *arguments)
         self.globals[0].view(-1)[0] += 1e-4
 
-    Fragment._update = step_wrongly  # type: ignore[method-assign]
+    OuterState.update = step_wrongly  # type: ignore[method-assign]

@@ -19,7 +19,7 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.callbacks import Callback
 from monarch_titan.training.sync.headroom import Headroom
-from monarch_titan.training.sync.outer import fragments
+from monarch_titan.training.sync.outer import state
 from monarch_titan.training.sync.quorum import ReplicaManager
 
 _patches = contextlib.ExitStack()
@@ -128,7 +128,7 @@ def _fill_one_gpu():
         return f"replica {Path('full').read_text(encoding='utf-8')} " not in getproctitle()
 
     Headroom.fits_now = Headroom.is_ample_for = has_room
-    fragments.PIECE = 2**18
+    state.PIECE = 2**18
 
 
 def one_replica_is_full():

@@ -5,6 +5,7 @@ import functools
 import io
 import json
 import logging
+import math
 import os
 import resource
 import threading
@@ -30,6 +31,7 @@ from monarch_titan.titan.model.model_parts import local
 from monarch_titan.training.sync import sum_check
 from monarch_titan.training.sync.outer.fragments import Fragment
 from monarch_titan.training.sync.outer.outer_optimizer import outer_optimizer
+from monarch_titan.training.sync.outer.state import OuterState
 from tests.support.outer_steps import pseudo_gradient
 from tests.support.titan import by_release, mesh_state, model_of, optim, optimizers, says, set_option
 
@@ -178,7 +180,7 @@ def test_padding_is_counted_and_noted(plain):
     model = MetaModel(configure(ranks=300, layers=2))
     with model.on_rank(299) as part:
         held = sum(local(p).nbytes for p in part.modules[0].parameters())
-        assert memory.rank_memory(model.config, part).state["parameters"] > held
+        assert memory.rank_memory(model.config, part, math.inf).state["parameters"] > held
     assert plain.notes == []
 
 
@@ -263,9 +265,11 @@ def test_optimizer_and_outer_state_are_what_the_real_ones_keep(plain):
     scale = measure(configure(ranks=1, layers=2))
     shapes = [p.shape for p in scale.model.parameters()]
     parameters = [torch.nn.Parameter(torch.zeros(shape)) for shape in shapes]
-    fragment = Fragment([("", p.data) for p in parameters], outer_optimizer(FaultTolerance()), torch.device("cpu"))
+    fragment = Fragment(
+        OuterState([("", p.data) for p in parameters], outer_optimizer(FaultTolerance()), torch.device("cpu"))
+    )
     fragment.step(buffer := pseudo_gradient(fragment))
-    outer = [*fragment.globals, *fragment.momentum()]
+    outer = [*fragment.state.globals, *fragment.state.momentum()]
     for parameter in parameters:
         parameter.grad = torch.zeros_like(parameter)
     optimizer = torch.optim.AdamW(parameters, foreach=False)

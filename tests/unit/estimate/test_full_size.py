@@ -87,6 +87,14 @@ def test_run_that_began_uncompiled_stays_so_until_it_is_told(tmp_path, recipe, c
     assert installed.titan_options(load(recipe, folder)).compiled
 
 
+@pytest.mark.parametrize("before", ["auto", "gpu"])
+def test_run_keeps_the_place_of_its_outer_state_until_it_is_told(tmp_path, before):
+    job, place = ("deepseek_v3_16b_float8_mi325x", f"dump_folder={tmp_path}"), "fault_tolerance.outer_state"
+    assert load(*job).fault_tolerance.outer_state == "gpu"
+    earlier_run(tmp_path, load(*job, f"{place}={before}"))
+    assert [load(*job, *more).fault_tolerance.outer_state for more in ([], [f"{place}=gpu"])] == [before, "gpu"]
+
+
 @pytest.mark.parametrize("recipe", [*RUNS, "llama3_debug", "gpt_oss_20b_diloco"])
 def test_copy_of_a_recipe_is_the_same_run(tmp_path, recipe):
     assert main(["recipes", "copy", recipe, str(file := tmp_path / "my run.toml"), "training.steps=77"]) == 0

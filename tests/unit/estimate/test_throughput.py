@@ -263,14 +263,14 @@ def test_time_of_a_step_is_in_its_parts():
 @pytest.mark.parametrize(("ranks", "on_other_hosts"), [(8, 0), (16, 1 / 2), (128, 15 / 16)])
 def test_float8_reduce_scatter_goes_through_each_gpus_own_card(ranks, on_other_hosts):
     ring = Layout(ranks=ranks, sequences=1, seq_len=8192, resharded=False, gathered_bytes=0, reduced_bytes=1)
-    ours, shared = (step(LLAMA_8B, H100, replace(ring, reduces_all_to_all=each))["FSDP"] for each in (True, False))
+    ours, shared = (step(LLAMA_8B, H100, replace(ring, reduces_float8=each))["FSDP"] for each in (True, False))
     own_card = LLAMA_8B.parameters * on_other_hosts / 45e9 / 2  # half of it overlaps
     assert ours == pytest.approx(own_card or shared)
 
 
 def test_plan_counts_the_all_to_all_of_the_float8_reduce_scatter():
     config = mt.load("llama3_8b_diloco", "monarch.hosts_per_replica=4", "float8_comm.reduce_scatter=true")
-    assert plan_of(config, gpu=None, hosts=None, assumed=Assumptions()).layout.reduces_all_to_all
+    assert plan_of(config, gpu=None, hosts=None, assumed=Assumptions()).layout.reduces_float8
 
 
 @pytest.mark.slow
@@ -278,7 +278,7 @@ def test_plan_counts_the_all_to_all_of_the_float8_reduce_scatter():
 def test_plan_counts_the_copy_after_each_outer_step(capsys, option, steps):
     """The cost of a copy alone would allow one about every 13 steps, but then each window of 20 would have two."""
     assert main(["plan", "llama3_8b_diloco", f"monarch.recovery.{option}", "--gpu", "H200"]) == 0
-    assert re.search(r"one every\s+([\d.]+)\s+steps", capsys.readouterr().out)[1] == steps
+    assert re.search(r"memory\s+every\s+([\d.]+)\s+steps", capsys.readouterr().out)[1] == steps
 
 
 def test_exchange_of_replicas_takes_what_its_bytes_take():
@@ -360,9 +360,9 @@ def test_plan_counts_copies_in_host_memory(capsys):
         code = main(["plan", "llama3_8b_diloco", *options, "--gpu", "H100-80GB", "--speed", "1000"])
         told = capsys.readouterr()
         assert code == 0, told.err
-        memory = re.search(r"(copies in host memory|host memory to heal).*?: ([\d.]+) GiB per host", told.out)
-        size = round(float(memory[2]) * 2**30 / 8.03e9, 1)  # bytes per parameter
-        return memory[1], size, int(re.search(r"failed replica (\d+) steps", told.out)[1])
+        what, gib = re.findall(r"(copies in host memory|host memory to heal).*?: ([\d.]+) GiB per host", told.out)[-1]
+        size = round(float(gib) * 2**30 / 8.03e9, 1)  # bytes per parameter
+        return what, size, int(re.search(r"failed replica (\d+) steps", told.out)[1])
 
     # Each of two hosts has half of the replica's two moments, global parameters and momentum.
     assert plan("copy_interval=0") == ("host memory to heal", 8, 250)

@@ -11,7 +11,7 @@ import pytest
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import flash_attention_notes
-from monarch_titan.estimate.job import memory_warnings
+from monarch_titan.estimate.job import gpu_warnings
 from tests.support import ROOT
 from tests.support.published import save_model
 from tests.support.shell_blocks import FENCE, TEXT
@@ -93,8 +93,8 @@ def test_missing_flash_attention_is_named(tmp_path, options, needed):
 
 def test_start_warns_of_a_job_that_does_not_fit():
     options = ("llama3_debug", "monarch.target_gpu=H100-80GB")
-    assert memory_warnings(load(*options)) == []
-    (warning,) = memory_warnings(load(*options, "training.local_batch_size=100000"))
+    assert gpu_warnings(load(*options)) == []
+    (warning,) = gpu_warnings(load(*options, "training.local_batch_size=100000"))
     assert warning.startswith('the job will probably run out of memory: monarch.target_gpu "H100-80GB" has 79.14 GiB')
 
 

@@ -91,16 +91,16 @@ def test_float8_kernel_that_halves_each_sum_is_named(run, mode, monkeypatch):
 
 
 def test_damaged_error_feedback_is_cleared(run):
-    run.before(step=4, replica=0, do=lambda replica: fragment_of(replica).residual[0].fill_(1e6))
+    run.before(step=4, replica=0, do=lambda replica: fragment_of(replica).state.residual[0].fill_(1e6))
     run.train(DILOCO, STEPS, ALONE, *FLOAT8)
     run.assert_weights(undisturbed(DILOCO), tolerance=0.02)
 
 
 DAMAGES = {
-    "global weight": lambda fragment: flip(fragment.globals[0]),
-    "cleared global weights": lambda fragment: fragment.globals[0].zero_(),
-    "momentum": lambda fragment: fragment.momentum()[0][0].fill_(1.0),
-    "NaN": lambda fragment: fragment.globals[1][0].fill_(torch.nan),
+    "global weight": lambda fragment: flip(fragment.state.globals[0]),
+    "cleared global weights": lambda fragment: fragment.state.globals[0].zero_(),
+    "momentum": lambda fragment: fragment.state.momentum()[0][0].fill_(1.0),
+    "NaN": lambda fragment: fragment.state.globals[1][0].fill_(torch.nan),
 }
 
 
@@ -108,7 +108,7 @@ DAMAGES = {
 def test_wrong_last_step_of_the_outer_optimizer_is_taken_again_from_a_copy(run, damage):
     def act(replica):
         fragment = fragment_of(replica)
-        after_next_call(fragment.optimizer, "step", lambda: DAMAGES[damage](fragment))
+        after_next_call(fragment.state.optimizer, "step", lambda: DAMAGES[damage](fragment))
 
     run.before(step=4, replica=0, do=act)
     run.train(DILOCO, STEPS, ALONE, COPIES, survives=StateDamaged)
@@ -117,7 +117,7 @@ def test_wrong_last_step_of_the_outer_optimizer_is_taken_again_from_a_copy(run, 
 
 
 def damage_momentum(replica):
-    flip(fragment_of(replica).momentum()[0])
+    flip(fragment_of(replica).state.momentum()[0])
 
 
 def damage_frozen(replica):

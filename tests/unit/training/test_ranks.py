@@ -17,6 +17,7 @@ from monarch_titan.training.outliers.meter import Drift, Meter, StepLoss
 from monarch_titan.training.outliers.rule import WindowStats
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.outer.fragments import Fragment
+from monarch_titan.training.sync.outer.state import OuterState
 from tests.simulators.wires import Hub, together
 from tests.support.outer_steps import pseudo_gradient
 
@@ -52,7 +53,7 @@ def on_two_ranks(monkeypatch):
     monkeypatch.setattr(dist, "is_initialized", lambda: True)
     monkeypatch.setattr(dist, "get_world_size", lambda: 2)
     monkeypatch.setattr(dist, "get_rank", lambda: thread.wire.rank)
-    for module in ("outliers.meter", "sync.fragments"):  # plain tensors stand for shards
+    for module in ("outliers.meter", "sync.outer.fragments"):  # plain tensors stand for shards
         monkeypatch.setattr(f"monarch_titan.training.{module}.ranks_per_shard", lambda tensor: 1)
     return lambda function: together([functools.partial(as_rank, function, rank) for rank in (0, 1)])
 
@@ -110,7 +111,7 @@ def test_figures_and_the_norm_of_the_update_cover_all_shards(on_two_ranks):
     def measure(rank):
         weight = torch.nn.Parameter(torch.zeros(1))
         optimizer = torch.optim.SGD([weight], lr=2, momentum=0.5)
-        fragment = Fragment([("weight", weight)], torch.optim.SGD, CPU)
+        fragment = Fragment(OuterState([("weight", weight)], torch.optim.SGD, CPU))
         meter = Meter([optimizer], CPU, sync_steps=1)
         weight.grad = torch.tensor([3.0 + rank])
         meter.note_step(StepLoss(torch.tensor(1.0 + rank), 100))

@@ -148,7 +148,9 @@ def test_outer_optimizer_that_begins_with_a_state_is_no_damage(run):
 
 
 def test_replica_whose_global_parameters_have_changed_is_restarted(run):
-    run.before(step=6, replica=1, do=lambda replica: replica.trainer.membership.sync.fragments[0].globals[0].add_(1e-3))
+    run.before(
+        step=6, replica=1, do=lambda replica: replica.trainer.membership.sync.fragments[0].state.globals[0].add_(1e-3)
+    )
     run.train()
     run.assert_weights(without_replica_1_in_the_second_window())
     assert run.events(ReplicasDiffer, "right", "wrong") == [([0], [1])]
@@ -164,7 +166,7 @@ def test_exact_comparison_finds_swapped_values_before_they_commit(run, swapped):
             tensor = next(replica.trainer.model_parts[0].parameters()).detach()
         else:
             (fragment,) = replica.trainer.membership.sync.fragments
-            tensor = fragment.moments()[0] if swapped == "momentum" else fragment.globals[0]
+            tensor = fragment.state.moments()[0] if swapped == "momentum" else fragment.state.globals[0]
         values = tensor.view(-1)
         first, second = values.topk(2).indices.tolist()  # they are too close for the guard
         assert values[first] != values[second]

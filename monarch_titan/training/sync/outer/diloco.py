@@ -15,7 +15,7 @@ With ``orthogonalize``, each replica first changes the matrices of d_i: see ``tr
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
 global parameters and the momentum are float32: 8 bytes per local parameter, on the GPU or in host memory
-(``training.sync.outer.placement``). FP8 error feedback adds 4 bytes for ``Fragment.residual``, the replica's last
+(``placement.py``). FP8 error feedback adds 4 bytes for ``OuterState.residual``, the replica's last
 quantization error, which is added to its next pseudo-gradient. The buffer takes the 4 bytes of the gradients.
 
 With a delay, the buffer is sent that many inner steps before the outer step while training continues. The updates of
@@ -63,23 +63,22 @@ from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.attempt import Outcome, SumAttempt
 from monarch_titan.training.sync.base import PeerSync, Request, StepTokens, SyncResult
 from monarch_titan.training.sync.buffer import SumBuffer
-from monarch_titan.training.sync.comparison import HAS_CHANGED, SharedState, StateDamaged
+from monarch_titan.training.sync.comparison import HAS_CHANGED, SharedState, StateChanged, StateDamaged
 from monarch_titan.training.sync.exchange import has_error_feedback
 from monarch_titan.training.sync.frozen import HAVE_CHANGED, Frozen
 from monarch_titan.training.sync.global_request import MAX_STEPS_CUT, GlobalRequest
 from monarch_titan.training.sync.outer.float_buffers import FloatBuffers
-from monarch_titan.training.sync.outer.fragments import RESIDUAL, Fragment, Survey, split
+from monarch_titan.training.sync.outer.fragments import Fragment, Survey, split
 from monarch_titan.training.sync.outer.orthogonalize import Orthogonalizer
 from monarch_titan.training.sync.outer.outer_check import OuterStepCheck
 from monarch_titan.training.sync.outer.outer_optimizer import is_custom, outer_optimizer, ramped_momentum
 from monarch_titan.training.sync.outer.placement import Placement
+from monarch_titan.training.sync.outer.state import FLOAT32_BYTES, RESIDUAL, OuterState, sizes_of
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import digest, from_all_ranks, local, on_device, on_side_stream, quick_checksum
 
 SYNC = "sync"
 """Name of the part with the outer state in a checkpoint."""
-
-FLOAT32_BYTES = torch.float32.itemsize
 
 FROZEN_CHANGED = f"{HAVE_CHANGED}; if your code changes them, set fault_tolerance.sync_frozen_parameters = true"
 
@@ -108,6 +107,7 @@ class OuterSync(PeerSync):
         saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
         writer: provides the host memory for the outer state.
         saving_bytes: see ``Placement``.
+        awaits_state: see ``OuterState``.
     """
 
     def __init__(
@@ -127,6 +127,7 @@ class OuterSync(PeerSync):
         guard: Guard | None = None,
         writer: SnapshotWriter | None = None,
         saving_bytes: int = 0,
+        awaits_state: bool = False,
     ) -> None:
         frozen = () if config.sync_frozen_parameters else frozen
         super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
@@ -149,14 +150,21 @@ class OuterSync(PeerSync):
             [each for each in group if id(each[1]) not in left_out] for group in split(parameters, config.num_fragments)
         ]
         self._parameters = [parameter for group in groups for _, parameter in group]
-        sizes = [sum(local(parameter).numel() for _, parameter in group) for group in groups]
-        residuals = [float8 is not None and has_error_feedback(float8, size) for size in sizes]
-        elements = sum(size * (1 + config.uses_momentum + has) for size, has in zip(sizes, residuals, strict=True))
-        self._placement = Placement(config, writer, self._device, FLOAT32_BYTES * elements, saving_bytes)
-        self.fragments = [
-            Fragment(group, outer, self._device, has_residual=has_residual, host=self._placement.host_memory())
-            for group, has_residual in zip(groups, residuals, strict=True)
+        numels = [[local(parameter).numel() for _, parameter in group] for group in groups]
+        self._sizes = sizes_of(config, float8, numels)
+        self._placement = Placement(config, writer, self._device, sum(self._sizes.tensors), saving_bytes)
+        self._states = [
+            OuterState(
+                group,
+                outer,
+                self._device,
+                has_residual=float8 is not None and has_error_feedback(float8, sum(sizes)),
+                host=self._placement.host_memory(),
+                awaits_state=awaits_state,
+            )
+            for group, sizes in zip(groups, numels, strict=True)
         ]
+        self.fragments = [Fragment(state) for state in self._states]
         self._orthogonalizers: dict[Fragment, Orthogonalizer] = {}
         if config.outer_optimizer.orthogonalize:
             matrices = titan.block_matrices(model_parts)
@@ -216,8 +224,8 @@ class OuterSync(PeerSync):
         self._cut = has_caught_up and fits_in_request and not self.exchanging
 
     def start_from_parameters(self) -> None:
-        for fragment in self.fragments:
-            fragment.start_from_parameters()
+        for state in self._states:
+            state.start_from_parameters()
         self._buffers.start_from_buffers()
 
     def restart_from_globals(self) -> None:
@@ -303,7 +311,7 @@ class OuterSync(PeerSync):
                     if self._pending is None:
                         self._check_parameters()
                         self.join_quorum()
-                        self._placement.reconsider(self.fragments, self._parameters)
+                        self._placement.reconsider(self._states, self._parameters)
                         until_the_end.enter_context(self._placement.room_for_exchange(self._parameters))
                         self._pending = self._send(request())
                     if self._must_commit:  # otherwise training continues during the exchange
@@ -312,7 +320,7 @@ class OuterSync(PeerSync):
     def _check_parameters(self) -> None:
         for fragment in self.fragments:
             fragment.require_finite()
-            fragment.repair_residual()
+            fragment.state.repair_residual()
         changed = not self._frozen.are_intact()
         # Code that changes frozen parameters usually does so from the first window, and gets the error below, which
         # names the option. A later change is more likely a flipped bit: the replica restarts, and loads intact ones.
@@ -338,7 +346,7 @@ class OuterSync(PeerSync):
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
         attempt = self._begin_attempt(request, contributes=fragment.share > 0)
         buffer = SumBuffer(self._manager, self._exchange, self._device)
-        attempt.use(buffer, fragment.numel, self._terms(fragment))
+        attempt.use(buffer, fragment.state.numel, self._terms(fragment))
         surveys = [
             each.write_pseudo_gradient(buffer.values) if each is fragment else each.survey() for each in self.fragments
         ]
@@ -350,9 +358,9 @@ class OuterSync(PeerSync):
         limit = fragment.weight * self._guard.largest_update if fragment.weight else 0.0
         # The guard has measured the update by now. Afterwards, a damaged one would have the spectrum of any other.
         if (orthogonalizer := self._orthogonalizers.get(fragment)) is not None:
-            limit = orthogonalizer.apply(fragment.views(buffer.values), limit)
-        store_residual = None if fragment.feedback is None else fragment.feedback.store
-        exchange = functools.partial(buffer.sum, fragment.residual, limit, store_residual)
+            limit = orthogonalizer.apply(fragment.state.views(buffer.values), limit)
+        store_residual = None if (feedback := fragment.state.feedback) is None else feedback.store
+        exchange = functools.partial(buffer.sum, fragment.state.residual, limit, store_residual)
         return _Pending(
             fragment=fragment,
             attempt=attempt,
@@ -408,13 +416,13 @@ class OuterSync(PeerSync):
         before its own outer step.
         """
         step, momentum = self._planned_end()
-        checksums = [each.checksums(survey) for each, survey in zip(self.fragments, surveys, strict=True)]
-        settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
-        changed = checksums != [each.committed for each in self.fragments]
+        checksums = [each.checksums(survey.signature) for each, survey in zip(self._states, surveys, strict=True)]
+        settings = momentum, self._alpha, fragment.state.settings(without=() if momentum is None else ("momentum",))
+        changed = checksums != [each.committed for each in self._states]
         checksum = sum(map(sum, checksums)) + quick_checksum(self._frozen.parameters)
         if self._compares_exactly:
             # Float buffers may differ after a resume within a window, and the sum is about to average them.
-            tensors = (tensor for each in self.fragments for tensor in (*each.globals, *each.optimizer_tensors()))
+            tensors = (tensor for each in self._states for tensor in (*each.globals, *each.optimizer_tensors()))
             checksum += int(digest(on_device(tensors, self._device)), 16)
         return SharedState(step=step, settings=settings, checksum=checksum, changed=changed)
 
@@ -441,6 +449,7 @@ class OuterSync(PeerSync):
         if not self._retries:
             self._cut = False
             pending.attempt.buffer.free()
+            self._placement.after_exchange(FLOAT32_BYTES * pending.fragment.state.numel)
         seconds = pending.seconds + time.monotonic() - begin
         return replace(result, weight=pending.share, update_norm=pending.norm, seconds=seconds)
 
@@ -499,7 +508,9 @@ class OuterSync(PeerSync):
             self._batches.rejoin()
 
     def before_last_save(self) -> None:
-        if fault := self._memory_fault():
+        if self._state_has_changed():
+            raise StateChanged
+        if fault := self._frozen_fault():
             raise StateDamaged(fault)
         self._drop_if_wrong()
 
@@ -515,14 +526,15 @@ class OuterSync(PeerSync):
         self._batches.begin_window()
 
     def _memory_fault(self, *, for_copy: bool = False) -> str:
-        for fragment in self.fragments:
-            # A damaged state on the GPU must not replace the last intact copy. But a state in host memory is the very
-            # memory that the earlier copy refers to, so refusing the new one would save nothing. The copy has the
-            # checksums with it, and the next outer step finds the damage.
-            if for_copy and fragment.is_on_host:
-                continue
-            if not fragment.check_memory():
-                return HAS_CHANGED
+        return HAS_CHANGED if self._state_has_changed(for_copy=for_copy) else self._frozen_fault()
+
+    def _state_has_changed(self, *, for_copy: bool = False) -> bool:
+        # A damaged state on the GPU must not replace the last intact copy. But a state in host memory is the very
+        # memory that the earlier copy refers to, so refusing the new one would save nothing. The copy has the
+        # checksums with it, and the next outer step finds the damage.
+        return not all(state.check_memory() for state in self._states if not (for_copy and state.is_on_host))
+
+    def _frozen_fault(self) -> str:
         # After the last outer step, a user's code may merge adapters into the frozen parameters.
         return "" if self._frozen.are_intact(user_may_change=self._clock.at_end) else FROZEN_CHANGED
 
@@ -532,9 +544,10 @@ class OuterSync(PeerSync):
         parts = super().parts()
         for index, fragment in enumerate(self.fragments):
             name = f"outer_{index}"
+            state = fragment.state
             parts.append(Part(name, Use.SHARED, fragment.state_dict, fragment.load_state_dict, heal=fragment.heal))
             parts.append(Part(f"own_outer_{index}", Use.OWN_COPY, fragment.own_state, fragment.load_own_state))
-            parts.append(Part(f"residual_{index}", Use.OWN_COPY, fragment.residual_state, fragment.load_residual))
+            parts.append(Part(f"residual_{index}", Use.OWN_COPY, state.residual_state, state.load_residual))
         return [
             *parts,
             Part("buffers", Use.SHARED, self._buffers.state_dict, self._buffers.load_state_dict),
@@ -560,7 +573,7 @@ class OuterSync(PeerSync):
             "masked_steps": [fragment.masked for fragment in self.fragments],
         }
         for fragment in self.fragments:
-            state |= fragment.tensors()
+            state |= fragment.state.tensors()
         return state
 
     def template(self, keys: Collection[str]) -> dict[str, Any]:
@@ -568,8 +581,8 @@ class OuterSync(PeerSync):
 
         Missing entries, for example after a change of the outer optimizer, start as in a new run.
         """
-        for fragment in self.fragments:
-            fragment.expect_state(keys)
+        for state in self._states:
+            state.expect_state(keys)
         return self._whole_state()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -586,7 +599,7 @@ class OuterSync(PeerSync):
             counts = [(min([self._steps, *steps]), 0, 0.0)] * count
         for fragment, own in zip(self.fragments, counts, strict=True):
             fragment.load_own_state(own)
-            fragment.note_checksums()
+            fragment.state.note_checksums()
         self._synced_fragments = sum(not fragment.steps for fragment in self.fragments)
 
     def _stand_ins(self) -> dict[Hashable, torch.Tensor]:
@@ -594,8 +607,7 @@ class OuterSync(PeerSync):
         return {identity(shard): globals_ for shard, globals_ in pairs}
 
     def spoils_copies(self, error: BaseException) -> bool:
-        is_shared = any(fragment.is_on_host for fragment in self.fragments)
-        return is_shared and isinstance(error, StateDamaged) and str(error) == HAS_CHANGED
+        return isinstance(error, StateChanged) and any(state.is_on_host for state in self._states)
 
     def peers_have_same_model(self, *, last: bool) -> bool:
         return not self.has_local_steps and (last or not self._alpha)
@@ -606,36 +618,29 @@ class OuterSync(PeerSync):
 
     def copy_growth(self, *, at_outer_steps: bool) -> int:
         # Before the first outer step, the outer optimizer has no state. Both later copies will have it.
-        moments = 2 if self._config.outer_optimizer.optimizer else int(self._config.uses_momentum)
-        without_state = [fragment for fragment in self.fragments if not fragment.optimizer_tensors()]
-        future_state = sum(FLOAT32_BYTES * moments * fragment.numel for fragment in without_state)
-        growth = 2 * future_state
+        present_moments = sum(moment.nbytes for state in self._states for moment in state.moments())
+        growth = 2 * max(0, sum(self._sizes.moments) - present_moments)
 
         # Right after an outer step, the parameters equal the global ones, and that copy omits them. With a second
         # fragment, with alpha or with parameters of another dtype, some always differ.
         first = self.fragments[0]
-        is_all_float32 = len(first.float32_parameters()) == len(first.globals)
+        is_all_float32 = len(first.float32_parameters()) == len(first.state.globals)
         if at_outer_steps and len(self.fragments) == 1 and not self._alpha and is_all_float32:
-            growth -= FLOAT32_BYTES * first.numel
+            growth -= sum(self._sizes.globals)
 
         # A state that starts in host memory lowers the free memory that the copies are measured against, but only until
         # the first outer step. Without this credit, copies would stay off on a host where they fit.
-        on_host = [fragment for fragment in self.fragments if fragment.is_on_host]
-        global_bytes = sum(FLOAT32_BYTES * fragment.numel for fragment in on_host)
-        moment_bytes = sum(moment.nbytes for fragment in on_host for moment in fragment.moments())
-        return growth - int(MEMORY_SHARE * (global_bytes + moment_bytes))
+        return growth - int(MEMORY_SHARE * sum(state.plain_host_bytes() for state in self._states))
 
     def digest(self) -> str:
         """Return a hash of the global parameters and the float buffers."""
-        parameters = digest(
-            on_device((tensor for fragment in self.fragments for tensor in fragment.globals), self._device)
-        )
+        parameters = digest(tensor for state in self._states for tensor in state.globals_on_device())
         return parameters + self._buffers.digest()
 
     def checksum(self) -> str:
         """Return the checksum that the last outer step has computed."""
-        return f"{sum(sum(fragment.committed) for fragment in self.fragments):x}{self._buffers.digest()}"
+        return f"{sum(sum(state.committed) for state in self._states):x}{self._buffers.digest()}"
 
     def optimizer_digest(self) -> str:
-        tensors = (tensor for fragment in self.fragments for tensor in fragment.optimizer_tensors())
+        tensors = (tensor for state in self._states for tensor in state.optimizer_tensors())
         return digest(on_device(tensors, self._device))

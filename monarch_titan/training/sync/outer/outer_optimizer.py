@@ -19,6 +19,8 @@ from monarch_titan.runtime.import_path import imported
 if TYPE_CHECKING:
     from monarch_titan.options.sections import FaultTolerance
 
+ADAMS_MOMENTS = 2
+
 RAMP_WINDOWS = 5
 """Distance from either end of the schedule at which the ramp limits the momentum to 0.5."""
 
@@ -49,6 +51,21 @@ def outer_optimizer(config: FaultTolerance) -> Callable[[list[torch.Tensor]], to
     if is_custom(config):
         return custom_outer_optimizer(config)
     return functools.partial(torch.optim.SGD, **outer_sgd(config))
+
+
+def moment_count(config: FaultTolerance) -> int:
+    """Return the number of tensors of a parameter's size that the outer optimizer keeps for it."""
+    if not is_custom(config):
+        return int(config.uses_momentum)
+    value = torch.zeros(2, 3, dtype=torch.float32, device="cpu")
+    value.grad = torch.ones_like(value)
+    try:
+        with torch.random.fork_rng(devices=[]):
+            optimizer = custom_outer_optimizer(config)([value])
+            optimizer.step()
+    except Exception:  # noqa: BLE001 (a user's optimizer may need a GPU, or other shapes)
+        return ADAMS_MOMENTS
+    return sum(getattr(each, "shape", None) == value.shape for each in optimizer.state[value].values())
 
 
 def ramped_momentum(config: FaultTolerance, step: int, total_steps: int) -> float | None:

@@ -17,15 +17,15 @@ from monarch_titan.snapshots.snapshot import is_plain
 from monarch_titan.training.state.host_tensors import HostTensors
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.headroom import Headroom
-from monarch_titan.training.sync.outer.fragments import Fragment, OnHost
 from monarch_titan.training.sync.outer.outer_optimizer import is_custom
+from monarch_titan.training.sync.outer.state import FLOAT32_BYTES, OnHost, OuterState
 from monarch_titan.training.tensors import local, local_gradient, shard_like
 
 logger = logging.getLogger(__name__)
 
 
 class Placement:
-    """Chooses the place of one rank's outer state.
+    """Chooses the place of one rank's outer state. All ranks of the replica build it together.
 
     Args:
         writer: without one, the state is on the parameters' device.
@@ -47,11 +47,13 @@ class Placement:
         self._has_delay = config.applied_delay > 0
         self._headroom = Headroom(device)
         has_choice = config.outer_state == "auto" and device.type != "cpu" and not is_custom(config)
-        self._may_move = has_choice and writer is not None and writer.has_room(state_bytes)
+        self._may_move = has_choice and writer is not None and not writer.lack_of_room(state_bytes)
         if has_choice and writer is not None and not self._may_move:
             logger.warning("The outer state stays on the GPU, because the host has too little memory for it.")
         self._writer = writer if self._may_move or config.outer_state == "host" else None
         """None while the state is on the device."""
+        if writer is not None and config.outer_state == "host":
+            writer.add_to_healing(state_bytes)
 
     def host_memory(self) -> OnHost | None:
         """Return the memory for a new fragment, or None if its state is to be on the device."""
@@ -60,25 +62,38 @@ class Placement:
         return OnHost(HostTensors(self._writer, self._device), HostTensors(self._writer, self._device))
 
     def note_passes(self) -> None:
-        if self._may_move:
+        if self._may_move or not self._headroom.knows_peak:
             self._headroom.note_passes()
 
-    def reconsider(self, fragments: Sequence[Fragment], parameters: Sequence[torch.Tensor]) -> None:
+    def reconsider(self, states: Sequence[OuterState], parameters: Sequence[torch.Tensor]) -> None:
         """Before an exchange, move the state to the device if it has ample room."""
         if not (self._may_move and self._headroom.knows_peak):
             return
         self._may_move = False
         # The exchange usually takes the memory of the gradients, but not while the steps or a user's code need them.
         keeps_gradients = self._has_delay or any(each.grad is not None for each in parameters)
-        exchange_bytes = torch.float32.itemsize * max(each.numel for each in fragments) if keeps_gradients else 0
+        exchange_bytes = FLOAT32_BYTES * max(each.numel for each in states) if keeps_gradients else 0
         size = f"{self._state_bytes / 2**30:,.1f} GiB"
         if not self._headroom.is_ample_for(self._state_bytes + exchange_bytes, self._saving_bytes):
             logger.info("The outer state (%s) stays in host memory, because the GPU is too full for it.", size)
+            assert self._writer is not None
+            self._writer.add_to_healing(self._state_bytes)
             return
         logger.info("The outer state (%s) moves to the GPU, which has room for it.", size)
         self._writer = None
-        for fragment in fragments:
-            fragment.move_to_device()
+        for state in states:
+            state.move_to_device()
+        self._headroom.note_lasting(self._state_bytes)
+
+    def after_exchange(self, buffer_bytes: int) -> None:
+        """Give the freed buffer back to the driver if the GPU is full. The host then waits for the GPU once.
+
+        FSDP allocates the gradients on a stream of its own, and torch keeps freed memory for the stream that had it.
+        The next activations would settle in the buffer's segment, which could then not be released for the gradients.
+        """
+        is_full = self._writer is not None or not self._headroom.fits_at_peak(buffer_bytes)
+        if is_full and self._device.type not in ("cpu", "meta"):
+            torch.get_device_module(self._device).empty_cache()
 
     @contextlib.contextmanager
     def room_for_exchange(self, parameters: Sequence[torch.Tensor]) -> Generator[None]:

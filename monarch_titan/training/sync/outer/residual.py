@@ -40,6 +40,14 @@ class Residual:
         self.values.copy_(values, non_blocking=True)
         (self.checksum,) = quick_checksums(self.signature(values))  # this also waits for the host's bytes
 
+    def load(self, values: torch.Tensor, checksum: int | None) -> None:
+        """Take the values of a copy."""
+        if self._host is None:
+            self.values.copy_(values)
+        else:
+            (self.values,) = self._host.keep([values])
+        self.checksum = checksum
+
     def repair(self) -> bool:
         """Clear the values after silent data corruption, and return True. That loses one error, as healing does."""
         if self.checksum is None or [self.checksum] == quick_checksums(self.signature()):

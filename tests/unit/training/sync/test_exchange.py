@@ -41,11 +41,11 @@ def windows(replicas, seed, **options):
 
 
 def globals_of(replica):
-    return torch.cat([tensor.flatten() for part in replica.sync.fragments for tensor in part.globals])
+    return torch.cat([tensor.flatten() for part in replica.sync.fragments for tensor in part.state.globals])
 
 
 def residuals(replica):
-    return [part.residual for part in replica.sync.fragments]
+    return [part.state.residual for part in replica.sync.fragments]
 
 
 # The sum
@@ -164,14 +164,14 @@ def test_healing_leaves_none_and_a_healed_replica_gives_nothing():
     before = [part.clone() for part in residuals(three[0])]
     part = three[2].sync.fragments[0]
     part.load_state_dict(three[0].sync.fragments[0].state_dict())
-    assert not part.residual.any()
+    assert not part.state.residual.any()
     assert all(map(torch.equal, before, residuals(three[0]))), "the peer keeps its own"
     gives = pseudo_gradient(part)
     assert not gives.any()
     # As if it were the same in the other group, of which the last also has nothing to give.
     for each in (part, healthy[2].sync.fragments[0]):
         each.steps = each.skipped = 1
-    healthy[2].sync.fragments[0].residual.zero_()
+    healthy[2].sync.fragments[0].state.residual.zero_()
     outcomes = windows(three, 1)
     windows(healthy, 1)
     assert [outcome.contributed for outcome in outcomes] == [True, True, False]

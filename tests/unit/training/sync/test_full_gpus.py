@@ -3,10 +3,12 @@
 import pytest
 import torch
 
-from monarch_titan.control.events import CopyRestored, OuterStep, ReplicaFailed
+from monarch_titan.control.events import CopyRestored, FallbackUsed, OuterStep, ReplicaFailed
 from monarch_titan.errors import ConfigError
 from monarch_titan.snapshots.slots import RankSlots
+from monarch_titan.training.state import snapshot_sizes
 from monarch_titan.training.sync.comparison import HAS_CHANGED, StateDamaged
+from monarch_titan.training.sync.outer.state import OuterState
 from tests.simulators.histories import seams
 from tests.support.runs.harness import load_checkpoint
 from tests.support.threads.actions import kill, kill_for, lose_sum, scale_gradients
@@ -50,7 +52,7 @@ def test_place_changes_no_bit_through_kills_and_a_resume_in_the_other_place(run,
             each.before(step=first + 7, replica=1, do=kill)
             each.before(step=first + 11, replica=0, do=kill_for(1))
             each.train(*options, f"training.steps={first + 16}", f"fault_tolerance.outer_state={place}")
-            assert fragment_of(each.replicas[0]).is_on_host == (place == "host")
+            assert fragment_of(each.replicas[0]).state.is_on_host == (place == "host")
         saved.append(
             {key: value for key, value in load_checkpoint(each.checkpoint(32)).items() if torch.is_tensor(value)}
         )
@@ -90,7 +92,7 @@ def test_copies_take_no_more_memory_with_the_state_among_them(run, interval):
 def test_state_that_changes_in_host_memory_reaches_no_model(run, part):
     def damage(replica):
         fragment = fragment_of(replica)
-        (fragment.globals if part == "globals" else fragment.momentum())[0].view(-1)[0] += 1e-4
+        (fragment.state.globals if part == "globals" else fragment.state.momentum())[0].view(-1)[0] += 1e-4
 
     run.before(step=7, replica=1, do=damage)
     run.train(HOST, WINDOWS, "training.steps=16", survives=StateDamaged)
@@ -100,12 +102,52 @@ def test_state_that_changes_in_host_memory_reaches_no_model(run, part):
 
 
 def test_copies_that_share_a_damaged_state_are_not_restored(run):
-    run.before(step=11, replica=0, do=lambda replica: fragment_of(replica).globals[0].view(-1)[0].add_(1e-4))
+    run.before(step=11, replica=0, do=lambda replica: fragment_of(replica).state.globals[0].view(-1)[0].add_(1e-4))
     run.train(
         ALONE, HOST, WINDOWS, COPIES, CHECKPOINTS, "checkpoint.interval=8", "training.steps=16", survives=StateDamaged
     )
     assert len(run.events(ReplicaFailed)) == 1 and not run.events(CopyRestored)
     run.assert_weights(Reference(1).windows(4, steps=4))
+
+
+def test_damage_that_the_last_save_finds_spoils_the_copies(run):
+    def damage(replica):
+        sync = replica.trainer.membership.sync
+        sync.fragments[0].state.momentum()[0].view(-1)[0] += 1e-4
+        with pytest.raises(StateDamaged) as caught:
+            sync.before_last_save()
+        verdicts.extend(map(sync.spoils_copies, (caught.value, StateDamaged(HAS_CHANGED))))
+        replica.die()
+
+    verdicts = []
+    run.before(step=6, replica=1, do=damage)
+    run.train(HOST, WINDOWS, "training.steps=8", "monarch.recovery.copy_interval=0")
+    assert verdicts == [True, False], "the type decides, and not the text"
+
+
+@pytest.mark.parametrize("has_momentum", [False, True])
+def test_healed_state_stays_in_the_blocks_that_it_has_arrived_in(run, monkeypatch, has_momentum):
+    def noting(state, saved, load=OuterState.load_state_dict):
+        blank = sum(each.untyped_storage().nbytes() for each in state.globals)
+        load(state, saved)
+        places = [[each.data_ptr() for each in tensors] for tensors in (state.globals, saved["globals"])]
+        loads.append((blank <= 4 * len(state.globals), places[0] == places[1], bool(state.moments())))
+
+    loads = []
+    monkeypatch.setattr(OuterState, "load_state_dict", noting)
+    run.before(step=6 if has_momentum else 2, replica=1, do=kill)
+    run.train(HOST, WINDOWS, "training.steps=16", "monarch.recovery.copy_interval=0", "monarch.state_transport=tcp")
+    assert set(loads) == {(True, True, has_momentum)}
+    assert len({each.trainer.membership.sync.digest() for each in run.replicas.values()}) == 1
+
+
+@pytest.mark.parametrize(("free", "place", "warns"), [(15, "gpu", True), (18, "gpu", False), (18, "host", True)])
+def test_host_that_could_train_but_not_heal_is_named_at_the_start(run, monkeypatch, free, place, warns):
+    numel = sum(each.numel() for each in Reference().models[0].parameters())
+    monkeypatch.setattr(snapshot_sizes, "ALIGNMENT", 0)
+    monkeypatch.setattr(RankSlots, "free_bytes", lambda _: free * numel)
+    run.train(f"fault_tolerance.outer_state={place}", "training.steps=1")
+    assert set(run.events(FallbackUsed, "subject")) == ({"host memory"} if warns else set())
 
 
 def test_mirrored_copy_never_gives_way(run):

@@ -21,6 +21,7 @@ from monarch_titan.training.sync.outer.float_buffers import FloatBuffers
 from monarch_titan.training.sync.outer.fragments import Fragment, split
 from monarch_titan.training.sync.outer.outer_optimizer import outer_optimizer, outer_sgd
 from monarch_titan.training.sync.outer.residual import Residual
+from monarch_titan.training.sync.outer.state import OuterState
 from monarch_titan.training.sync.quorum import ReplicaManager
 from tests.support.outer_steps import (
     DESCRIPTION,
@@ -53,7 +54,7 @@ def fragment(value=1.0, size=2, **outer):
     """A fragment of one parameter, and the parameter."""
     parameter = torch.nn.Parameter(torch.full((size,), value))
     make = partial(torch.optim.SGD, **outer) if outer else outer_optimizer(FaultTolerance())
-    return Fragment([("p", parameter)], make, torch.device("cpu")), parameter
+    return Fragment(OuterState([("p", parameter)], make, torch.device("cpu"))), parameter
 
 
 # Arithmetic
@@ -64,7 +65,7 @@ def test_diloco_moves_the_global_parameter_from_1_to_0_601():
     pair = replicas(2)
     outcomes = outer_step(pair, [0.8, 0.6])
     for replica, outcome in zip(pair, outcomes, strict=True):
-        torch.testing.assert_close(replica.sync.fragments[0].globals[0], torch.tensor([[0.601]]))
+        torch.testing.assert_close(replica.sync.fragments[0].state.globals[0], torch.tensor([[0.601]]))
         torch.testing.assert_close(replica.model[0].weight.data, torch.tensor([[0.601]]))
         assert (outcome.committed, outcome.contributed, outcome.participants, outcome.bytes) == (
             True,
@@ -89,7 +90,7 @@ def test_replica_keeps_alpha_of_its_own_parameters():
     pair = replicas(2, fragment_update_alpha=0.25)
     outer_step(pair, [0.8, 0.6])
     for replica, own in zip(pair, [0.8, 0.6], strict=True):
-        torch.testing.assert_close(replica.sync.fragments[0].globals[0].item(), 0.601)
+        torch.testing.assert_close(replica.sync.fragments[0].state.globals[0].item(), 0.601)
         torch.testing.assert_close(replica.values(), [[0.75 * 0.601 + 0.25 * own]])
     assert pair[0].sync.digest() == pair[1].sync.digest()
 
@@ -160,7 +161,9 @@ def test_replicas_end_with_one_model_whatever_the_number_of_steps(steps, num_fra
             replica.at_end = step == steps
         pair[0].manager.peers.together([replica.end_step for replica in pair])
     assert pair[0].values() == pair[1].values()
-    assert [g.tolist() for part in pair[0].sync.fragments for g in part.globals] == [[v] for v in pair[0].values()]
+    assert [g.tolist() for part in pair[0].sync.fragments for g in part.state.globals] == [
+        [v] for v in pair[0].values()
+    ]
     # One for each fragment after the last regular one, or but one where that came with the last step.
     assert pair[0].manager.step == steps // 2 + num_fragments - (steps % 2 == 0)
     pair[0].outer_steps()  # alone: there is nothing left that would need the other
@@ -175,7 +178,9 @@ def test_weight_0_neither_contributes_nor_dilutes():
     outer_step(without_it, [0.8, 0.6])
     for replica in three:
         assert torch.equal(replica.model[0].weight, without_it[0].model[0].weight)
-        assert torch.equal(replica.sync.fragments[0].momentum()[0], without_it[0].sync.fragments[0].momentum()[0])
+        assert torch.equal(
+            replica.sync.fragments[0].state.momentum()[0], without_it[0].sync.fragments[0].state.momentum()[0]
+        )
     # Its next window is its own again.
     assert [outcome.contributed for outcome in outer_step(three, [0.5, 0.5, 0.5])] == [True, True, True]
 
@@ -185,7 +190,7 @@ def test_globals_stay_where_nobody_contributes():
     skip_window(part)
     parameter.detach().fill_(9.0)
     part.step(pseudo_gradient(part) / part.divisor(torch.tensor(part.weight)))
-    assert part.globals[0].tolist() == [1.0, 1.0]
+    assert part.state.globals[0].tolist() == [1.0, 1.0]
 
 
 def test_bf16_parameters_have_float32_globals():
@@ -198,7 +203,7 @@ def test_bf16_parameters_have_float32_globals():
             part.step(buffer)
             part.restore()
     for replica in pair:
-        globals_ = replica.sync.fragments[0].globals[0]
+        globals_ = replica.sync.fragments[0].state.globals[0]
         assert globals_.dtype == torch.float32
         assert replica.model[0].weight.dtype == torch.bfloat16
         assert 0.97 < globals_.item() < 0.98
@@ -207,8 +212,8 @@ def test_bf16_parameters_have_float32_globals():
 
 def test_bf16_pseudo_gradient_is_taken_in_float32():
     parameter = torch.nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
-    part = Fragment([("p", parameter)], outer_optimizer(FaultTolerance()), torch.device("cpu"))
-    part.globals[0].fill_(1.0001)
+    part = Fragment(OuterState([("p", parameter)], outer_optimizer(FaultTolerance()), torch.device("cpu")))
+    part.state.globals[0].fill_(1.0001)
     torch.testing.assert_close(pseudo_gradient(part), torch.tensor([1e-4, 1e-4, 1e-4]), rtol=1e-3, atol=0)
 
 
@@ -342,7 +347,7 @@ def test_what_was_learned_before_the_delay_is_given_and_of_what_is_learned_in_it
         (outcome,) = replica.outcomes
         assert (outcome.committed, outcome.position.drawn) == (True, 2)
         assert replica.seen.counts == [2, 2, 0], "the batches of the delay belong to the next window"
-        torch.testing.assert_close(replica.sync.fragments[0].globals[0].item(), 0.601)
+        torch.testing.assert_close(replica.sync.fragments[0].state.globals[0].item(), 0.601)
         torch.testing.assert_close(replica.values(), [[0.75 * 0.601 + 0.25 * own]])
     assert joins(pair[0], 1) == [False]
 
@@ -406,7 +411,7 @@ def test_tied_parameters_are_synchronised_once():
     tied = model((2, 2))
     tied[1].weight = tied[0].weight
     replica = Replica(Peers(1).managers[0], tied)
-    assert [part.numel for part in replica.sync.fragments] == [2]
+    assert [part.state.numel for part in replica.sync.fragments] == [2]
 
 
 def joins(replica, steps):
@@ -448,7 +453,7 @@ def test_turns_follow_the_outer_step():
 
 def test_more_fragments_than_parameters_leaves_empty_ones_that_still_take_their_turn():
     pair = replicas(2, sizes=(8,), num_fragments=3, sync_steps=3, method="local_sgd")
-    assert [part.numel for part in pair[0].sync.fragments] == [0, 8, 0]
+    assert [part.state.numel for part in pair[0].sync.fragments] == [0, 8, 0]
     outcomes = [outer_step(pair, [2.0, 4.0])[0] for _ in range(3)]
     assert [(outcome.committed, outcome.bytes) for outcome in outcomes] == [
         (True, size + TAIL) for size in (4 - DESCRIPTION, 36, 4 - DESCRIPTION)
@@ -511,20 +516,20 @@ def test_state_round_trip_is_exact(outer_steps):
         outer_step(pair, [0.8, 0.6])
     giver, fresh = pair[0].sync.fragments[0], replicas(1, sizes=(3, 2))[0].sync.fragments[0]
     state = giver.state_dict()
-    version = fresh.version
+    version = fresh.state.version
     fresh.load_state_dict(state)
-    assert fresh.version != version, "or a snapshot would keep the tensors from before"
-    torch.testing.assert_close(fresh.state_dict(), state | {"version": fresh.version}, rtol=0, atol=0)
-    assert (fresh.momentum()[0] is None) == (outer_steps == 0)
+    assert fresh.state.version != version, "or a snapshot would keep the tensors from before"
+    torch.testing.assert_close(fresh.state_dict(), state | {"version": fresh.state.version}, rtol=0, atol=0)
+    assert (fresh.state.momentum()[0] is None) == (outer_steps == 0)
 
 
 def test_momentum_none_clears_what_the_healed_replica_had():
     untrained, _ = fragment()
     trained, _ = fragment()
     trained.step(torch.tensor([0.1, 0.1]))
-    assert trained.momentum()[0] is not None
+    assert trained.state.momentum()[0] is not None
     trained.load_state_dict(untrained.state_dict())
-    assert trained.momentum() == [None]
+    assert trained.state.momentum() == [None]
 
 
 def test_loaded_state_shares_no_memory_with_its_source():
@@ -542,28 +547,34 @@ def test_momentum_is_loaded_to_the_device_of_the_parameters():
     # TorchFT's transport delivers in the CPU's memory.
     giver, _ = fragment()
     giver.step(torch.tensor([0.1, 0.1]))
-    taker = Fragment([("p", torch.empty(2, device="meta"))], outer_optimizer(FaultTolerance()), torch.device("meta"))
+    taker = Fragment(
+        OuterState([("p", torch.empty(2, device="meta"))], outer_optimizer(FaultTolerance()), torch.device("meta"))
+    )
     taker.load_state_dict(giver.state_dict())
-    assert taker.momentum()[0].device.type == "meta"
+    assert taker.state.momentum()[0].device.type == "meta"
 
 
 def test_optimizer_of_one_s_own_heals_and_is_saved():
     own = OuterOptimizer(lr=0.1, optimizer="torch.optim.AdamW", options={"weight_decay": 0.5})
     make = outer_optimizer(FaultTolerance(outer_optimizer=own))
-    trained, healed, loaded = (Fragment([("p", torch.ones(2))], make, torch.device("cpu")) for _ in range(3))
+    trained, healed, loaded = (
+        Fragment(OuterState([("p", torch.ones(2))], make, torch.device("cpu"))) for _ in range(3)
+    )
     for _ in range(3):
         trained.step(torch.tensor([0.1, -0.2]))
     healed.load_state_dict(trained.state_dict())
-    saved = trained.tensors()
-    loaded.expect_state(saved)
-    assert saved.keys() == loaded.tensors().keys() > {"globals.p", "outer_exp_avg.p", "outer_step.p"}
-    for name, tensor in loaded.tensors().items():
+    saved = trained.state.tensors()
+    loaded.state.expect_state(saved)
+    assert saved.keys() == loaded.state.tensors().keys() > {"globals.p", "outer_exp_avg.p", "outer_step.p"}
+    for name, tensor in loaded.state.tensors().items():
         tensor.copy_(saved[name])
     for part in (trained, healed, loaded):
         part.step(torch.tensor([0.3, 0.3]))
     for part in (healed, loaded):
         pairs = zip(
-            [*part.globals, *part.optimizer_tensors()], [*trained.globals, *trained.optimizer_tensors()], strict=True
+            [*part.state.globals, *part.state.optimizer_tensors()],
+            [*trained.state.globals, *trained.state.optimizer_tensors()],
+            strict=True,
         )
         assert all(torch.equal(ours, theirs) for ours, theirs in pairs)
 
@@ -616,7 +627,7 @@ def test_other_options_of_outer_steps_are_applied_to_a_checkpoint(tmp_path, befo
     for each in (resumed, other):
         load(each, tmp_path)
     assert resumed.sync.digest() == replica.sync.digest()
-    momentum = [tensor for part in resumed.sync.fragments for tensor in part.optimizer_tensors()]
+    momentum = [tensor for part in resumed.sync.fragments for tensor in part.state.optimizer_tensors()]
     assert resumed.sync.optimizer_digest() == replica.sync.optimizer_digest() if kept else not momentum
     fill(resumed.model, 0.5)
     fill(other.model, 0.5)
@@ -632,7 +643,7 @@ def test_new_options_of_the_outer_optimizer_are_applied(tmp_path, option):
     (resumed,) = replicas(1, outer_optimizer=OuterOptimizer(**option))
     load(resumed, tmp_path)
     ((name, value),) = option.items()
-    assert resumed.sync.fragments[0].optimizer.param_groups[0][name] == value
+    assert resumed.sync.fragments[0].state.optimizer.param_groups[0][name] == value
 
 
 # Float buffers
@@ -724,9 +735,9 @@ def test_model_is_not_common_while_any_fragment_has_local_steps():
 def test_small_total_weight_does_not_amplify_the_residuals():
     (replica,) = replicas(1, method="local_sgd")
     (part,) = replica.sync.fragments
-    part.feedback = Residual(1, torch.device("cpu"), None)
+    part.state.feedback = Residual(1, torch.device("cpu"), None)
     part.step(torch.tensor([0.01]) / part.divisor(torch.tensor(0.002)))
-    assert part.globals[0].item() == pytest.approx(0.96)
+    assert part.state.globals[0].item() == pytest.approx(0.96)
 
 
 def test_each_fragment_restarts_from_its_own_last_outer_step(tmp_path):
@@ -834,9 +845,13 @@ def test_copy_has_the_buffers_of_the_last_outer_step():
 @pytest.mark.parametrize(
     ("spoil", "what", "changed"),
     [
-        (lambda replica: replica.sync.fragments[0].globals[0].add_(1e-6), "global parameters", True),
-        (lambda replica: replica.sync.fragments[0].momentum()[0].add_(1e-6), "global parameters", True),
-        (lambda replica: replica.sync.fragments[0].optimizer.param_groups[0].update(lr=1), "outer settings", False),
+        (lambda replica: replica.sync.fragments[0].state.globals[0].add_(1e-6), "global parameters", True),
+        (lambda replica: replica.sync.fragments[0].state.momentum()[0].add_(1e-6), "global parameters", True),
+        (
+            lambda replica: replica.sync.fragments[0].state.optimizer.param_groups[0].update(lr=1),
+            "outer settings",
+            False,
+        ),
         (lambda replica: setattr(replica, "progress", (2, 0)), "step", False),
     ],
 )
@@ -853,7 +868,7 @@ def test_members_that_differ_notice_it_before_they_commit(spoil, what, changed):
 
 def test_member_whose_state_has_changed_before_the_first_outer_step_is_known():
     pair = replicas(2)
-    pair[1].sync.fragments[0].globals[0].add_(1e-6)
+    pair[1].sync.fragments[0].state.globals[0].add_(1e-6)
     with pytest.raises(Differ) as raised:
         outer_step(pair, [0.5, 0.0])
     assert [each.changed for each in raised.value.args[0].values()] == [False, True]

@@ -67,7 +67,7 @@ def test_replicas_that_stop_at_different_steps_use_the_same_momentum():
         replica.progress = 10 + steps, 100
         replica.sync.cut_window()
     pair[0].manager.peers.together([replica.outer_steps for replica in pair])
-    assert [replica.sync.fragments[0].optimizer.param_groups[0]["momentum"] for replica in pair] == [2 / 7] * 2
+    assert [replica.sync.fragments[0].state.optimizer.param_groups[0]["momentum"] for replica in pair] == [2 / 7] * 2
     same(pair)
 
 

@@ -12,6 +12,7 @@ from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.outer.fragments import Fragment
 from monarch_titan.training.sync.outer.residual import Residual
+from monarch_titan.training.sync.outer.state import OuterState
 from tests.support.outer_steps import TAIL, Differ, Peers, Replica, load, model, replicas
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS
@@ -50,10 +51,12 @@ def test_tokens_of_a_window_survive_a_copy_and_a_checkpoint(tmp_path):
 
 @pytest.mark.parametrize(("shares", "step"), [(2.0, 1.0), (0.125, 0.5)])
 def test_error_feedback_damps_the_update_of_few_steps_but_not_that_of_few_tokens(shares, step):
-    fragment = Fragment(list(model().named_parameters()), functools.partial(torch.optim.SGD, lr=1), torch.device("cpu"))
-    fragment.feedback = Residual(1, torch.device("cpu"), None)
+    fragment = Fragment(
+        OuterState(list(model().named_parameters()), functools.partial(torch.optim.SGD, lr=1), torch.device("cpu"))
+    )
+    fragment.state.feedback = Residual(1, torch.device("cpu"), None)
     fragment.step(torch.tensor([0.01]) / fragment.divisor(torch.tensor(0.01), torch.tensor(shares)))
-    assert fragment.globals[0].item() == pytest.approx(1 - step)
+    assert fragment.state.globals[0].item() == pytest.approx(1 - step)
 
 
 def with_frozen_layer(**options):

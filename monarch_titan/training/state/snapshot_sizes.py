@@ -1,0 +1,60 @@
+"""The sizes of a rank's snapshots before it has an optimizer state, from its parameters and the configuration."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+import torch
+
+from monarch_titan.snapshots.memory import ALIGNMENT
+from monarch_titan.titan import installed
+from monarch_titan.titan.contract import TrainerConfig
+from monarch_titan.training.sync.outer.fragments import shard_sizes
+from monarch_titan.training.sync.outer.state import Sizes, sizes_of
+from monarch_titan.training.tensors import local, sharded
+
+logger = logging.getLogger(__name__)
+
+SCALARS = 64
+"""Blocks for single numbers, such as learning rates, besides the step count of each parameter."""
+
+
+def block_sizes(config: TrainerConfig, model_parts: Sequence[torch.nn.Module], snapshots: int) -> list[int]:
+    """Return the bytes of each tensor in a number of snapshots. The list is empty if they are not known."""
+    parameters = _parameters(model_parts)
+    if not parameters:
+        return []
+    try:
+        inner = installed.model_size().optimizer_sizes(config, parameters)
+    except Exception as error:  # noqa: BLE001 (a user's configuration of the optimizer may have any fields)
+        logger.info("the sizes of the snapshots are not known in advance: %s", error)
+        return []
+    trained = [local(parameter).nbytes for _, parameter in parameters if parameter.requires_grad]
+    frozen = [local(parameter).nbytes for _, parameter in parameters if not parameter.requires_grad]
+    buffers = [local(buffer).nbytes for model in model_parts for buffer in model.buffers()]
+    scalars = [ALIGNMENT] * (len(parameters) + SCALARS)
+    outer = outer_sizes(config, parameters).tensors
+    others = [*frozen, *buffers, *scalars, *outer, *inner]
+    section = config.fault_tolerance
+    resets = bool(outer) and section.num_fragments == 1 and not section.fragment_update_alpha
+    # Of two copies with different outer states, one is from right after an outer step and omits the parameters.
+    omits_parameters = resets and config.monarch.recovery.copy_interval in (None, 0)
+    return [size for size in others * snapshots + trained * (snapshots - omits_parameters) if size]
+
+
+def healing_bytes(config: TrainerConfig, model_parts: Sequence[torch.nn.Module]) -> int:
+    """Return the bytes that a healing rank receives, or 0 if they are not known."""
+    if not (sizes := block_sizes(config, model_parts, 1)):
+        return 0
+    return sum(sizes) - sum(outer_sizes(config, _parameters(model_parts)).residuals)
+
+
+def _parameters(model_parts: Sequence[torch.nn.Module]) -> list[tuple[str, torch.Tensor]]:
+    return [each for model in model_parts for each in sharded(model).named_parameters()]
+
+
+def outer_sizes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> Sizes:
+    """Return the sizes of the outer state that a job will have for these parameters."""
+    section = config.fault_tolerance
+    return sizes_of(section, config.float8_comm, shard_sizes(section, parameters))

@@ -1,0 +1,107 @@
+"""``validate`` and ``plan`` on hosts of a real size, and on GPUs that lack a number format."""
+
+import dataclasses
+
+import pytest
+
+from monarch_titan.cli import main
+from monarch_titan.config.loader import load
+from monarch_titan.estimate import overheads
+from monarch_titan.estimate.formats import format_error
+from monarch_titan.estimate.job import gpu_warnings, measure
+from monarch_titan.estimate.plan import Assumptions, plan
+from monarch_titan.estimate.rates import Rates
+from monarch_titan.estimate.throughput import step
+
+pytestmark = pytest.mark.slow
+
+LLAMA = "llama3_8b_diloco"
+PARAMETERS = 8.03e9
+ON_HOST = "fault_tolerance.outer_state=host"
+MXFP8 = "torchtitan.converters.mxfp8_linear.enable=true", "torchtitan.converters.mxfp8_linear.fqns=[feed_forward]"
+
+
+def planned(*job):
+    return plan(load(*job), gpu=None, hosts=None, assumed=Assumptions())
+
+
+@pytest.mark.parametrize(
+    ("options", "rows"),
+    [
+        ((), {73: (36, 36), 71: (16, 16), 31: (16, 0), 15: (16, 0)}),
+        ((ON_HOST, "float8_comm.between_replicas=true"), {89: (56, 44), 87: (32, 20), 39: (28, 0), 27: (28, 0)}),
+    ],
+)
+def test_peak_and_pins_follow_the_free_memory(options, rows):
+    """The rows are in bytes per parameter. ``test_rehearsal.py`` compares such peaks with those of a trainer."""
+    config = load(LLAMA, *options)
+    estimate = measure(config)
+    for free, (peak, pinned) in rows.items():
+        host = dataclasses.replace(estimate.host, free=free * PARAMETERS)
+        assert (round(host.peak / PARAMETERS), round(host.pinned / PARAMETERS)) == (peak, pinned)
+        assert (host.shortage() is not None) == (peak > free)
+        job = dataclasses.replace(estimate, host=host)
+        pause, writing = overheads.checkpoints(config, job, Rates(), step=10.0)
+        assert (pause.seconds > writing) == (pinned == 0), "training waits for the disk"
+        assert bool(overheads.copies(config, job, Rates(), step=10.0).interval) == (pinned > 20)
+
+
+def test_state_stays_on_a_full_gpu_if_the_host_is_full_too():
+    config = load(LLAMA, "monarch.target_gpu=H100-80GB", "training.local_batch_size=3")
+    assert [bool(measure(config, free * PARAMETERS).worst.memory.host) for free in (17, 15)] == [True, False]
+
+
+def test_return_of_a_replica_includes_its_pinning():
+    job = planned(LLAMA)
+    assert job.pinning == pytest.approx(36, abs=0.5)
+    lost = [dataclasses.replace(job, pinning=seconds).lost(20)[1] / job.failures for seconds in (job.pinning, 0)]
+    assert lost[0] - lost[1] == pytest.approx(job.pinning)
+
+
+def test_validate_names_the_host_that_it_assumes(capsys):
+    assert main(["validate", LLAMA, "monarch.target_gpu=H200", "data=local_text", "hf_assets_path=byte_tokenizer"]) == 0
+    assert "assumed host, with 1,862.65 GiB free: a peak of 269.24 GiB, copies" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("optimizer", "size"), [("AdamW", 12), ("Adagrad", 8), ("SGD", 4)])
+def test_outer_state_has_the_size_of_a_users_optimizer(optimizer, size):
+    rank = measure(load("llama3_debug", f"fault_tolerance.outer_optimizer.optimizer=torch.optim.{optimizer}")).worst
+    assert rank.memory.lasting("outer state") == size * rank.exchanged
+
+
+def test_float8_only_adds_work_on_links_that_cost_no_time():
+    job = planned(LLAMA)
+    gpu = dataclasses.replace(job.gpu, link=1e18, network=1e18)
+    float8 = dataclasses.replace(job.layout, gathers_float8=True, reduces_float8=True)
+    plain, packed = (step(job.costs, gpu, each)["FSDP"] for each in (job.layout, float8))
+    assert packed / plain == pytest.approx(28 / 16)
+
+
+def test_one_of_the_experts_four_exchanges_is_in_float8():
+    job = planned("deepseek_v3_16b_float8")
+    plain = dataclasses.replace(job.layout, dispatched_bytes=2)
+    assert job.times["expert parallelism"] / step(job.costs, job.gpu, plain)["expert parallelism"] == pytest.approx(
+        7 / 8
+    )
+
+
+@pytest.mark.parametrize(
+    ("gpu", "options", "runs"),
+    [
+        ("MI355X", MXFP8, False),
+        ("b200", MXFP8, True),
+        ("H200", ("torchtitan.converters.nvfp4_linear.enable=false",), True),
+        ("A100-80GB", ("float8=dense",), False),
+        ("A100-80GB", ("float8=dense", "torchtitan.converters.float8_linear.emulate=true"), True),
+    ],
+)
+def test_format_that_the_gpu_lacks_is_named(gpu, options, runs):
+    assert (format_error(load(LLAMA, f"monarch.target_gpu={gpu}", *options)) is None) == runs
+
+
+def test_such_a_format_fails_validate_and_only_warns_a_start(capsys):
+    job = LLAMA, "monarch.target_gpu=MI355X", *MXFP8, "data=local_text", "hf_assets_path=byte_tokenizer"
+    assert main(["validate", *job]) == 2
+    assert "because TorchTitan has mxfp8 only on B200" in " ".join("".join(capsys.readouterr()).split())
+    (warning,) = gpu_warnings(load(*job))
+    assert warning.startswith("the job will probably fail: torchtitan.converters.mxfp8_linear.enable must be false")
