@@ -125,6 +125,16 @@ def test_full_replica_stays_equal_to_one_with_room_and_they_swap_on_a_resume(tmp
     )
 
 
+def test_killed_replica_returns_although_the_driver_refuses_every_pin(tmp_path, gpus):
+    options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=2", "training.steps=8", PEER_WAITS)
+    options += ("fault_tolerance.outer_state=host", "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 3']")
+    variables = gpus | {"STAND_IN_LARGEST_PIN": "0"}
+    with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=variables, warm=False) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.cause for event in run.events(ReplicaFailed)] == ["killed by SIGKILL"] and run.verdict().healthy
+    assert "their memory cannot be pinned" in run.terminal()
+
+
 def test_outlier_is_left_out_of_a_sum_in_float8(tmp_path, gpus):
     options = ("monarch.num_replicas=2", "monarch.procs_per_host=2", "float8_comm.between_replicas=true")
     options += ("fault_tolerance.sync_steps=2", "training.steps=6", *damage(steps=[3]))

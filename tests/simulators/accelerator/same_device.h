@@ -4,7 +4,8 @@
 #include <ATen/core/dispatch/Dispatcher.h>
 
 // Refuses what a GPU refuses: tensors of several devices. Numbers and indices may come from the host.
-inline void check_devices(const c10::OperatorHandle& op, const torch::jit::Stack& stack) {
+// Returns the device, unless there are only those.
+inline std::optional<c10::Device> check_devices(const c10::OperatorHandle& op, const torch::jit::Stack& stack) {
     const auto& schema = op.schema();
     const bool indexes = schema.name().find("index") != std::string::npos;
     std::optional<c10::Device> found;
@@ -18,4 +19,5 @@ inline void check_devices(const c10::OperatorHandle& op, const torch::jit::Stack
         if (value->isTensorList())
             for (const at::Tensor& tensor : value->toTensorVector()) look(tensor);
     }
+    return found;
 }

@@ -78,7 +78,7 @@ at::Generator on_host(at::Generator generator, int64_t numbers) {
 }
 
 void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
-    check_devices(op, *stack);
+    const std::optional<c10::Device> device = check_devices(op, *stack);
     check_launch();
     if (wide_product(op, *stack)) return;
     const auto& arguments = op.schema().arguments();
@@ -90,6 +90,9 @@ void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
         given[index] = on_host(given[index].isNone() ? usual : given[index].toGenerator(), numbers);
     }
     at::native::cpu_fallback(op, stack);
+    // The fallback leaves a result on the device of the first argument, which is the CPU in 1 - x.
+    for (auto result = stack->end() - op.schema().returns().size(); result != stack->end(); ++result)
+        if (result->isTensor() && result->toTensor().is_cpu()) *result = result->toTensor().to(device.value_or(at::kCUDA));
 }
 
 // Attention and RMSNorm choose fused kernels before they are dispatched, and the CPU has none of those.

@@ -1,6 +1,6 @@
 """One rank of a recipe at its full size, without a GPU.
 
-python -m tests.simulators.rehearsal RECIPE [KEY=VALUE ...]
+python -m tests.simulators.rehearsal RECIPE [KEY=VALUE ...] [--host-tb 1]
 
 The trainer, TorchTitan, FSDP, TorchFT's manager and the store are the real ones. The device is the hollow form of
 ``tests/simulators/accelerator``: its large tensors have shapes and no contents, and its process groups have no other

@@ -1,14 +1,31 @@
-"""Print the counts of a recipe as a table."""
+"""Print the counts of a recipe as a table or, with ``--host-tb``, its memory on a host with that much free."""
 
 from __future__ import annotations
 
-import sys
+import argparse
 
 from tests.bench.common import Tables
-from tests.simulators.rehearsal import rehearse
+from tests.simulators.rehearsal import HostIsFull, rehearse
 
 
-def main(recipe, *options):
+def limits(recipe, options, host_bytes):
+    try:
+        counts = rehearse(recipe, *options, host_bytes=host_bytes, failures=True, allocator=True)
+    except HostIsFull as error:
+        (counts,) = error.args
+    estimate, tables = counts["estimate"], Tables(__spec__.name)
+    peaks = {**counts["host"], "validate": estimate["host_peak"]}
+    tables.begin(recipe, *peaks)
+    tables.row("host's peak, GB", *(round(size / 1e9) for size in peaks.values()))
+    print(*estimate["host_warnings"], *counts["warnings"], sep="\n")
+    if ours := counts["allocator"]:
+        plain = rehearse(recipe, *options, plain=True, steps=6, allocator=True)["allocator"]
+        tables.begin("torch's allocator", "smallest GPU, GiB", "waits of the host on the target GPU")
+        for name, figures in {"TorchTitan alone": plain, "with outer steps": ours}.items():
+            tables.row(name, figures["smallest"] / 2**30, figures["waits"])
+
+
+def table(recipe, options):
     counts, tables = rehearse(recipe, *options, steps=5), Tables(__spec__.name)
     tables.begin(
         recipe,
@@ -37,4 +54,9 @@ def main(recipe, *options):
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("job", nargs="+", help="a recipe, and its KEY=VALUE arguments")
+    parser.add_argument("--host-tb", type=float)
+    arguments = parser.parse_args()
+    name, *overrides = arguments.job
+    limits(name, overrides, arguments.host_tb * 1e12) if arguments.host_tb else table(name, overrides)

@@ -79,6 +79,23 @@ def full_gpus(recipe, *options, layers=0):
     )
 
 
+def host_of(recipe, host_bytes, *options, layers=0):
+    """The host's peak is that of ``validate``. Returns the peaks in bytes per parameter."""
+    counts = rehearse(recipe, *options, layers=layers, host_bytes=host_bytes, failures=True)
+    assert max(counts["host"].values()) == pytest.approx(counts["estimate"]["host_peak"], rel=0.1)
+    assert counts["warnings"] == counts["estimate"]["host_warnings"] == []
+    return {name: round(size / 8 / counts["parameters"]) for name, size in counts["host"].items()}
+
+
+def allocator_needs_no_more(recipe, *options):
+    """Over three windows, on a GPU that is too full for the outer state."""
+    ours = rehearse(recipe, *options, failures=True, allocator=True)["allocator"]
+    if ours is None:
+        pytest.skip("needs a CUDA build of torch")
+    plain = rehearse(recipe, *options, plain=True, steps=6, allocator=True)["allocator"]
+    assert ours["smallest"] <= 1.03 * plain["smallest"] and ours["reserved"]
+
+
 def checkpoints_without_copies():
     """The memory of the snapshot stays pinned for the next checkpoint."""
     counts = rehearse("llama3_8b_diloco", "monarch.recovery.copy_interval=0", layers=2)
@@ -87,7 +104,7 @@ def checkpoints_without_copies():
 
 
 def deepseek_671b(layers=0):
-    counts = rehearse("deepseek_v3_671b_float8_1024", layers=layers)
+    counts = rehearse("deepseek_v3_671b_float8_1024", layers=layers, host_bytes=4e12)  # with room for copies
     agrees_with_the_estimates(counts)
     assert counts["parts"]["outer step"]["collectives"] < 300
     assert layers or counts["parameters"] == pytest.approx(671e9 / 128, rel=0.005)

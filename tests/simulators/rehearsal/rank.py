@@ -258,7 +258,8 @@ def main(recipe, options, plain, layers, steps, scene, host_bytes):
         trainer = plain_trainer(config) if plain else member(config, parts, events, returns)
         parts.watch("step", trainer, "train_step")
         play(trainer, SCENES[scene](trainer, parts, host, steps))
-    host.note_peak("end")
+    if scene in ("only_steps", "steps_and_healing"):
+        host.note_peak("all")
     if not plain:
         shards = [local(each) for part in trainer.model_parts for each in part.parameters()]
         counts |= {"parameters": sum(map(torch.numel, shards)), "tensors": len(shards), "written": sum(written)}
