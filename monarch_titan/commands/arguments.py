@@ -226,7 +226,7 @@ def plan_options(command: argparse.ArgumentParser) -> None:
     command.add_argument("--host", "--hos", "--ho", dest="hosts", type=int, help=argparse.SUPPRESS)
     speed = "measured tokens/s per GPU of a single replica (default: an estimate)"
     command.add_argument("--speed", type=positive, metavar="TOKENS", help=speed)
-    recovery = "time until a failed replica trains again (default: 120)"
+    recovery = "time until a failed replica has started again, before it pins memory and heals (default: 120)"
     command.add_argument("--recovery", type=positive, default=120.0, metavar="SECONDS", help=recovery)
     command.add_argument("--r", "--re", dest="recovery", type=positive, help=argparse.SUPPRESS)  # not a newer flag
     repair = "mean time until a broken host is repaired or replaced (default: 7.5)"

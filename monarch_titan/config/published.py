@@ -244,7 +244,7 @@ def _remat(
     reason = f"a rank needs {needed / GIB:,.1f} of {memory / GIB:,.1f} GiB"
     if cpu and estimate.host.peak:
         purpose = "for copies in host memory" if estimate.host.has_copies else "to heal or to save"
-        reason += f", and {estimate.host.peak / estimate.procs_per_host / GIB:,.1f} more {purpose}"
+        reason += f", and {estimate.host.peak / estimate.host.ranks / GIB:,.1f} more {purpose}"
     return REMAT, mode, reason
 
 

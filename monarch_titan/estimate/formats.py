@@ -13,13 +13,22 @@ if TYPE_CHECKING:
 
 
 def format_error(config: MonarchTrainer.Config) -> ConfigError | None:
-    """Return the error for the first converter that a trainer would refuse on the target GPU, after its wait."""
+    """Return the error for the converters that a trainer would refuse on the target GPU, after its wait."""
     if (target := config.monarch.target_gpu) is None:
         return None
-    for name, table in config.torchtitan.converters.items():
-        number_format = name.partition("_")[0]
-        if table.get(ENABLE, True) and not table.get("emulate") and number_format not in find_gpu(target).formats:
-            able = ", ".join(each for each, gpu in GPUS.items() if number_format in gpu.formats)
-            rule = f'be false with monarch.target_gpu "{target}", because TorchTitan has {number_format} only on {able}'
-            return ConfigError.must(f"{OPTION}.{name}.{ENABLE}", rule, True)
-    return None
+    refused = [
+        name
+        for name, table in config.torchtitan.converters.items()
+        if table.get(ENABLE, True) and not table.get("emulate") and _format_of(name) not in find_gpu(target).formats
+    ]
+    if not refused:
+        return None
+    able = [name for name, gpu in GPUS.items() if {*map(_format_of, refused)} <= {*gpu.formats}]
+    tables = " and ".join(f"{OPTION}.{name}" for name in refused)
+    rule = f"be a GPU on which TorchTitan runs {tables} ({', '.join(able)})"
+    advice = f"name the GPU that you have, or set {ENABLE} = false there."
+    return ConfigError.must("monarch.target_gpu", rule, f'"{target}"', cause=advice)
+
+
+def _format_of(converter: str) -> str:
+    return converter.partition("_")[0]

@@ -31,6 +31,7 @@ class Use:
 class Host:
     """The memory of the host with the largest ranks, in bytes. The processes themselves are not counted."""
 
+    ranks: int
     free: float
     """At the start, by assumption. Infinite without a GPU to go by."""
     training: int
@@ -74,12 +75,13 @@ class Host:
             off = f"off with less than {gib(self.copies.required)} free"
             yield f"copies in host memory: {gib(self.copies.peak)} per host, {off}"
         if math.isfinite(self.free) and self.peak:
-            effects = [f"a peak of {gib(self.peak)}"]
+            effects = [f"peak {gib(self.peak)}"]
             if self.copies.peak:
-                effects.append("copies" if self.has_copies else "no copies")
+                effects.append("with copies" if self.has_copies else "without copies")
             if not self.saves_in_background:
-                effects.append("training waits for checkpoints")
-            yield f"assumed host, with {gib(self.free)} free: {', '.join(effects)}"
+                effects.append("and training waits for checkpoints")
+            ranks = "1 rank" if self.ranks == 1 else f"{self.ranks} ranks"
+            yield f"assumed host: {gib(self.free)} free for {ranks}; {', '.join(effects)}"
 
     def shortage(self) -> str | None:
         """Return a warning if the assumed host is too small."""
@@ -115,6 +117,7 @@ def count_host(config: MonarchTrainer.Config, memories: Sequence[Memory], free: 
         peak=offloaded + with_mirrors + growth, required=offloaded + int(with_mirrors / MEMORY_SHARE), pinned=slots
     )
     return Host(
+        ranks=ranks,
         free=free,
         training=training,
         healing=training + snapshot - ranks * memory.residual if monarch.num_replicas > 1 else 0,

@@ -149,10 +149,10 @@ class Memory:
         """Allocate blocks that no snapshot overwrites until ``take_back``."""
         return self._lend(self.allocate(sizes, taken), sizes)
 
-    def lend_again(self, tensors: Sequence[torch.Tensor]) -> Loan:
-        """Lend the blocks of those tensors that ``tensor`` has returned, with their contents."""
+    def lend_again(self, tensors: Sequence[torch.Tensor]) -> Loan | None:
+        """Lend the blocks of those tensors that ``tensor`` has returned, with their contents, if there are any."""
         found = [(offset, each.nbytes) for each in tensors if (offset := self._offset_of(each)) is not None]
-        return self._lend([offset for offset, _ in found], [size for _, size in found])
+        return self._lend([offset for offset, _ in found], [size for _, size in found]) if found else None
 
     def _offset_of(self, tensor: torch.Tensor) -> int | None:
         address = tensor.data_ptr()

@@ -80,7 +80,7 @@ def build_loop(
     else:
         data = _shared_data(config, context, clock, built)
         writer = manager.server.writer
-        writer.add_to_healing(healing_bytes(config, built.model_parts))
+        writer.add_to_healing(healing_bytes(config, built.model_parts, built.optimizers))
         sync = _peer_sync(config, manager, clock, data, built)
         table = StateTable([*built.parts, *data.parts(), *sync.parts()])
         manager.serve(table.select(Use.QUORUM))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 
 from monarch_titan.snapshots.memory import ALIGNMENT
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TrainerConfig
+from monarch_titan.training.state.healing import optimizer_tensors
 from monarch_titan.training.sync.outer.fragments import shard_sizes
 from monarch_titan.training.sync.outer.state import Sizes, sizes_of
 from monarch_titan.training.tensors import local, sharded
@@ -43,11 +45,24 @@ def block_sizes(config: TrainerConfig, model_parts: Sequence[torch.nn.Module], s
     return [size for size in others * snapshots + trained * (snapshots - omits_parameters) if size]
 
 
-def healing_bytes(config: TrainerConfig, model_parts: Sequence[torch.nn.Module]) -> int:
-    """Return the bytes that a healing rank receives, or 0 if they are not known."""
+def healing_bytes(config: TrainerConfig, model_parts: Sequence[torch.nn.Module], optimizers: Any) -> int:
+    """Return the host memory that a rank needs to heal, beyond what it has now. Returns 0 if that is not known.
+
+    ``Placement`` adds an outer state that it keeps on the host.
+    """
     if not (sizes := block_sizes(config, model_parts, 1)):
         return 0
-    return sum(sizes) - sum(outer_sizes(config, _parameters(model_parts)).residuals)
+    parameters = _parameters(model_parts)
+    outer = outer_sizes(config, parameters)
+    received = sum(sizes) - sum(outer.residuals)
+    if not all(local(each).is_cpu for _, each in parameters):
+        return received
+    # On a CPU or with offloading, training itself is about to take host memory too.
+    gradients = sum(local(each).nbytes for _, each in parameters if each.requires_grad)
+    inner = sum(installed.model_size().optimizer_sizes(config, parameters))
+    loaded = sum(local(each).nbytes for each in optimizer_tensors(optimizers))
+    state = 0 if config.fault_tolerance.outer_state == "host" else sum(outer.tensors)
+    return received + gradients + max(0, inner - loaded) + state
 
 
 def _parameters(model_parts: Sequence[torch.nn.Module]) -> list[tuple[str, torch.Tensor]]:

@@ -54,10 +54,6 @@ class Headroom:
         peak = max(self._peak, self._gpu.memory_allocated() + between_steps)
         return peak + size <= AMPLE_SHARE * self._total()
 
-    def note_lasting(self, size: int) -> None:
-        """Note ``size`` bytes that the measured steps did not have, and all later ones will."""
-        self._peak += size
-
     def fits_at_peak(self, size: int) -> bool:
         """Return whether ``size`` bytes are known to fit beside the peak of a step."""
         return self._gpu is None or (self.knows_peak and self._peak + size <= USABLE_SHARE * self._total())

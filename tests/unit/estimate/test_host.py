@@ -60,7 +60,7 @@ def test_return_of_a_replica_includes_its_pinning():
 
 def test_validate_names_the_host_that_it_assumes(capsys):
     assert main(["validate", LLAMA, "monarch.target_gpu=H200", "data=local_text", "hf_assets_path=byte_tokenizer"]) == 0
-    assert "assumed host, with 1,862.65 GiB free: a peak of 269.24 GiB, copies" in capsys.readouterr().out
+    assert "assumed host: 1,862.65 GiB free for 8 ranks; peak 269.24 GiB, with copies" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("optimizer", "size"), [("AdamW", 12), ("Adagrad", 8), ("SGD", 4)])
@@ -102,6 +102,6 @@ def test_format_that_the_gpu_lacks_is_named(gpu, options, runs):
 def test_such_a_format_fails_validate_and_only_warns_a_start(capsys):
     job = LLAMA, "monarch.target_gpu=MI355X", *MXFP8, "data=local_text", "hf_assets_path=byte_tokenizer"
     assert main(["validate", *job]) == 2
-    assert "because TorchTitan has mxfp8 only on B200" in " ".join("".join(capsys.readouterr()).split())
+    assert "runs torchtitan.converters.mxfp8_linear (B200), got" in " ".join("".join(capsys.readouterr()).split())
     (warning,) = gpu_warnings(load(*job))
-    assert warning.startswith("the job will probably fail: torchtitan.converters.mxfp8_linear.enable must be false")
+    assert warning.startswith("the job will probably fail: monarch.target_gpu must be a GPU on which")

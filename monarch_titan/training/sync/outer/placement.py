@@ -46,6 +46,8 @@ class Placement:
         self._saving_bytes = saving_bytes
         self._has_delay = config.applied_delay > 0
         self._headroom = Headroom(device)
+        self._unmeasured_bytes = state_bytes
+        """The most that the next steps may need beyond the measured ones: a first momentum, or a state that moves."""
         has_choice = config.outer_state == "auto" and device.type != "cpu" and not is_custom(config)
         self._may_move = has_choice and writer is not None and not writer.lack_of_room(state_bytes)
         if has_choice and writer is not None and not self._may_move:
@@ -62,8 +64,7 @@ class Placement:
         return OnHost(HostTensors(self._writer, self._device), HostTensors(self._writer, self._device))
 
     def note_passes(self) -> None:
-        if self._may_move or not self._headroom.knows_peak:
-            self._headroom.note_passes()
+        self._headroom.note_passes()
 
     def reconsider(self, states: Sequence[OuterState], parameters: Sequence[torch.Tensor]) -> None:
         """Before an exchange, move the state to the device if it has ample room."""
@@ -83,7 +84,7 @@ class Placement:
         self._writer = None
         for state in states:
             state.move_to_device()
-        self._headroom.note_lasting(self._state_bytes)
+        self._unmeasured_bytes = self._state_bytes
 
     def after_exchange(self, buffer_bytes: int) -> None:
         """Give the freed buffer back to the driver if the GPU is full. The host then waits for the GPU once.
@@ -91,7 +92,8 @@ class Placement:
         FSDP allocates the gradients on a stream of its own, and torch keeps freed memory for the stream that had it.
         The next activations would settle in the buffer's segment, which could then not be released for the gradients.
         """
-        is_full = self._writer is not None or not self._headroom.fits_at_peak(buffer_bytes)
+        is_full = self._writer is not None or not self._headroom.fits_at_peak(buffer_bytes + self._unmeasured_bytes)
+        self._unmeasured_bytes = 0
         if is_full and self._device.type not in ("cpu", "meta"):
             torch.get_device_module(self._device).empty_cache()
 

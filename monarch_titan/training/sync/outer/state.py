@@ -284,8 +284,8 @@ class OuterState:
     def checksums(self, of_globals: Signature) -> Checksums:
         """Return the present checksums. That of a momentum in host memory is the committed one, until ``stepping``."""
         moments = Signature(() if self.is_on_host else self.moments())
-        present = Checksums(*quick_checksums(of_globals, moments))
-        return present._replace(moments=self.committed.moments) if self.is_on_host else present
+        globals_, of_moments = quick_checksums(of_globals, moments)
+        return Checksums(globals_, self.committed.moments if self.is_on_host else of_moments)
 
     def note_checksums(self) -> None:
         """Record the state that must stay unchanged until the next outer step."""

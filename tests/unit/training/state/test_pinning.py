@@ -1,5 +1,7 @@
 """What a rank does with its host's memory before it trains. ``test_accelerator.py`` has the real runs."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
@@ -58,12 +60,20 @@ def test_unknown_configuration_of_the_optimizer_leaves_the_rest_to_the_first_sna
 
 
 @pytest.mark.parametrize(
-    ("option", "expected"),
+    ("device", "option", "expected"),
     [
-        ("float8_comm.between_replicas=true", 16),
-        ("fault_tolerance.outer_optimizer.optimizer=torch.optim.AdamW", 20),
-        ("fault_tolerance.semi_sync_method=none", 12),
+        ("meta", "float8_comm.between_replicas=true", 16),
+        ("meta", "fault_tolerance.outer_optimizer.optimizer=torch.optim.AdamW", 20),
+        ("meta", "fault_tolerance.semi_sync_method=none", 12),
+        ("cpu", "float8_comm.between_replicas=true", 16 + 4 + 8 + 12),  # also gradients, Adam and the outer state
     ],
 )
-def test_bytes_of_healing(option, expected):
-    assert round(healing_bytes(job(option, "float8_comm.min_numel=1"), MODEL) / NUMEL) == expected
+def test_bytes_of_healing(device, option, expected):
+    model = [torch.nn.Linear(2**8, 2**8, bias=False, device=device)]
+    size = healing_bytes(job(option, "float8_comm.min_numel=1"), model, SimpleNamespace(optimizers=[]))
+    assert round(size / NUMEL) == expected
+
+
+def test_state_from_elsewhere_is_not_taken_for_a_loan(new_store):
+    new_store()
+    assert pinned(job())[1].lend_again([torch.ones(NUMEL)]) is None

@@ -141,8 +141,10 @@ def test_healed_state_stays_in_the_blocks_that_it_has_arrived_in(run, monkeypatc
     assert len({each.trainer.membership.sync.digest() for each in run.replicas.values()}) == 1
 
 
-@pytest.mark.parametrize(("free", "place", "warns"), [(15, "gpu", True), (18, "gpu", False), (18, "host", True)])
+@pytest.mark.parametrize("place", ["gpu", "host"])
+@pytest.mark.parametrize(("free", "warns"), [(35, True), (38, False)])
 def test_host_that_could_train_but_not_heal_is_named_at_the_start(run, monkeypatch, free, place, warns):
+    """A CPU needs 20 more bytes per parameter to train, and 16 to heal."""
     numel = sum(each.numel() for each in Reference().models[0].parameters())
     monkeypatch.setattr(snapshot_sizes, "ALIGNMENT", 0)
     monkeypatch.setattr(RankSlots, "free_bytes", lambda _: free * numel)
