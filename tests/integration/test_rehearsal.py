@@ -28,7 +28,7 @@ ON_HOST = "fault_tolerance.outer_state=host"
 
 @pytest.mark.parametrize(
     ("free", "options", "peak", "returning"),
-    [(17, (), 16, 16), (27, (ON_HOST,), 24, 16), (40, (ON_HOST,), 24, 16), (80, (ON_HOST,), 44, 36)],
+    [(17, (), 16, 16), (27, (ON_HOST,), 24, 16), (40, (ON_HOST,), 24, 16), (80, (ON_HOST,), 40, 36)],
     ids=["only heals", "blocks", "saves in the background", "copies"],
 )
 def test_host_has_the_peak_that_validate_gives(free, options, peak, returning):

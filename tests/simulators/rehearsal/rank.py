@@ -194,14 +194,19 @@ def steps_and_healing(trainer, parts, host, steps):
 
 
 def slow_readers(trainer, parts, host, steps):
-    """Three windows. A checkpoint is written until after the second outer step, and a peer reads until the third."""
+    """Three windows. A checkpoint is written until after the second outer step, and a peer reads until the third.
+
+    Beside copies, the checkpoint lasts until the third too, and the one between is left out.
+    """
     slots, held = trainer.membership.writer.slots, []
     release, start = Copies.release, BackgroundSaves.start
 
-    def start_after_readers(*arguments):
+    def start_after_readers(saves, step, folder):
+        if step == 4 and slots.keeps_copies:
+            return
         while held:
             slots.release(held.pop().label)
-        start(*arguments)
+        start(saves, step, folder)
 
     BackgroundSaves.start = start_after_readers
     Copies.release = lambda _, written: held.append(written)
