@@ -18,6 +18,7 @@ import pytest
 from monarch_titan.control.events import ReplicaFailed
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
 from tests.support.runs.ranks import Ranks
+from tests.support.titan import by_release
 
 pytestmark = pytest.mark.integration
 
@@ -235,5 +236,6 @@ def test_pipeline_of_tensors_heals_part_by_part(tmp_path: Path) -> None:
 
 @pytest.mark.ci
 def test_divergence_is_reported_with_its_step(trained: Trained) -> None:
-    with pytest.raises(AssertionError, match="FloatingPointError: the loss is not finite at step 2"):
+    error = by_release("RuntimeError: Loss is not finite .*", "FloatingPointError: the loss is not finite")
+    with pytest.raises(AssertionError, match=f"{error} at step 2"):
         trained.case("llama3", "", 1, "optimizer.param_groups.0.optimizer_kwargs.lr=1e38")
