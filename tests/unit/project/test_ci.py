@@ -63,14 +63,14 @@ def test_unexpected_skip_fails(tmp_path, expected, outcome):
 
 
 def test_all_stages_of_the_workflow_run_although_one_fails(tmp_path):
-    write_program(tmp_path / "make", 'case "$*" in *types) exit 2;; esac')
+    write_program(tmp_path / "make", 'case "$*" in *test-slow) exit 2;; esac')
     variables = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RUNS": "all"}
     done = subprocess.run([ROOT / ".ci/run"], env=variables, capture_output=True, text=True, timeout=60, check=False)
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     stages = workflow["jobs"]["stage"]["strategy"]["matrix"]["stage"]
     rows = re.findall(r"^(\S+) +(passed|FAILED)", done.stdout, re.M)
     results = {target: result for stage, result in rows for target in stage.split("+")}
-    assert done.returncode == 1 and results == dict.fromkeys(stages, "passed") | {"types": "FAILED"}
+    assert done.returncode == 1 and results == dict.fromkeys(stages, "passed") | {"test-slow": "FAILED"}
 
 
 def test_make_passes_over_python_3_14(tmp_path):

@@ -26,11 +26,13 @@ def test_torch_pins_existing_memory_only_through_the_runtime(monkeypatch):
     names = (*dir(torch.Tensor), *dir(torch.UntypedStorage), *dir(torch.accelerator), *dir(torch.cuda))
     public = {name for name in names if re.match(r"(un)?pin_|host_register|register_host", name)} - {"pin_memory"}
     assert not public, f"Torch has {public} now: it may replace pin_memory() and unpin_memory()."
-    runtime, gpu = mock.Mock(**{"cudaHostRegister.side_effect": [0, 2]}), torch.device("cuda")
+    runtime, gpu = mock.Mock(**{"cudaHostRegister.side_effect": [0, 2]}), torch.device("cuda", 3)
     monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
+    monkeypatch.setattr(torch.cuda, "set_device", runtime.set_device)
     assert [upstream.pin_memory(gpu, 4096, 64) for _ in range(2)] == ["", "the driver's error 2"]
     upstream.unpin_memory(gpu, 4096)
-    assert runtime.mock_calls[1:] == [mock.call.cudaHostRegister(4096, 64, 1), mock.call.cudaHostUnregister(4096)]
+    pinning = [mock.call.set_device(3), mock.call.cudaHostRegister(4096, 64, 1)]
+    assert runtime.mock_calls == [*pinning, *pinning, mock.call.cudaHostUnregister(4096)]
     assert upstream.pin_memory(torch.device("cpu"), 4096, 64) == "torch has no call for that on cpu"
 
 
