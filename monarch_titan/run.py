@@ -32,10 +32,12 @@ from monarch_titan.prepare import RunPlan, prepare, say
 from monarch_titan.released import moved_names
 from monarch_titan.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.runtime.files import output_to, raise_open_file_limit
+from monarch_titan.runtime.import_path import path_of
 from monarch_titan.runtime.rotation import rotate_shared
 from monarch_titan.runtime.tasks import alongside, run_in_thread, suspend_running_loop
 from monarch_titan.runtime.timeouts import LIMIT_SIGNAL_SECONDS, TELL_SECONDS
 from monarch_titan.titan import installed
+from monarch_titan.training.callbacks import overriding
 from monarch_titan.training.trainer import MonarchTrainer
 
 __all__ = ["ConfigError", "Interrupted", "RunFailed", "build_controller", "run"]
@@ -238,6 +240,7 @@ def build_controller(
         skip_data=monarch.skip_data,
         shortage=shortage,
         trained_seconds=trained_seconds,
+        end_callbacks=[path_of(each) for each in overriding(monarch.callbacks, "on_end")],
     )
 
 

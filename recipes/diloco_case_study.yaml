@@ -1,4 +1,4 @@
-# The layout of llama3_8b_diloco, the case study, with a small model on a CPU: 4 replicas x 8 ranks.
+# The layout of llama3_8b_diloco with a small model on a CPU: 4 replicas x 8 ranks.
 defaults:
   - model: llama3_debug
   - replicas: 4x8

@@ -1,4 +1,4 @@
-# AMD's published case study on GPUs: Llama 3.1 8B, DiLoCo across 4 replicas of 8 GPUs.
+# Llama 3.1 8B, DiLoCo across 4 replicas of 8 GPUs.
 defaults:
   - model: llama3_8b
   - replicas: 4x8

@@ -104,6 +104,7 @@ class Controller:
         skip_data: ``monarch.skip_data``, for the advice after a failure.
         shortage: that of the launcher.
         trained_seconds: the time for which earlier starts have trained.
+        end_callbacks: the import paths of the callbacks that have an ``on_end``.
     """
 
     def __init__(
@@ -129,6 +130,7 @@ class Controller:
         skip_data: Sequence[int] = (),
         shortage: HostShortage | None = None,
         trained_seconds: float = 0.0,
+        end_callbacks: Sequence[str] = (),
     ) -> None:
         self._shortage = shortage
         self._hosted_lighthouse = hosted_lighthouse
@@ -183,6 +185,7 @@ class Controller:
             log,
             min_replicas=self._min_replicas,
             saved_batches=self._saved_batches if self._writes_checkpoints else None,
+            end_callbacks=end_callbacks,
         )
         self._spares = Spares(cluster, policy, self._changes, log, self._failures)
         self._absent_shards = AbsentShards(self._records, self._ledger, self._changes)

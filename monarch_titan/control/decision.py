@@ -17,7 +17,7 @@ from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.runtime.timeouts import SHORTEST_REPEAT_SECONDS
 
 HOST_LEAD = 4
-"""Failures by which a host must be ahead of all others, unless ``respawns`` is higher."""
+"""Failures that a host must have beyond twice those of any other, unless ``respawns`` is higher."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -46,7 +46,7 @@ class Situation:
     has_trained: bool = False
     is_stopping: bool = False
     is_ending: bool = False
-    """Whether it is stopping, or a replica waits at the end."""
+    """Whether it is stopping, or a peer waits at the end."""
     is_failing: bool = False
 
     peers_with_state: frozenset[str] = frozenset()
@@ -159,7 +159,7 @@ def _stays(repeat: Repeat, run: Situation, action: Action) -> bool:
     is_at_users_limit = action is run.advice is Action.GIVE_UP and not run.peers_with_state
     if is_at_users_limit and repeat.blame is Blame.CODE:
         return True  # the user's own limit ends the run, which should still save its copy and name the step
-    if _may_be_gpus(repeat, run):
+    if _may_be_gpus(repeat, run) or _needs_second_try(repeat, run):
         return False
     if repeat.blame is Blame.DATA:
         return repeat.is_due and host_sets(repeat.failures) > 1 and not _needs_peer(repeat)
@@ -180,6 +180,18 @@ def _may_be_gpus(repeat: Repeat, run: Situation) -> bool:
     return run.is_cluster and last.kind is Kind.GPU_FAULT and not (is_cleared or has_outlasted)
 
 
+def _needs_second_try(repeat: Repeat, run: Situation) -> bool:
+    """Return whether the first step on new hosts has failed only once, with an error that may pass.
+
+    A replica fails on a bad host, waits two hours in the queue, and has one error of NCCL on the next. Its hour is
+    over, but nothing was tried in it.
+    """
+    is_new_job = repeat.failures[0].age < SHORTEST_REPEAT_SECONDS
+    kind = repeat.failures[-1].kind
+    is_unclear = not kind.always_counts and kind is not Kind.GPU_FAULT
+    return run.is_cluster and repeat.blame is Blame.CODE and repeat.has_just_moved and is_unclear and not is_new_job
+
+
 def _needs_peer(repeat: Repeat) -> bool:
     """Return whether a peer must try the batch: as the first of each attempt, it does not tell if the hosts work."""
     is_untried = len(repeat.tries) == 1 and not any(each.awaited_peer for each in repeat.failures)
@@ -195,8 +207,11 @@ def _hosts_that_fail_most(failure: Incident, failures: list[Incident], run: Situ
         if each.step is not None and not each.kind.is_external:
             for host in each.suspects:
                 places[host].add((each.shard, each.batches.start) if each.batches else each.step)
-    others = max((len(each) for host, each in places.items() if host not in failure.suspects), default=0)
-    limit = others + max(HOST_LEAD, run.policy.respawns)
+    # A host that was blamed is no measure of chance. Each further bad host would need twice its failures.
+    left_out = failure.suspects.union(*(each.blamed_hosts for each in failures))
+    others = max((len(each) for host, each in places.items() if host not in left_out), default=0)
+    # The gaps between equal hosts grow with their counts, so they would reach any fixed lead.
+    limit = 2 * others + max(HOST_LEAD, run.policy.respawns)
     return frozenset(host for host in failure.suspects if len(places[host]) >= limit)
 
 
@@ -233,7 +248,7 @@ def _is_excused(failure: Incident, in_a_row: list[Incident], run: Situation) -> 
 def _may_pass(failures: list[Incident], run: Situation, repeat: Repeat | None) -> bool:
     """Return whether some failures have their hour left. At one a minute, the default limits would be reached first."""
     has_time = failures[-1].time < failures[0].time + min(failures[0].patience, run.policy.max_outage_seconds)
-    is_open = repeat is not None and (not repeat.is_due or _needs_peer(repeat))
+    is_open = repeat is not None and (not repeat.is_due or _needs_peer(repeat) or _needs_second_try(repeat, run))
     return (has_time or is_open) and not (run.has_own_limit or run.is_ending)
 
 

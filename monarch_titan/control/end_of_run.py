@@ -124,9 +124,10 @@ def _differing(states: Iterable[tuple[int, Hashable]]) -> list[int]:
 
 
 def _describe_minority(states: Mapping[int, Hashable]) -> str:
-    """Name the replicas whose last checkpoint and model must not be used, if a majority has another state."""
+    """Name the replicas whose last checkpoint and model must not be used. Without a majority, that is all of them."""
     ((usual, count),) = Counter(states.values()).most_common(1)
     if 2 * count <= len(states):
-        return ""
+        # The same command would load the first replica's checkpoint, and succeed.
+        return ", and no majority shows which are right: resume from an earlier step, with checkpoint.load_step"
     others = [f"replica {replica}" for replica, state in states.items() if state != usual]
     return f", where the majority disagrees with {' and '.join(others)}"

@@ -7,7 +7,15 @@ from collections.abc import Callable, Sequence
 from monarch_titan.control.contracts import HostShortage
 from monarch_titan.control.decision import Decision
 from monarch_titan.control.end_of_run import EndBarrier
-from monarch_titan.control.events import CODE_FAILS, DATA_FAILS, TOO_FEW_REPLICAS, Event, RunEnding, SpikePersisted
+from monarch_titan.control.events import (
+    CODE_FAILS,
+    DATA_FAILS,
+    TOO_FEW_REPLICAS,
+    Event,
+    OnEndMissed,
+    RunEnding,
+    SpikePersisted,
+)
 from monarch_titan.control.failures import Failures
 from monarch_titan.control.incidents import Blame, Incident
 from monarch_titan.control.patience import Patience
@@ -26,6 +34,7 @@ class Ending:
     Args:
         min_replicas: ``monarch.min_replicas``, or 1 if that is not set.
         saved_batches: None if the run writes no checkpoints.
+        end_callbacks: the callbacks that have an ``on_end``.
     """
 
     def __init__(
@@ -40,6 +49,7 @@ class Ending:
         *,
         min_replicas: int,
         saved_batches: SavedBatches | None,
+        end_callbacks: Sequence[str],
     ) -> None:
         self._records = records
         self._barrier = barrier
@@ -50,6 +60,7 @@ class Ending:
         self._log = log
         self._min_replicas = min_replicas
         self._saved_batches = saved_batches
+        self._end_callbacks = end_callbacks
         self._reason: str | None = None
         self._fails_now = False
         """False while its healthy replicas save."""
@@ -180,7 +191,14 @@ class Ending:
             raise RunFailed(f"hosts that could not reach the controller stopped the run at step {step}")
         if not ends[0].interrupted:
             self._failures.report_blocked_shards()
+            self._report_missed_on_end()
         self.has_finished = True
+
+    def _report_missed_on_end(self) -> None:
+        """Warn of the replicas whose ``on_end`` has never returned. One of them may have had to publish the model."""
+        missing = [each.replica_id for each in self._records if each.wanted and not each.has_been_held]
+        if missing and self._end_callbacks:
+            self._log(OnEndMissed(replicas=missing, callbacks=list(self._end_callbacks)))
 
     def _describe_verdict(self) -> str:
         """Return the message for a verdict against the code or the data, or "" without one."""

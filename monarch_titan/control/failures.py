@@ -185,6 +185,8 @@ class Failures:
         incident.counted = decision.counts
         incident.moved = decision.action is Action.REALLOCATE
         incident.awaited_peer = decision.awaits_peer
+        if decision.blame is Blame.HOST:
+            incident.blamed_hosts = decision.suspects
         self._all.append(incident)
         if len(self._all) > KEPT_FAILURES:  # the first failures of a standstill have started its clocks
             del self._all[0 if self._all[0].progress < incident.progress else KEPT_FAILURES // 2]
@@ -201,6 +203,8 @@ class Failures:
             self._exclusions.carry_out(incident, decision, hosts)
         if decision.blame.ends_run:
             self._exclusions.readmit_open()
+        elif decision.action is Action.GIVE_UP:  # it will never make the progress that readmits its suspects
+            self._exclusions.settle(incident.owner)
         return decision
 
     def _advice(self, failures: int, cause: str) -> tuple[Action, str]:
@@ -227,7 +231,7 @@ class Failures:
             resumes=bool(self._load_step),
             has_trained=self._patience.has_trained,
             is_stopping=self._barrier.ends_early,
-            is_ending=self._barrier.ends_early or any(each.held for each in self._records),
+            is_ending=self._barrier.ends_early or any(each.held for each in peers),
             peers_with_state=frozenset(each.name for each in peers),
             has_healthy_peer=any(not each.failures for each in peers),
         )

@@ -83,6 +83,8 @@ class Incident:
     counted: bool = True
     moved: bool = False
     awaited_peer: bool = False
+    blamed_hosts: frozenset[str] = frozenset()
+    """The hosts that were excluded for it with ``Blame.HOST``."""
     step_passed: bool = False
     """Whether a replica has got past that step since, or an outage has explained the failure."""
     batch_passed: bool = False
@@ -168,6 +170,13 @@ class Repeat:
     def has_tried_other_hosts(self) -> bool:
         """A replica that asks for other hosts gets its own again if there are none."""
         return len(self.tries) > 1 or any(each.moved for each in self.failures)
+
+    @property
+    def has_just_moved(self) -> bool:
+        """Whether the last failure is in the very first step after its owner's first change of hosts."""
+        *earlier, last = self.failures
+        moves = [each.moved for each in earlier if each.owner == last.owner]
+        return not last.trained and sum(moves) == 1 and moves[-1]
 
     @property
     def clears_hosts(self) -> bool:

@@ -145,6 +145,8 @@ class ReplicaRecord:
     joined: bool = True
     """Whether it counts when a majority is computed. A replica that scaling adds counts once it has a state."""
     lost: bool = False
+    has_been_held: bool = False
+    """Whether any attempt has reached the end barrier, and so has got past the callbacks' ``on_end``."""
     probation: int = 0
     """Windows of the usual speed that it must train before it may be replaced, see ``control.slow.replacement``."""
     in_final_quorum: bool = False
@@ -423,6 +425,7 @@ class ReplicaRecord:
             case TrainerFinished():
                 attempt.has_state = True
                 attempt.finished[report.rank] = report
+                self.has_been_held |= len(attempt.finished) == self.ranks
         self.joined = self.joined or (self.wanted and attempt.has_state)
         self.changes.notify()
 

@@ -188,6 +188,10 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
         case events.ReplicaLost():
             after = f"{plural(event.failures, 'failure')}: {first_line(event.cause)}"
             yield "bad", f"replica {event.replica} lost after {after}"
+        case events.OnEndMissed():
+            methods = " and ".join(f"{path}.on_end" for path in event.callbacks)
+            replicas = f"replica{'s' if len(event.replicas) > 1 else ''} {', '.join(map(str, event.replicas))}"
+            yield "bad", f"the run ends, but {replicas} never got past {methods}"
         case events.SpareFailed():
             action = "giving up" if event.action == "give up" else "starting another"
             log = f", log: {event.log}" if event.log else ""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.control.events import Event, ReplicaFailed, Scaled
 from monarch_titan.titan import installed
-from monarch_titan.training.callbacks import Callback, build_callbacks, call, load_callback
+from monarch_titan.training.callbacks import build_callbacks, call, overriding
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Monarch
@@ -41,11 +41,7 @@ def build_observers(config: MonarchTrainer.Config, folder: Path) -> list[Callabl
 
 def callback_observer(config: Monarch) -> Callable[[Event], None] | None:
     """Return an observer that calls the callbacks' controller hooks, or None if no callback overrides one."""
-    paths = [
-        path
-        for path in config.callbacks
-        if any(getattr(load_callback(path), name) is not getattr(Callback, name) for name in CONTROLLER_HOOKS)
-    ]
+    paths = overriding(config.callbacks, *CONTROLLER_HOOKS)
     callbacks = build_callbacks(config, paths)
 
     def callbacks_on_the_controller(event: Event) -> None:

@@ -77,6 +77,8 @@ class RunState:
         self._more_left_out = 0
         self.outliers = Outliers()
         self.data_ended = False
+        self.has_missed_on_end = False
+        """Whether the run has succeeded without the ``on_end`` of a replica."""
         self.lighthouse_failures = 0
         self.repeats: dict[str, events.ReplicaFailed] = {}
         """A step or a batch that keeps failing -> its newest failure."""
@@ -350,6 +352,8 @@ class RunState:
                 self._replica(event.replica).heals = True
             case events.ReplicaLost():
                 self._replica(event.replica).state = State.LOST
+            case events.OnEndMissed():
+                self.has_missed_on_end = True
             case events.ReplicaLeft():
                 replica = self._replica(event.replica)
                 replica.state = State.LEFT

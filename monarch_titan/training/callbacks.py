@@ -139,6 +139,15 @@ def load_callback(path: Entry) -> type[Callback]:
     return callback
 
 
+def overriding(entries: Iterable[Entry], *methods: str) -> list[Entry]:
+    """Return the callbacks that override any of these methods."""
+    return [
+        entry
+        for entry in entries
+        if any(getattr(load_callback(entry), name) is not getattr(Callback, name) for name in methods)
+    ]
+
+
 def build_callbacks(config: Monarch, paths: Iterable[Entry]) -> dict[str, Callback]:
     """Instantiate callbacks, keyed by import path. Further objects of the same class also get a number."""
     built: dict[str, Callback] = {}

@@ -1,4 +1,4 @@
-"""The published case study's shape on one machine: 4 replicas x 8 ranks, DiLoCo every 20 steps, one replica killed.
+"""The layout of ``llama3_8b_diloco`` on one machine: 4 replicas x 8 ranks, DiLoCo every 20 steps, one replica killed.
 
 32 trainer processes on a few cores say nothing about speed on accelerators. What is shown is that the whole works at
 this size: quorum, outer steps, the loss of a replica and its return.

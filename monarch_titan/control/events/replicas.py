@@ -203,6 +203,16 @@ class ReplicaFinished(Event):
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class OnEndMissed(Event):
+    """The run succeeds although ``on_end`` has never returned in some replicas: they are lost, or have no hosts."""
+
+    replicas: list[int]
+    callbacks: list[str]
+    """The import paths of the callbacks that have that method."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class SpareStarted(Event):
     """All trainer processes of a hot spare are up and start building the model."""
 

@@ -42,6 +42,12 @@ class Watcher:
     def on_logged(self, event):
         """The controller writes an event to the run's log."""
 
+    def on_crash(self, replica):
+        """A replica's process is about to end by a kill, a hang or an exception."""
+
+    def on_damage(self, replica):
+        """A weight of a replica has got a wrong value."""
+
     def on_end(self, replica, cause):
         """A replica's process has ended, with the ``Cause`` of an error or with None."""
 
@@ -147,6 +153,7 @@ class Replica:
         return not self.runner.launch.sources.heals or (self.context is not None and self.context.has_work)
 
     def die(self, cause=KILLED, kind=Kind.UNCLEAR):
+        self.cluster.watcher.on_crash(self)
         self.process.kill()
         self._end(self.cluster.timing.notice, Failure(cause=cause, kind=kind, rank=0))
 
@@ -158,6 +165,7 @@ class Replica:
             return
         if self.context is not None:
             self.context.on_failure.close()
+        self.cluster.watcher.on_crash(self)
         self.cluster.watcher.on_end(self, cause)
         details = {"kind": cause.kind, "state_fault": cause.state_fault, "damaged_file": cause.damaged_file}
         self._end(CAUSE_SECONDS, Failure(cause=cause.text, rank=0, **details))

@@ -177,6 +177,7 @@ class Strikes:
         victims = [each for each in victims if each.sync.window or each.trainer.manager.current_step() > 1]
         for each in victims:
             each.model.second.detach()[0] += DAMAGE
+            self._cluster.watcher.on_damage(each)
         return victims
 
     # The user ---------------------------------------------------------------------------------------------------------

@@ -107,6 +107,7 @@ class Lighthouse:
         for request in members:
             seconds = self._network.delay(self.process.host, request.manager.process.host)
             self._network.missing_answers += 1
+            self._network.quorum_times[request.manager.process] = self._scheduler.now
             answer = functools.partial(request.manager.take_answer, request, self._quorum_id, members)
             self._scheduler.later(seconds + LATENCY * self._scheduler.random.random(), answer, self.process)
 

@@ -67,6 +67,8 @@ class Network:
         """The processes that will not receive the end of their next sum."""
         self.managers = {}
         self.lighthouse = None
+        self.quorum_times = {}
+        """A process -> the time at which a lighthouse has last formed a quorum with it."""
         self.missing_answers = 0
         """Answers of lighthouses that are under way, or were when their lighthouse died."""
 

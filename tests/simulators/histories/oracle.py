@@ -45,7 +45,7 @@ class Oracle:
         self._lines = {}
         """A pass -> the first in its line of passes, each of which had the one before in its uncommitted weights."""
         self._last_pass = {}
-        """Replica -> its last pass, unless it has taken a peer's state or started again since."""
+        """Replica -> its last pass, unless it has taken a peer's state or started again since, or is damaged."""
         self._whole_lines = set()
         """The lines that a replica has brought to the outer steps of all fragments."""
         self._states = [numpy.zeros((len(PARAMETERS), WEIGHTS), dtype=bool)]
@@ -81,6 +81,8 @@ class Oracle:
             uncommitted = numpy.flatnonzero(reading.uncommitted)
             self._lines[number] = self._lines[uncommitted[-1]] if len(uncommitted) else number
             self._last_pass[reading.replica] = number
+            if reading.own[:, 0].any():
+                self.note_damage(reading.replica)
         if reading.is_exchanging:  # the exceptions of fragment_sync_delay
             new.may_repeat = True
             new.may_miss = int(self._fragments > 1)
@@ -106,12 +108,22 @@ class Oracle:
     def note_healing(self, replica):
         self._last_pass.pop(replica, None)
 
+    def note_damage(self, replica):
+        """A replica has a wrong weight, so its line of passes will not reach all fragments, even in a stop.
+
+        outliers.md: "If all replicas have it, the window is undone". failures.md: if a replica "drops a window as an
+        outlier, its last counted batches may have reached only some fragments".
+        """
+        self.is_damaged = True
+        self._last_pass.pop(replica, None)
+
     def note_commit(self, reading, newest_alive=0):
         """Check the global state after an outer step.
 
         Args:
-            newest_alive: the newest outer step that a living process has taken before. If that process misses a
-                quorum, the manual allows its peers to repeat outer steps.
+            newest_alive: the newest outer step of the processes that were alive when this step's quorum formed.
+                failures.md: "if all replicas with the newest state are alive but miss a quorum, a majority that is
+                behind repeats their outer steps".
         """
         weights = reading.global_
         if (first := self._commits.setdefault((reading.quorum, reading.outer_step), weights)) is not weights:

@@ -39,6 +39,7 @@ from tests.simulators.histories.faults import Strikes, Triggers
 from tests.simulators.histories.oracle import Oracle
 from tests.simulators.histories.planted import Planted
 from tests.simulators.histories.reading import WEIGHTS, read
+from tests.simulators.histories.repeats import Repeats
 from tests.simulators.histories.scheduler import Scheduler
 
 CONFIG = Path(__file__).with_name("tally.toml")
@@ -152,10 +153,12 @@ class _Run(Watcher):
             earlier = self._trained_seconds if plan.checkpoint.step else 0.0  # the simulator writes no events.jsonl
             plan = dataclasses.replace(plan, trained_seconds=self._history.age + earlier)  # noqa: PLW2901
             self._last_step_at = None
-            cluster = Cluster(self._scheduler, plan, self._history.timing, self, is_local=self._history.is_local)
+            is_local = self._history.is_local
+            cluster = Cluster(self._scheduler, plan, self._history.timing, self, is_local=is_local)
             self._clusters.append(cluster)
             self._cluster = cluster
             self._strike = Strikes(cluster)
+            self._repeats = Repeats(self._scheduler, cluster.timing, plan.trained_seconds, is_local=is_local)
             self._kinds = Counter()
             self._finished = []
             self._outer_steps = {}
@@ -189,7 +192,7 @@ class _Run(Watcher):
         if error is not None:
             if not isinstance(error, RunFailed):
                 self._note_broken("error in the controller", "".join(traceback.format_exception(error)))
-            elif not self._may_fail(error):
+            elif not (self._may_fail(error) or self._repeats.allows(error)):
                 self._note_broken("run failed", error)
             return False
         if not self._finished or self._result.broken:
@@ -224,6 +227,7 @@ class _Run(Watcher):
         number = self._oracle.note_pass(read(replica.trainer), shard, batch)
         self._trace(f"    pass {number}: replica {replica.number} step {replica.step} shard {shard} batch {batch}")
         self._furthest = max(self._furthest, replica.step)
+        self._repeats.note_pass(replica, shard, batch)
         self.at_moment("forward", replica, (shard, batch))
         factor = SLOW_FACTOR if scheduler.now < replica.hosts.slow_until else 1
         scheduler.sleep(factor * self._history.timing.step * scheduler.random.uniform(0.98, 1.02))
@@ -261,8 +265,7 @@ class _Run(Watcher):
                 self._trained_seconds += self._scheduler.now - (self._last_step_at or self._scheduler.now)
                 self._last_step_at = self._scheduler.now
             case OuterStep(committed=True):
-                alive = (each for owner, each in self._outer_steps.items() if owner.process.is_alive)
-                self._oracle.note_commit(read(replica.trainer), max(alive, default=0))
+                self._oracle.note_commit(read(replica.trainer), self._newest_at_quorum_of(replica))
                 self._outer_steps[replica] = message.outer_step
                 self._note_progress(replica, message.step, has_trained=message.contributed)
             case OuterStep() if self._is_needless_timeout(message.error or ""):
@@ -279,6 +282,11 @@ class _Run(Watcher):
         else:
             self._trigger(name, getattr(message, "replica", None) or 0)
 
+    def _newest_at_quorum_of(self, replica):
+        """Return the newest outer step of the processes that were alive when a replica's last quorum formed."""
+        formed_at = self._cluster.network.quorum_times[replica.process]
+        return max((each for owner, each in self._outer_steps.items() if owner.process.died_at > formed_at), default=0)
+
     def _note_progress(self, replica, step, *, has_trained):
         def arrive():
             if step > self._trained_step:
@@ -291,6 +299,14 @@ class _Run(Watcher):
             self._active_at = self._scheduler.now
         if has_trained:
             self._scheduler.later(self._history.timing.report, arrive, replica.process)
+
+    def on_crash(self, replica):
+        if replica.number is not None:
+            peers = [each.number for each in self._cluster.running() if each is not replica and each.has_state]
+            self._repeats.note_crash(replica, peers)
+
+    def on_damage(self, replica):
+        self._oracle.note_damage(replica.number)
 
     def on_end(self, replica, cause):
         if self._cluster.is_over or replica in self._finished or replica.number is None:
@@ -338,7 +354,6 @@ class _Run(Watcher):
                 self._trace(f"FAULT {fault} at replica {replica}")
                 self._result.struck.append(fault)
                 self._kinds[fault.kind] += 1
-                self._oracle.is_damaged |= fault.kind == "damage"
                 self._active_at = self._scheduler.now
 
         self._scheduler.later(fault.after, carry_out)

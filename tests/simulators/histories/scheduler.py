@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import heapq
 import itertools
+import math
 import queue
 import random
 import selectors
@@ -36,6 +37,7 @@ class Process:
         self.is_alive = True
         self.stopped_at = None
         """The time since which it is frozen or dead."""
+        self.died_at = math.inf
         self.on_death = []
         self.held = []
         """What has become due while it was frozen."""
@@ -53,6 +55,7 @@ class Process:
     def kill(self):
         if self.is_alive:
             self.is_alive = False
+            self.died_at = self.scheduler.now
             self.freeze()
             for call in self.on_death:
                 call()

@@ -45,6 +45,20 @@ def generated(case, seed):
     return sorted(_merged(faults) + _software(case, seed))
 
 
+def frequent(case, seed, seconds, worse=None):
+    """Return crashes at random times, one every ``seconds`` on average among equal machines.
+
+    Args:
+        worse: machine -> the factor by which it crashes more often.
+    """
+    rate = DAY / seconds / case.needed
+    return sorted(
+        Fault(start, start, machine, "crash")
+        for machine in range(case.machines)
+        for start in _arrivals(random.Random(f"frequent {seed} {machine}"), rate * (worse or {}).get(machine, 1), case)
+    )
+
+
 def traced(path, case, seed, periods):
     """Return one of several evenly spaced periods of a CSV file with the columns host, start_day, end_day and class."""
     with open(path, newline="", encoding="utf-8-sig") as file:

@@ -36,6 +36,7 @@ NAMES = [
     "replica_started",
     "replica_behind",
     "repeat_ended",
+    "on_end_missed",
     "replica_rejoined",
     "source_used",
     "transport_limited",
