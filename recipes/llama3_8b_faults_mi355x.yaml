@@ -12,3 +12,5 @@ defaults:
 dump_folder: outputs/llama3_8b_faults_mi355x
 monarch:
   target_gpu: MI355X
+  kubernetes:  # image and pvc are yours
+    resources: {amd.com/gpu: "8", cpu: "96", memory: 1500Gi}  # of a pod; the CPUs and the memory are our assumption

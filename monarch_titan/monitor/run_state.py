@@ -367,6 +367,9 @@ class RunState:
                 replica.step = event.step
                 replica.outer_step = event.outer_step
                 self.step = max(self.step, event.step)
+                # If it has failed after its last outer step, it takes no other, and does not repeat its validation.
+                self._mark_recovered(replica, event.time)
+                self.validations.excuse(event.replica, event.step)
             case events.FaultInjected() if event.replica is not None:
                 self._replica(event.replica).faults.append(event)
             case events.LighthouseFailed():

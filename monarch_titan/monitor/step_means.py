@@ -74,7 +74,9 @@ class StepMeans:
             del self._reported[next(iter(self._reported))]
 
     def excuse(self, replica: int, step: int) -> None:
-        """Take the mean of a step without waiting for a replica."""
+        """Take the mean of a step without waiting for a replica, unless its value is there."""
+        if replica in self._reported.get(step, ()):
+            return
         self._excused.setdefault(step, set()).add(replica)
         if len(self._excused) > MAX_STEPS:
             del self._excused[next(iter(self._excused))]

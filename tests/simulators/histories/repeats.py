@@ -13,7 +13,9 @@ HOUR = 3600
 SHORTEST_SECONDS = 300
 TRIES = 5
 
-VERDICT = re.compile(r"fails each time at (?:step (?P<step>\d+)|batch(?:es)? (?P<batch>\d+).*? of shard (?P<shard>\d+))")
+VERDICT = re.compile(
+    r"fails each time at (?:step (?P<step>\d+)|batch(?:es)? (?P<batch>\d+).*? of shard (?P<shard>\d+))"
+)
 
 
 class Place(NamedTuple):

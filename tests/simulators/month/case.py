@@ -68,7 +68,7 @@ class Case:
             step=job.step,
             sync_steps=job.sync_steps,
             efficiency=job.efficiency,
-            build=job.assumed.recovery,
+            build=job.absence,
             heal=job.copying,
             load=job.loading,
             save=job.writing,

@@ -1,4 +1,4 @@
-"""What the rehearsals of the two published runs must find, on either TorchTitan."""
+"""What the rehearsals of two recipes at full size must find, on either TorchTitan."""
 
 from __future__ import annotations
 

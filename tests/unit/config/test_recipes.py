@@ -110,6 +110,11 @@ def test_float8_recipes_communicate_in_float8(name):
     assert published(name)["fault_tolerance"]["semi_sync_method"] == "diloco"
 
 
+def test_recipe_for_kubernetes_asks_for_a_gpu_for_each_rank():
+    monarch = published("llama3_8b_faults_mi355x")["monarch"]
+    assert int(monarch["kubernetes"]["resources"]["amd.com/gpu"]) == monarch["procs_per_host"]
+
+
 def test_large_layouts_have_the_size_they_are_named_for():
     for choices, ranks in (({}, 256), ({"replicas": "4x32x8"}, 1024)):
         monarch = published("deepseek_v3_671b_float8", **choices)["monarch"]

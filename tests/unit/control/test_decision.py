@@ -134,6 +134,21 @@ def test_gpus_that_report_their_own_faults_get_three_sets_of_hosts_or_six_hours(
     assert first(Blame.CODE, decisions(*failures, minutes=100)) == verdict
 
 
+@pytest.mark.parametrize(
+    ("on_new_hosts", "situation", "verdict"),
+    [
+        pytest.param({}, {}, 3, id="an unclear error"),
+        pytest.param({}, {"policy": RecoveryPolicy(max_outage_seconds=60)}, 3, id="with a short limit"),
+        pytest.param({"trained": 5}, {}, 2, id="after other steps"),
+        pytest.param({"kind": Kind.MISTAKE}, {}, 2, id="a KeyError"),
+        pytest.param({}, {"age": 0}, 2, id="a new job"),
+    ],
+)
+def test_first_step_after_a_long_queue_gets_a_second_try(on_new_hosts, situation, verdict):
+    failures = [at(741, "a")] * 2 + [at(741, "b", **on_new_hosts)] * 3
+    assert first(Blame.CODE, decisions(*failures, minutes=120, **situation)) == verdict
+
+
 @pytest.mark.parametrize(("hosts", "trained", "moves"), [("ab", 240, False), ("abc", 0, False), ("ab", 0, True)])
 def test_replicas_keep_their_hosts_if_others_fail_alike(hosts, trained, moves):
     assert any(each.suspects for each in decisions(*in_all(741, hosts, trained=trained) * 9)) == moves
@@ -264,6 +279,11 @@ def test_host_that_keeps_failing_is_excluded_whatever_progress_lies_between():
     results = decisions(*spread(["ab"] * 4, rank=1), failures=1)
     assert [each.blame for each in results] == [Blame.UNKNOWN] * 3 + [Blame.HOST]
     assert (results[-1].action, results[-1].suspects) == (Action.REALLOCATE, {"b"})
+
+
+@pytest.mark.parametrize(("others", "needed"), [(0, 4), (1, 6), (3, 10)])
+def test_evidence_against_a_host_grows_with_the_failures_of_the_others(others, needed):
+    assert blames(*spread("bc" * others + "a" * needed), failures=1).index("h") == 2 * others + needed - 1
 
 
 @pytest.mark.parametrize(

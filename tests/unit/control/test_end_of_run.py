@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from monarch_titan.control import end_of_run
-from monarch_titan.control.events import CodeWarning, ReplicaFailed, ReplicaFinished
+from monarch_titan.control.events import CodeWarning, OnEndMissed, ReplicaFailed, ReplicaFinished
 from monarch_titan.runtime.tasks import ConditionSignal
 from tests.support.controller import RESPAWN, START, fail, policy, settle, train
 
@@ -57,6 +57,20 @@ def test_lost_replica_is_not_waited_for():
 
     run = train(scenario, policy=policy(max_failures=1))
     assert run.reason is None
+
+
+@pytest.mark.parametrize(
+    ("callbacks", "ranks", "missed"),
+    [(["my.Upload"], (0,), [[2]]), (["my.Upload"], (0, 1), []), ([], (0,), [])],
+    ids=["one rank lacks it", "it is lost afterwards", "no callback has it"],
+)
+def test_replica_that_never_got_past_on_end_is_named(callbacks, ranks, missed):
+    async def scenario(run):
+        run[2].finish(ranks=ranks)
+        await fail(run, 2)
+
+    run = train(scenario, ranks=2, policy=policy(max_failures=1), end_callbacks=callbacks)
+    assert run.reason is None and [event.replicas for event in run.events(OnEndMissed)] == missed
 
 
 def test_nobody_attends_while_nobody_asks():
@@ -262,6 +276,14 @@ def test_first_of_several_ranks_that_differ_is_named():
         run[2].finish()
 
     assert train(scenario, ranks=2).reason == DIFFER.format(rank=0, replica=1)
+
+
+def test_two_replicas_that_differ_are_sent_to_an_earlier_step():
+    async def scenario(run):
+        run[0].finish()
+        run[1].finish(state="other")
+
+    assert train(scenario, num_replicas=2).reason.endswith("resume from an earlier step, with checkpoint.load_step")
 
 
 def test_ranks_of_a_replica_may_differ():

@@ -9,7 +9,7 @@ from monarch_titan.control.recovery import Action, RecoveryPolicy
 from tests.simulators.histories.clock import now
 from tests.simulators.month.allocations import Allocations
 from tests.simulators.month.case import DAY, HOUR, Case
-from tests.simulators.month.faults import Fault, generated, traced
+from tests.simulators.month.faults import Fault, frequent, generated, traced
 from tests.simulators.month.replay import Replay
 from tests.simulators.month.rivals import FAST, PLAIN, fastest
 from tests.simulators.month.site import later
@@ -160,6 +160,13 @@ def test_own_policy_keeps_a_limit_beyond_the_default(monkeypatch):
     monkeypatch.setattr("tests.simulators.month.replay.RecoveryPolicy", Own)
     run = Replay(small(Case(), replicas=1), [fault("mistake", 0, 2, 99)])
     assert len(run.events(events.ReplicaFailed)) == 20
+
+
+@pytest.mark.parametrize(("worse", "excluded"), [({}, set()), ({2: 10}, {"n0002"})], ids=["equal", "one is worse"])
+def test_crash_every_3_minutes_excludes_only_a_host_that_is_worse(worse, excluded):
+    case = Case(replicas=8, hosts=1, surplus=1, days=0.25, step=1.3, build=31, heal=3)
+    run = survived(case, *frequent(case, seed=1, seconds=180, worse=worse))
+    assert {host for _, event in run.events(events.HostsLeftOut) for host in event.hosts} == excluded
 
 
 def test_waiting_replica_comes_before_a_spare():

@@ -21,7 +21,7 @@ from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE
 from monarch_titan.prepare import _require_no_retry
 from monarch_titan.run import _store_failure
-from tests.support.controller import SavedSteps, fail, needs_copy, settle, train
+from tests.support.controller import SavedSteps, fail, needs_copy, policy, settle, train
 
 CLUSTER = {"hosted_lighthouse": True, "min_replicas": 1}
 
@@ -118,6 +118,27 @@ def test_host_that_fails_at_one_batch_returns_the_first_time():
             assert hosts.bad == stays_excluded
 
     train(scenario, **CLUSTER)
+
+
+def test_host_that_was_blamed_does_not_shield_the_next_bad_one():
+    async def scenario(run):
+        for outer_step in range(1, 9):
+            run[1].commit(outer_step)
+            run[1].begin(20 * outer_step + 5, batch=20 * outer_step + 4)
+            await fail(run, 1)
+
+    run = train(scenario, **CLUSTER)
+    assert [each.blame for each in run.events(ReplicaFailed)] == ["", "", "", "host"] * 2
+
+
+def test_replica_that_is_given_up_leaves_no_host_excluded():
+    async def scenario(run):
+        for _ in range(12):
+            await fail(run, 1)
+
+    run = train(scenario, policy=policy(max_failures=12), **CLUSTER)
+    assert [each.action for each in run.events(ReplicaFailed)][3::4] == ["reallocate", "reallocate", "give up"]
+    assert not any(hosts.bad for hosts in run.hosts)
 
 
 def test_clock_outlasts_the_list_of_failures(monkeypatch):

@@ -1,4 +1,4 @@
-"""What the two published runs need on GPUs, as far as it shows without one."""
+"""What the recipes at full size need on GPUs, as far as it shows without one."""
 
 import json
 import re

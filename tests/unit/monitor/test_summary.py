@@ -27,6 +27,7 @@ from monarch_titan.control.events import (
     SpareReady,
     SpareStarted,
     Step,
+    Validation,
     WriteFailed,
     to_json,
 )
@@ -165,6 +166,14 @@ def test_a_run_that_went_on_counts_its_own_outer_steps():
 def test_a_finished_replica_that_attends_a_quorum_still_waits_for_its_peers():
     finished = ReplicaFinished(time=START + 30, replica=0, step=60, outer_step=3)
     assert fold(STARTED, finished, quorum(31, 0), outer(32, 0, 3)).replicas[0].state is State.WAITING
+
+
+def test_replica_that_fails_in_the_last_validation_is_back_when_it_finishes():
+    validated = [Validation(time=START + 30, replica=replica, step=60, loss=3.0) for replica in (0, 2)]
+    finished = [ReplicaFinished(time=START + 40, replica=replica, step=60, outer_step=3) for replica in range(3)]
+    steps = [step(29, replica, 60) for replica in range(3)]
+    summary = fold(STARTED, *steps, *validated, failed(31), started(32, 1, attempt=1), *finished)
+    assert (summary.failures[0].recovery_seconds, summary.mean_validation) == (9, (60, 3.0))
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,9 @@ import pytest
 
 import monarch_titan as mt
 from monarch_titan.control.events import Event, RunFinished, to_json
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import CallbackFailed, ConfigError
 from monarch_titan.finished import AlreadyFinished
+from monarch_titan.monitor.summary import RunSummary
 from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
@@ -15,8 +16,16 @@ pytestmark = pytest.mark.slow
 WITH_MODEL = "checkpoint.last_save_model_only=true"
 
 
-def finish(run, *options, status="succeeded"):
-    run.train(CHECKPOINTS, *options)
+class Upload(mt.Callback):
+    has_bug = False
+
+    def on_end(self):
+        if self.has_bug and self.trainer.context.replica == 0:
+            raise RuntimeError("the upload has a bug")
+
+
+def finish(run, *options, status="succeeded", survives=()):
+    run.train(CHECKPOINTS, *options, survives=survives)
     with (run.folder / "events.jsonl").open("a") as file:
         file.writelines(to_json(event) + "\n" for event in [*run.events(Event), RunFinished(status=status, seconds=1)])
 
@@ -68,6 +77,18 @@ def test_ranks_start_after_a_start_that_did_not_succeed(run):
     finish(run, status="interrupted")
     finish(run)
     assert run.replicas
+
+
+def test_on_end_that_never_succeeded_is_the_last_note_and_runs_in_the_next_start(run, monkeypatch):
+    options = f"monarch.callbacks=['{__name__}.Upload']", "monarch.recovery.max_failures=4"
+    monkeypatch.setattr(Upload, "has_bug", True)
+    finish(run, *options, survives=CallbackFailed)
+    *_, note, _verdict = RunSummary.read(run.folder / "events.jsonl").notes
+    assert note.text == f"the run ends, but replica 0 never got past {__name__}.Upload.on_end"
+    monkeypatch.setattr(Upload, "has_bug", False)
+    finish(run, *options)
+    with pytest.raises(AlreadyFinished):
+        finish(run, *options)
 
 
 @pytest.mark.parametrize("layout", [(), WITHOUT_PEERS])

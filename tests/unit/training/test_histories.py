@@ -13,6 +13,7 @@ import pytest
 from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import (
     OuterStep,
+    OutlierFound,
     RepeatEnded,
     ReplicaFailed,
     ReplicaFinished,
@@ -22,9 +23,12 @@ from monarch_titan.control.events import (
     Restarted,
     SourceUsed,
 )
+from monarch_titan.control.recovery import Action
 from monarch_titan.control.restart import Restart
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.batches.data_position import Batches, Shards
+from monarch_titan.training.outliers.guard import OutlierGuard
+from monarch_titan.training.outliers.response import Response
 from monarch_titan.training.sync.outer.fragments import Fragment
 from monarch_titan.training.sync.process_groups import QuorumPeers, member_numbers
 from tests.simulators.histories.generate import draw
@@ -109,6 +113,12 @@ FOUND = {
         options=PAIR | NO_COPIES | {"monarch.max_replicas": 4, "training.steps": 84},
         faults=[Fault("kill", 62, of=1), Fault("kill_controller", 74, seconds=30), Fault("kill_lighthouse", 75)],
     ),
+    "kills of the only replica with a state while it waits at the end": FaultHistory(
+        options=PAIR | {"training.steps": 40},
+        faults=[Fault("kill", 39, of=1), *[Fault("kill", 40, "TrainerFinished", of=0, after=0.01)] * 7],
+        timing=Timing(step=10.0, start=180.0),
+        age=86400,
+    ),
     "requests of two dead attempts": FaultHistory(
         options={
             "training.steps": 24,
@@ -151,17 +161,6 @@ def test_fragments_lose_only_what_the_manual_says(monkeypatch, fault):
     holds(history)
     monkeypatch.setattr(Oracle, "_excuse_ends_of_lines", lambda *_: None)
     assert play(history).broken == {"in a part of the model": "10 samples as (shard, batch), from (1, 10) to (1, 19)"}
-
-
-def test_majority_that_is_behind_repeats_a_saved_outer_step_of_a_replica_that_is_cut_off():
-    faults = [
-        Fault("cut_link", 5, of=2, seconds=40),
-        Fault("cut_link", 8, "CheckpointSaved", of=1, seconds=100),
-        Fault("kill", 8, "CheckpointSaved", of=0),
-    ]
-    result = holds(short(*faults, options=NO_COPIES))
-    commits = [(event.replica, event.outer_step) for event in result.of(OuterStep) if event.committed]
-    assert commits.count((0, 2)) == 2, "\n".join(result.trace)
 
 
 # A fault at each moment -----------------------------------------------------------------------------------------------
@@ -482,3 +481,106 @@ def test_failures_at_the_last_step_are_not_blamed_on_the_code_once_it_is_saved()
         seed=42,
     )
     assert play(history).broken == {}
+
+
+# The manual's exceptions. The oracle allows each, and reports a product that goes just beyond it ---------------------
+
+
+def ends(result):
+    return [line.partition(" END ")[2] for line in result.trace if " END " in line]
+
+
+def kills_at_step_2(kills, *, start=3.0, age=0.0, is_local=True):
+    """Each attempt is killed in its second step."""
+    faults = [Fault("kill", 2, skip=number, after=0.1) for number in range(kills)]
+    options = SHORT | SINGLE | NO_COPIES | {"training.steps": 8}
+    return FaultHistory(options=options, faults=faults, timing=Timing(start=start), age=age, is_local=is_local)
+
+
+def kills_at_batch_0(kills, **fields):
+    """Each attempt of replica 1 is killed in its first step. The run needs it, so no peer tries that batch."""
+    options = PAIR | {"monarch.min_replicas": 2, "training.steps": 40}
+    return FaultHistory(options=options, faults=[Fault("kill", 1, of=1, after=0.1)] * kills, **fields)
+
+
+@pytest.mark.parametrize(
+    ("history", "place"),
+    [
+        pytest.param(kills_at_step_2(5), "step 2", id="five tries"),
+        pytest.param(kills_at_step_2(3, start=160.0), "step 2", id="five minutes"),
+        pytest.param(kills_at_step_2(4, start=330.0, age=900), "step 2", id="its age"),
+        pytest.param(kills_at_step_2(5, is_local=False), "step 2", id="other hosts"),
+        pytest.param(kills_at_batch_0(6), "batch 0 of shard 1", id="a batch"),
+    ],
+)
+@pytest.mark.ci(case="five tries")
+def test_kills_that_pile_up_may_end_a_young_run(history, place):
+    verdict, success = ends(holds(history))
+    assert f"fails each time at {place}" in verdict and success == ""
+
+
+@pytest.mark.parametrize(
+    ("mistakes", "history"),
+    [
+        pytest.param({"incidents.TRIES": 4}, kills_at_step_2(4), id="four tries"),
+        pytest.param({"incidents.SHORTEST_REPEAT_SECONDS": 280}, kills_at_step_2(3, start=143.0), id="290 seconds"),
+        pytest.param({"incidents.REPEAT_SECONDS": 850}, kills_at_step_2(4, start=290.0, age=900), id="before its age"),
+        pytest.param(
+            {"decision._with_hosts": lambda *_: Action.RESPAWN, "incidents.Repeat.has_tried_other_hosts": True},
+            kills_at_step_2(5, is_local=False),
+            id="a step on one host",
+        ),
+        pytest.param(
+            {"decision.host_sets": lambda _: 2},
+            kills_at_batch_0(6, is_local=True),
+            id="a batch in one replica",
+        ),
+        pytest.param({"incidents.Incident.place": lambda *_: "step 3"}, kills_at_step_2(5), id="another step"),
+    ],
+)
+@pytest.mark.ci(case="four tries")
+def test_oracle_notices_an_end_just_before_kills_have_piled_up(monkeypatch, mistakes, history):
+    for name, mistake in mistakes.items():
+        monkeypatch.setattr(f"monarch_titan.control.{name}", mistake)
+    assert "fails each time" in play(history).broken["run failed"]
+
+
+def damage_before_a_stop(victims):
+    faults = [Fault("damage", 34, hits=victims), Fault("stop", 36)]
+    return FaultHistory(options=PAIR | FRAGMENTS | {"training.steps": 44}, faults=faults)
+
+
+def test_window_that_all_undo_at_a_stop_may_leave_batches_in_one_fragment():
+    assert {each.action for each in holds(damage_before_a_stop(ALL)).of(OutlierFound)} == {"window undone"}
+
+
+def test_oracle_notices_that_a_healthy_replica_undoes_its_window_too(monkeypatch):
+    respond = OutlierGuard._respond
+    monkeypatch.setattr(OutlierGuard, "_respond", lambda guard: Response(drops_window=bool(respond(guard).left_out)))
+    assert list(play(damage_before_a_stop((0,))).broken) == ["in a part of the model"]
+
+
+def majority_behind(*more):
+    """Replica 1 is cut off with the saved outer step 2. Its peers form a quorum 27 s after replica 0 has failed."""
+    faults = [
+        Fault("cut_link", 5, of=2, seconds=40),
+        Fault("cut_link", 8, "CheckpointSaved", of=1, seconds=100),
+        Fault("kill", 8, "CheckpointSaved", of=0),
+    ]
+    return short(*faults, *more, options=NO_COPIES)
+
+
+@pytest.mark.parametrize(
+    "more", [(), [Fault("kill", 8, "heal", of=0, hits=(1,), after=1.45)]], ids=["it lives", "it dies after the quorum"]
+)
+def test_majority_that_is_behind_repeats_a_saved_outer_step_of_a_replica_that_is_cut_off(more):
+    result = holds(majority_behind(*more))
+    commits = [(event.replica, event.outer_step) for event in result.of(OuterStep) if event.committed]
+    assert commits.count((0, 2)) == 2, "\n".join(result.trace)
+
+
+def test_oracle_notices_a_repeat_if_that_replica_has_died_before_the_quorum(monkeypatch):
+    history = majority_behind(Fault("kill", 8, "ReplicaFailed", of=0, hits=(1,), after=26.5))
+    holds(history)
+    ignore_newer_checkpoints(monkeypatch)
+    assert list(play(history).broken) == ["older than a checkpoint"]
