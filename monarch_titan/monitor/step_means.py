@@ -74,9 +74,7 @@ class StepMeans:
             del self._reported[next(iter(self._reported))]
 
     def excuse(self, replica: int, step: int) -> None:
-        """Take the mean of a step without waiting for a replica, unless its value is there."""
-        if replica in self._reported.get(step, ()):
-            return
+        """Take the mean of a step without waiting for a replica."""
         self._excused.setdefault(step, set()).add(replica)
         if len(self._excused) > MAX_STEPS:
             del self._excused[next(iter(self._excused))]
@@ -109,7 +107,7 @@ class StepMeans:
         for step, values in reversed(self._reported.items()):
             if self._newest is not None and step < self._newest[0]:
                 break
-            excused = self._excused.get(step, ())
+            excused = self._excused.get(step, set()) - values.keys()
             awaited = [replica for replica, since in training.items() if since <= step and replica not in excused]
             if awaited and all(replica in values for replica in awaited):
                 counted = {replica: each for replica, each in values.items() if replica in training}
