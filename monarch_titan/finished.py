@@ -62,7 +62,7 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
         end = f"has already trained all its data, in {point.step} steps"
     else:
         return
-    is_finished = last is not None and not last.has_missed_on_end and _has_outputs(folder, point.step, text)
+    is_finished = last is not None and last.missed_on_end is None and _has_outputs(folder, point.step, text)
     if is_finished:
         changed = changed_values(point, text, also=OF_A_SWEEP)
     if unused := _unused(changed, point, text):

@@ -204,12 +204,12 @@ def _hosts_that_fail_most(failure: Incident, failures: list[Incident], run: Situ
         return frozenset()
     places: defaultdict[str, set[object]] = defaultdict(set)
     for each in failures:
-        if each.step is not None and not each.kind.is_external:
+        if each.has_blamed_host:  # the counts start anew, or each further bad host would need twice its failures
+            places.clear()
+        elif each.step is not None and not each.kind.is_external:
             for host in each.suspects:
                 places[host].add((each.shard, each.batches.start) if each.batches else each.step)
-    # A host that was blamed is no measure of chance. Each further bad host would need twice its failures.
-    left_out = failure.suspects.union(*(each.blamed_hosts for each in failures))
-    others = max((len(each) for host, each in places.items() if host not in left_out), default=0)
+    others = max((len(each) for host, each in places.items() if host not in failure.suspects), default=0)
     # The gaps between equal hosts grow with their counts, so they would reach any fixed lead.
     limit = 2 * others + max(HOST_LEAD, run.policy.respawns)
     return frozenset(host for host in failure.suspects if len(places[host]) >= limit)

@@ -185,8 +185,7 @@ class Failures:
         incident.counted = decision.counts
         incident.moved = decision.action is Action.REALLOCATE
         incident.awaited_peer = decision.awaits_peer
-        if decision.blame is Blame.HOST:
-            incident.blamed_hosts = decision.suspects
+        incident.has_blamed_host = decision.blame is Blame.HOST
         self._all.append(incident)
         if len(self._all) > KEPT_FAILURES:  # the first failures of a standstill have started its clocks
             del self._all[0 if self._all[0].progress < incident.progress else KEPT_FAILURES // 2]

@@ -83,8 +83,7 @@ class Incident:
     counted: bool = True
     moved: bool = False
     awaited_peer: bool = False
-    blamed_hosts: frozenset[str] = frozenset()
-    """The hosts that were excluded for it with ``Blame.HOST``."""
+    has_blamed_host: bool = False
     step_passed: bool = False
     """Whether a replica has got past that step since, or an outage has explained the failure."""
     batch_passed: bool = False

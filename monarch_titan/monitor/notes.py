@@ -189,9 +189,7 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             after = f"{plural(event.failures, 'failure')}: {first_line(event.cause)}"
             yield "bad", f"replica {event.replica} lost after {after}"
         case events.OnEndMissed():
-            methods = " and ".join(f"{path}.on_end" for path in event.callbacks)
-            replicas = f"replica{'s' if len(event.replicas) > 1 else ''} {', '.join(map(str, event.replicas))}"
-            yield "bad", f"the run ends, but {replicas} never got past {methods}"
+            yield "bad", f"{missed_on_end(event)}; the callbacks with that method: {', '.join(event.callbacks)}"
         case events.SpareFailed():
             action = "giving up" if event.action == "give up" else "starting another"
             log = f", log: {event.log}" if event.log else ""
@@ -304,6 +302,11 @@ def outlier_line(event: events.OutlierFound, run: RunState) -> str:
         line += f". The checkpoint of step {event.checkpoint} is kept until the loss has returned"
         line += f". To go back, stop the run and start it with {skip_option(event.checkpoint, event.step)}"
     return line
+
+
+def missed_on_end(event: events.OnEndMissed) -> str:
+    noun = "replicas" if len(event.replicas) > 1 else "replica"
+    return f"on_end has not finished in {noun} {', '.join(map(str, event.replicas))}"
 
 
 def skip_option(checkpoint: int, step: int) -> str:

@@ -20,7 +20,7 @@ from monarch_titan.checkpoints.folder.files import read_manifests
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.folder import requests
 from monarch_titan.monitor.formats import first_line, loss_text, plural
-from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, paragraph, skip_option
+from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, missed_on_end, paragraph, skip_option
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
@@ -227,6 +227,8 @@ def _verdict(summary: RunSummary, *, is_alive: bool | None) -> Text:
     else:
         status = summary.finished.status
         reason = first_line(summary.finished.reason)
+        if summary.missed_on_end is not None:
+            reason = reason or missed_on_end(summary.missed_on_end)
     seconds = f"{summary.elapsed:.1f} s" + (f" ({clock_text(summary.elapsed)})" if summary.elapsed >= 60 else "")
     since = f" since step {summary.resumed}" if summary.resumed else ""
     uncommitted = max((each.outer_failures - each.sums_refused for each in summary.replicas.values()), default=0)

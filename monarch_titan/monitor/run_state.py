@@ -77,8 +77,7 @@ class RunState:
         self._more_left_out = 0
         self.outliers = Outliers()
         self.data_ended = False
-        self.has_missed_on_end = False
-        """Whether the run has succeeded without the ``on_end`` of a replica."""
+        self.missed_on_end: events.OnEndMissed | None = None
         self.lighthouse_failures = 0
         self.repeats: dict[str, events.ReplicaFailed] = {}
         """A step or a batch that keeps failing -> its newest failure."""
@@ -353,7 +352,7 @@ class RunState:
             case events.ReplicaLost():
                 self._replica(event.replica).state = State.LOST
             case events.OnEndMissed():
-                self.has_missed_on_end = True
+                self.missed_on_end = event
             case events.ReplicaLeft():
                 replica = self._replica(event.replica)
                 replica.state = State.LEFT

@@ -81,7 +81,7 @@ class Oracle:
             uncommitted = numpy.flatnonzero(reading.uncommitted)
             self._lines[number] = self._lines[uncommitted[-1]] if len(uncommitted) else number
             self._last_pass[reading.replica] = number
-            if reading.own[:, 0].any():
+            if self.is_damaged and reading.own[:, 0].any():  # the fault may have come before this pass
                 self.note_damage(reading.replica)
         if reading.is_exchanging:  # the exceptions of fragment_sync_delay
             new.may_repeat = True

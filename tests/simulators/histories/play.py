@@ -302,8 +302,10 @@ class _Run(Watcher):
 
     def on_crash(self, replica):
         if replica.number is not None:
-            peers = [each.number for each in self._cluster.running() if each is not replica and each.has_state]
-            self._repeats.note_crash(replica, peers)
+            peers = [each for each in self._cluster.running() if each is not replica and each.has_state]
+            training = sum(each.trainer is None or not each.is_at_end for each in peers)
+            is_needed = training < self._history.option("monarch.min_replicas", 1)
+            self._repeats.note_crash(replica, {each.number for each in peers}, self._furthest, is_needed=is_needed)
 
     def on_damage(self, replica):
         self._oracle.note_damage(replica.number)

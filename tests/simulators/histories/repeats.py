@@ -12,6 +12,8 @@ from typing import NamedTuple
 HOUR = 3600
 SHORTEST_SECONDS = 300
 TRIES = 5
+HANG_FACTOR = 6
+TAKEOVER_STEPS = 100
 
 VERDICT = re.compile(
     r"fails each time at (?:step (?P<step>\d+)|batch(?:es)? (?P<batch>\d+).*? of shard (?P<shard>\d+))"
@@ -29,6 +31,10 @@ class _Crash(NamedTuple):
     replica: int
     host: object
     age: float
+    furthest: int
+    is_hang: bool
+    is_needed: bool
+    is_in_first_step: bool
 
 
 class Repeats:
@@ -47,8 +53,10 @@ class Repeats:
         self._trains_since = math.inf
         self._at = {}
         """A replica's process -> its step and that step's batches."""
+        self._have_trained = set()
+        """The processes that have begun a second step."""
         self._reported = {}
-        """The same, as of the last report that has arrived."""
+        """``_at`` as of the last report that has arrived."""
         self._crashes = defaultdict(list)
         self._piled_up = set()
 
@@ -56,6 +64,8 @@ class Repeats:
         step = Place(replica.step)
         if step in self._at.get(replica, ()):  # a further batch of the same step
             return
+        if replica in self._at:
+            self._have_trained.add(replica)
         self._at[replica] = places = step, Place(batch, shard)
         self._scheduler.later(self._timing.report, lambda: self._arrive(replica, places), replica.process)
 
@@ -70,36 +80,40 @@ class Repeats:
             for passed in [each for each in self._crashes if each.shard == place.shard and each.number < place.number]:
                 del self._crashes[passed]
 
-    def note_crash(self, replica, peers_with_state):
-        """Note a kill, a hang or an exception. A lost host "is none of these"."""
+    def note_crash(self, replica, peers_with_state, furthest, *, is_needed):
+        """Note a kill, a hang or an exception. A lost host "is none of these".
+
+        Args:
+            furthest: the highest step that any replica has begun.
+            is_needed: whether its peers cannot train on without it.
+        """
         if replica.trainer is None:
             return
         now = self._scheduler.now
-        host = replica.number if self._is_local else replica.hosts.host
-        crash = _Crash(now, replica.number, host, self._age + max(0.0, now - self._trains_since))
+        crash = _Crash(
+            time=now,
+            replica=replica.number,
+            host=replica.number if self._is_local else replica.hosts.host,
+            age=self._age + max(0.0, now - self._trains_since),
+            furthest=furthest,
+            is_hang=replica.process.stopped_at is not None,
+            is_needed=is_needed,
+            is_in_first_step=replica not in self._have_trained,
+        )
         # The controller may not have heard of the newest step. A step without data has no forward pass.
         for place in {Place(replica.step), *self._at.get(replica, ()), *self._reported.get(replica, ())}:
             crashes = self._crashes[place]
             crashes.append(crash)
-            if self._has_outlasted(crashes) and self._has_spread(place, crashes, peers_with_state):
+            has_spread = self._blames_code(crashes, peers_with_state) if place.shard is None else _blames_data(crashes)
+            if has_spread and _has_outlasted(place, crashes):
                 self._piled_up.add(place)
 
-    def _has_outlasted(self, crashes):
-        seconds = crashes[-1].time - crashes[0].time
-        tries = max(Counter(each.replica for each in crashes).values())
-        # "The hour is shorter if the run has trained for less in all its starts."
-        # "A new job with a bug gets five tries or five minutes."
-        return seconds >= min(HOUR, crashes[0].age) and (tries >= TRIES or seconds >= SHORTEST_SECONDS)
-
-    def _has_spread(self, place, crashes, peers_with_state):
-        has_other_hosts = len({each.host for each in crashes}) > 1
-        if place.shard is not None:
-            # "keeps returning at one batch for an hour, and then in a peer that takes over the shard"
-            # "If no peer takes over the shard ..., the data is blamed only if it has failed on two sets of hosts."
-            return has_other_hosts
+    def _blames_code(self, crashes, peers_with_state):
         # "keeps returning at one step for an hour, in all replicas"
+        if not peers_with_state <= {each.replica for each in crashes}:
+            return False
         # "On a cluster, other hosts must have failed too."
-        return {each.replica for each in crashes} >= set(peers_with_state) and (has_other_hosts or self._is_local)
+        return self._is_local or (_has_other_hosts(crashes) and not _gets_second_try(crashes))
 
     def allows(self, error):
         """Return whether a start may end with an error, because that names a place where crashes have piled up."""
@@ -107,3 +121,35 @@ class Repeats:
             return False
         place = Place(int(named["step"])) if named["step"] else Place(int(named["batch"]), int(named["shard"]))
         return place in self._piled_up
+
+
+def _has_other_hosts(crashes):
+    return len({each.host for each in crashes}) > 1
+
+
+def _has_outlasted(place, crashes):
+    seconds = crashes[-1].time - crashes[0].time
+    tries = max(Counter(each.replica for each in crashes).values())
+    # "The hour is shorter if the run has trained for less in all its starts."
+    limit = min(HOUR, crashes[0].age)
+    if place.shard is not None and all(each.is_hang for each in crashes):
+        limit *= HANG_FACTOR  # "A batch that hangs gets six times as long"
+    # "A new job with a bug gets five tries or five minutes."
+    return seconds >= limit and (tries >= TRIES or seconds >= SHORTEST_SECONDS)
+
+
+def _gets_second_try(crashes):
+    # "the first step on the new hosts gets a second try, except in a new job"
+    *earlier, last = crashes
+    old_hosts = {each.host for each in earlier if each.replica == last.replica}
+    has_just_moved = len(old_hosts) == 1 and last.host not in old_hosts
+    return has_just_moved and last.is_in_first_step and crashes[0].age >= SHORTEST_SECONDS
+
+
+def _blames_data(crashes):
+    # "keeps returning at one batch for an hour, and then in a peer that takes over the shard"
+    if len({each.replica for each in crashes}) > 1:
+        return True
+    # "If no peer takes over the shard within 100 steps, the data is blamed only if it has failed on two sets of hosts."
+    is_late = crashes[-1].furthest > crashes[0].furthest + TAKEOVER_STEPS
+    return (is_late or any(each.is_needed for each in crashes)) and _has_other_hosts(crashes)

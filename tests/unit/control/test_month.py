@@ -169,6 +169,12 @@ def test_crash_every_3_minutes_excludes_only_a_host_that_is_worse(worse, exclude
     assert {host for _, event in run.events(events.HostsLeftOut) for host in event.hosts} == excluded
 
 
+def test_host_that_returns_after_its_pause_gets_no_healthy_one_blamed():
+    case = Case(replicas=2, hosts=1, surplus=0, days=2, step=1.3, build=31, heal=3)
+    run = survived(case, *frequent(case, seed=1, seconds=3600, worse={0: 10}))
+    assert {host for _, event in run.events(events.HostsLeftOut) for host in event.hosts} == {"n0000"}
+
+
 def test_waiting_replica_comes_before_a_spare():
     run = survived(Case(days=2, surplus=16, spares=1), fault("dead", 3, 1, 48), fault("dead", 40, 2, 48))
     assert run.shares["without hosts"] * 8 * 48 < 0.5

@@ -5,10 +5,10 @@ import shutil
 import pytest
 
 import monarch_titan as mt
+from monarch_titan.cli import main
 from monarch_titan.control.events import Event, RunFinished, to_json
 from monarch_titan.errors import CallbackFailed, ConfigError
 from monarch_titan.finished import AlreadyFinished
-from monarch_titan.monitor.summary import RunSummary
 from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
@@ -79,12 +79,12 @@ def test_ranks_start_after_a_start_that_did_not_succeed(run):
     assert run.replicas
 
 
-def test_on_end_that_never_succeeded_is_the_last_note_and_runs_in_the_next_start(run, monkeypatch):
+def test_on_end_that_never_succeeded_is_in_the_verdict_and_runs_in_the_next_start(run, monkeypatch, capsys):
     options = f"monarch.callbacks=['{__name__}.Upload']", "monarch.recovery.max_failures=4"
     monkeypatch.setattr(Upload, "has_bug", True)
     finish(run, *options, survives=CallbackFailed)
-    *_, note, _verdict = RunSummary.read(run.folder / "events.jsonl").notes
-    assert note.text == f"the run ends, but replica 0 never got past {__name__}.Upload.on_end"
+    assert main(["report", str(run.folder)]) == 0
+    assert "succeeded after 1.0 s: on_end has not finished in replica 0" in capsys.readouterr().out
     monkeypatch.setattr(Upload, "has_bug", False)
     finish(run, *options)
     with pytest.raises(AlreadyFinished):

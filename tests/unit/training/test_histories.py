@@ -486,6 +486,9 @@ def test_failures_at_the_last_step_are_not_blamed_on_the_code_once_it_is_saved()
 # The manual's exceptions. The oracle allows each, and reports a product that goes just beyond it ---------------------
 
 
+FIRST_STEP = Fault("kill", 1, after=0.1)
+
+
 def ends(result):
     return [line.partition(" END ")[2] for line in result.trace if " END " in line]
 
@@ -534,6 +537,16 @@ def test_kills_that_pile_up_may_end_a_young_run(history, place):
             {"decision.host_sets": lambda _: 2},
             kills_at_batch_0(6, is_local=True),
             id="a batch in one replica",
+        ),
+        pytest.param(
+            {"decision._needs_peer": lambda _: False},
+            dataclasses.replace(kills_at_batch_0(6), options=PAIR | {"training.steps": 200}),
+            id="a batch that no peer has tried",
+        ),
+        pytest.param(
+            {"decision._needs_second_try": lambda *_: False},
+            dataclasses.replace(kills_at_step_2(0, start=500.0, age=900, is_local=False), faults=[FIRST_STEP] * 3),
+            id="the first step on new hosts",
         ),
         pytest.param({"incidents.Incident.place": lambda *_: "step 3"}, kills_at_step_2(5), id="another step"),
     ],
