@@ -88,8 +88,8 @@ class Attempt:
     """Ranks that wait for a quorum."""
     behind: bool = False
     """Whether it has no state yet and has requested a quorum to heal in."""
-    missed_commit: bool = False
-    """Whether a peer has committed an outer step that this attempt may lack."""
+    missed_commit: int | None = None
+    """The newest outer step of its peers, if this attempt may lack that."""
     with_state: set[int] = field(default_factory=set)
     """Ranks that left a quorum with a state that peers can heal from."""
     addresses: dict[int, str] = field(default_factory=dict)
@@ -400,7 +400,7 @@ class ReplicaRecord:
             case QuorumFormed():
                 attempt.asking.discard(report.rank)
                 if not report.is_behind:
-                    attempt.missed_commit = False
+                    attempt.missed_commit = None
                 # Two replicas without a state can form a quorum. They then request another.
                 if report.has_state:
                     attempt.with_state.add(report.rank)
@@ -412,7 +412,9 @@ class ReplicaRecord:
                 self.outer_step = report.outer_step
             case OuterStepCommitted():
                 attempt.has_state = True
-                attempt.missed_commit = False
+                # A replica that loads its checkpoint late reports that outer step, although its peers are further.
+                if report.outer_step >= (attempt.missed_commit or 0):
+                    attempt.missed_commit = None
                 self.committed.add(report.rank)
                 self.outer_step = report.outer_step
             case CopyKept():
@@ -429,9 +431,9 @@ class ReplicaRecord:
         self.joined = self.joined or (self.wanted and attempt.has_state)
         self.changes.notify()
 
-    def note_peer_commit(self) -> None:
+    def note_peer_commit(self, outer_step: int) -> None:
         """Record another replica's outer step. A queued replica's saved state is now out of date, so it will heal."""
-        self.attempt.missed_commit = True
+        self.attempt.missed_commit = max(outer_step, self.attempt.missed_commit or 0)
         if self.queued:
             self._begin_with(None)
         self.changes.notify()

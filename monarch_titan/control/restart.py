@@ -213,7 +213,7 @@ class Restart:
         Returns the survivors' newest outer step and the run's newest outer step in that case, otherwise None.
         """
         live = [record for record in self._records if record.has_state]
-        if not (live and all(record.attempt.missed_commit for record in live)):
+        if not (live and all(record.attempt.missed_commit is not None for record in live)):
             return None
         kept, reached = (max(record.outer_step for record in each) for each in (live, self._records))
         return (kept, reached) if kept < reached else None
@@ -222,15 +222,19 @@ class Restart:
         """Give the newest saved state to the replicas that have saved it. Returns whether there is one."""
         checkpoint = None
         saved = 0
+        saved_outer_step = 0
         if self._checkpoints is not None:  # even if it may not be loaded, a checkpoint rules out older copies
             saved = await self._checkpoints.last_step()
-            if not self._newest_copies() or saved > self._copy_step():
+            if self._newest_copies():
+                saved_outer_step = (await self._checkpoints.newest_unread()).outer_step
+            if not self._copies_from(saved, saved_outer_step):
                 if saved < self.saved:
                     raise FileNotFoundError(f"step {self.saved} has disappeared")
                 loaders = [record for record in self._candidates() if not record.queued] or self._candidates()
                 checkpoint = await self._checkpoints.newest([record.replica_id for record in loaders])
                 saved = self.saved = checkpoint.step
-        if (chosen := self._newest_copies()) and self._copy_step() >= saved:
+                saved_outer_step = checkpoint.outer_step
+        if chosen := self._copies_from(saved, saved_outer_step):
             source = "copies"
             step = self._copy_step()
             outer_step = chosen[0].copies.outer_step
@@ -264,6 +268,15 @@ class Restart:
         owners = [record for record in self._candidates() if record.copies.location is not None]
         newest = max((record.copies for record in owners), key=lambda each: (each.outer_step, each.step), default=None)
         return [record for record in owners if newest is not None and record.copies.history == newest.history]
+
+    def _copies_from(self, step: int, outer_step: int) -> list[ReplicaRecord]:
+        """Return ``_newest_copies`` unless they are older than a checkpoint.
+
+        The steps alone do not tell: a copy of step 34 may precede the outer step with which a stop has saved step 34.
+        """
+        owners = self._newest_copies()
+        is_new = bool(owners) and self._copy_step() >= step and owners[0].copies.outer_step >= outer_step
+        return owners if is_new else []
 
     def _copy_step(self) -> int:
         return max((record.copies.step for record in self._newest_copies()), default=0)

@@ -86,6 +86,30 @@ def test_replica_that_missed_an_outer_step_does_not_take_the_run_behind_a_checkp
     assert not restarts or (run.reason is None and sources(run) == [40, 40, "heals"])
 
 
+def test_replica_that_loads_after_its_peers_have_gone_on_does_not_take_the_run_behind_their_checkpoint():
+    async def scenario(run):
+        for outer_step in (1, 2):
+            run[0].commit(outer_step)
+            run[1].commit(outer_step)
+        run[2].commit(1)
+        await fail(run, 0)
+        await fail(run, 1)
+
+    run = train(scenario, checkpoints=SavedSteps(40, replicas=(0, 1)), load_step=20, **MAJORITY)
+    assert [each.step for each in run.events(Restarted)] == [40]
+
+
+@pytest.mark.parametrize("copied", [34, 36])
+def test_copy_before_the_outer_step_of_a_checkpoint_is_older_whatever_its_step(copied):
+    async def scenario(run):
+        copy(run[0], copied)
+        await fail_all(run)
+
+    saved = SavedSteps()
+    saved.checkpoint = Checkpoint(step=34, outer_step=2, replicas=(1,))
+    assert sources(train(scenario, checkpoints=saved, **TWO), 2) == ["heals", 34]
+
+
 def test_second_loss_of_the_same_outer_step_finds_the_checkpoint_that_the_first_did_not_have():
     saved = SavedSteps(20, replicas=(0, 1, 2))
 
