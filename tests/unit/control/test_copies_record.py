@@ -15,7 +15,7 @@ ALONE = {"num_replicas": 1, "min_replicas": 1}
 
 def copy(replica, step, location=HERE):
     replica.step(step)
-    replica.report(CopyKept, 0, step=step, location=location)
+    replica.report(CopyKept, 0, step=step, location=location, outer_step=step // 20)
 
 
 @pytest.mark.parametrize(("progress", "last"), [(0, (None, 20)), (1, (HERE, None))])

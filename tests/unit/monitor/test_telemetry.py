@@ -26,6 +26,7 @@ from monarch_titan.control.events import (
     HostsChanged,
     OuterStep,
     ReplicaFailed,
+    ReplicaFinished,
     ReplicaRejoined,
     ReplicaSlow,
     ReplicaStarted,
@@ -483,7 +484,8 @@ def test_what_went_wrong_is_an_error():
             event = dataclasses.replace(event, committed=False, error="a peer is gone")
         if isinstance(event, RunFinished):
             event = dataclasses.replace(event, status="failed", reason="1 of 3 replicas left")
-        yield event
+        if not (isinstance(event, ReplicaFinished) and event.replica == 1):
+            yield event
 
     errors = {
         span.name: span.status.description
