@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 BF16 = torch.bfloat16.itemsize
 FP32 = torch.float32.itemsize
 
-TRAFFIC_BYTES = 70
+TRAFFIC_BYTES = 78
 """Bytes per element that are read and written in the GPU's memory, besides those of the matrix products."""
 
 MEMORY_BYTES = 14
@@ -60,14 +60,14 @@ def count(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> Orthogo
     at_once = 0
     for kind, indices in kinds_of(parameters, titan.block_matrices(rank_model.modules)).items():
         shards = [local(parameters[index][1]) for index in indices]
-        matrices = sum(math.prod(shard.shape[:-2]) for shard in shards)
+        matrices = sum(len(kind.stack_of(shard)) for shard in shards)
         fragments = max(1, min(section.num_fragments, len(indices)))
         replicating, sharding = kind.axes
         ranks = math.prod(axis.size for axis in (*replicating, *sharding))
         in_a_fragment = math.ceil(matrices / fragments / ranks)
         own = fragments * in_a_fragment
         size = kind.rows * kind.columns
-        flops += own * titan.orthogonal_flops((kind.rows, kind.columns))
+        flops += own * sum(map(titan.orthogonal_flops, kind.shapes))
         elements += own * size
         sent += 2 * len(sharding) * BF16 * own * size
         sent += len(replicating) * FP32 * sum(shard.numel() for shard in shards)

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
         use_published_weights,
     )
     from monarch_titan.titan.model.lora import check_lora, lora_warnings
-    from monarch_titan.titan.model.matrices import FusedHeads, block_matrices, orthogonal, orthogonal_flops
+    from monarch_titan.titan.model.matrices import Fused, block_matrices, orthogonal, orthogonal_flops
     from monarch_titan.titan.model.model_parts import RankModel
     from monarch_titan.titan.model.model_size import costs, parameter_counts
     from monarch_titan.titan.model.routing import first_routing, has_known_routers, record_routing
@@ -54,7 +54,7 @@ HOMES = {
     "hf.assets": "replace_lost_files use_own_folder",
     "hf.published_weights": "check_published fetch_published published_notes use_published_weights",
     "model.lora": "check_lora lora_warnings",
-    "model.matrices": "FusedHeads block_matrices orthogonal orthogonal_flops",
+    "model.matrices": "Fused block_matrices orthogonal orthogonal_flops",
     "model.model_parts": "RankModel",
     "model.model_size": "costs parameter_counts",
     "model.routing": "first_routing has_known_routers record_routing",

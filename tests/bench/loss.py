@@ -63,6 +63,7 @@ VARIANTS = (
         for is_on in ("false", "true")
     ),
     "orthogonalize=true",  # without it, this rate is that of sync_steps=20
+    *(f"task=wide,steps={steps},orthogonalize={is_on}" for steps in (200, 600) for is_on in ("false", "true")),
 )
 
 
@@ -128,8 +129,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("variants", nargs="*", default=VARIANTS)
     parser.add_argument("--seeds", type=int, default=2)
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
     options = parser.parse_args()
-    if not (seeds := range(options.seeds)):
+    if not (seeds := range(options.first, options.first + options.seeds)):
         parser.error(f"--seeds must be at least 1, got {options.seeds}")
     try:
         variants = {name: parse(name) for name in options.variants}

@@ -86,3 +86,5 @@ TASKS = {
         line=rb"^ +([A-Za-z][ -~]{,100}[;{(,])$",
     ),
 }
+# 7 million parameters, for short trainings. Its rate is not tuned.
+TASKS["wide"] = dataclasses.replace(TASKS["qwen3"], width=512, inner_lr=1.5e-3)

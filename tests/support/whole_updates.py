@@ -21,8 +21,15 @@ def equalized(update, gain=2.5):
     """Return the result for a matrix, or for each matrix of a stack."""
     if update.ndim > 2:
         return torch.stack([equalized(each, gain) for each in update])
+    if not update.any():
+        return update
     direction = orthogonal(update)
-    return gain * direction * float((direction * update).sum() / direction.square().sum()) if update.any() else update
+    flat = gain * direction * float((direction * update).sum() / direction.square().sum())
+    return flat + max(0, 1 - share_kept(flat, update)) * update
+
+
+def share_kept(result, update):
+    return float((result.double() * update).sum() / update.double().square().sum())
 
 
 def equalized_qkv(update, heads_per_kv, head_dim):

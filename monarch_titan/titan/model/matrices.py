@@ -30,34 +30,63 @@ def is_matrix(name: str, parameter: torch.Tensor) -> bool:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class FusedHeads:
-    """The rows of a fused QKV weight. Those of query, key and value alternate by groups of heads."""
+class Fused:
+    """The layout of a weight that holds several matrices. They take turns in its memory, with a few rows each."""
 
-    heads_per_kv: int
-    head_dim: int
+    rows: tuple[int, ...]
+    """The rows of each matrix in one turn."""
+    columns: int
+    row_dim: int = -2
+    """The dimension of the weight along which the matrices' rows run."""
 
-    def split(self, matrices: torch.Tensor) -> Sequence[torch.Tensor]:
-        """Return views of query, key and value in whole matrices, as (groups, heads, head_dim, columns)."""
-        heads = [self.heads_per_kv, 1, 1]
-        return matrices.view(-1, sum(heads), self.head_dim, matrices.size(-1)).split(heads, dim=1)
+    def split(self, weights: torch.Tensor) -> Sequence[torch.Tensor]:
+        """Return a view of each matrix in whole weights, as (turns, rows, columns)."""
+        return weights.view(-1, sum(self.rows), self.columns).split(self.rows, dim=1)
+
+    def shapes(self, elements: int) -> list[tuple[int, int]]:
+        """Return the rows and columns of each matrix in a weight of that many elements."""
+        turns = elements // (sum(self.rows) * self.columns)
+        return [(turns * rows, self.columns) for rows in self.rows]
 
 
-def block_matrices(model_parts: Iterable[torch.nn.Module]) -> dict[str, FusedHeads | None]:
-    """Map the canonical name of each parameter that ``is_matrix`` to its heads, if it is a fused QKV weight."""
-    found: dict[str, FusedHeads | None] = {}
+def block_matrices(model_parts: Iterable[torch.nn.Module]) -> dict[str, Fused | None]:
+    """Map the canonical name of each parameter that ``is_matrix`` to its layout, if it is fused."""
+    found: dict[str, Fused | None] = {}
     for model in model_parts:
-        fused = {
-            canonical_fqn(f"{name}.wqkv.weight"): _heads_of(module)
-            for name, module in model.named_modules()
-            if hasattr(module, "wqkv") and hasattr(module, "heads_per_kv")
-        }
-        names = (canonical_fqn(name) for name, each in model.named_parameters() if is_matrix(name, each))
-        found |= {name: fused.get(name) for name in names}
+        qkv = fused_qkv([model])
+        matrices = ((canonical_fqn(name), each) for name, each in model.named_parameters() if is_matrix(name, each))
+        found |= {name: qkv.get(name) or _fused_gate(name, each) for name, each in matrices}
     return found
 
 
-def _heads_of(module: Any) -> FusedHeads:
-    return FusedHeads(heads_per_kv=module.heads_per_kv, head_dim=module.head_dim)
+def fused_qkv(model_parts: Iterable[torch.nn.Module]) -> dict[str, Fused]:
+    """Map the canonical name of each fused weight of query, key and value to its layout."""
+    modules = (each for model in model_parts for each in model.named_modules())
+    return {
+        canonical_fqn(f"{name}.wqkv.weight"): _heads_of(module)
+        for name, module in modules
+        if hasattr(module, "wqkv") and hasattr(module, "heads_per_kv")
+    }
+
+
+def _heads_of(module: Any) -> Fused:
+    rows = module.heads_per_kv * module.head_dim, module.head_dim, module.head_dim
+    return Fused(rows=rows, columns=module.wqkv.weight.size(-1))
+
+
+def _fused_gate(name: str, parameter: torch.Tensor) -> Fused | None:
+    """Return the layout of a gate and an up projection in one weight.
+
+    The ``w13.weight`` of TorchTitan 0.4 needs none. It is (2, hidden, dim), which is a stack of two matrices.
+    """
+    rows, columns = parameter.shape[-2:]
+    if name.endswith(".w13") and rows == 2:  # TorchTitan 0.3's fused_swiglu has (hidden, 2, dim)
+        return Fused(rows=(1, 1), columns=columns, row_dim=-3)
+    if name.endswith(".mlp1_weight_EGD"):  # in the gpt-oss of TorchTitan 0.3, the rows alternate
+        return Fused(rows=(1, 1), columns=columns)
+    if name.endswith(".gate_up_proj.weight"):  # the Phi-3 and GLM of transformers have the gate's rows first
+        return Fused(rows=(rows // 2, rows - rows // 2), columns=columns)
+    return None
 
 
 def orthogonal(matrices: torch.Tensor) -> torch.Tensor:

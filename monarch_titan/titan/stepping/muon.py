@@ -25,7 +25,7 @@ from monarch_titan.options.overlay import derive
 from monarch_titan.options.sections import Base
 from monarch_titan.titan import compat, installed, moves
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.model.matrices import BLOCK, block_matrices, is_matrix, orthogonal_flops, orthogonal_in_float32
+from monarch_titan.titan.model.matrices import BLOCK, fused_qkv, is_matrix, orthogonal_flops, orthogonal_in_float32
 from monarch_titan.titan.model.model_parts import axis_size, sharded_dim
 
 WITH_MUON = 'with torchtitan.optimizer = "muon"'
@@ -144,7 +144,7 @@ def with_muon(container: Any, add: Callable[[Any, Sequence[torch.nn.Module]], An
                 if isinstance(optimizer, DistMuon):
                     allocate_state(optimizer)
                     if options.muon_split_qkv is not False:
-                        fused = {name: heads.split for name, heads in block_matrices(model_parts).items() if heads}
+                        fused = {name: layout.split for name, layout in fused_qkv(model_parts).items()}
                         compat.orthogonalize_apart(optimizer, fused)
             return built
 

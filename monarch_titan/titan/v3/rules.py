@@ -99,4 +99,12 @@ def notes(config: TrainerConfig) -> list[str]:
         *schedule_notes(view),
         *attention_notes(view),
         *tokenizer_notes(config),
+        *_muon_notes(config),
     ]
+
+
+def _muon_notes(config: TrainerConfig) -> list[str]:
+    is_fused = any("torchtitan.overrides.fused_swiglu" in str(entry) for entry in config.override.imports)
+    if not is_fused or config.torchtitan.optimizer != "muon":
+        return []
+    return ["Muon takes the weight of fused_swiglu as many matrices of two rows; remove that from override.imports"]

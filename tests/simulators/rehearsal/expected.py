@@ -120,6 +120,6 @@ def orthogonalized(recipe, layers=0):
     }
     assert counts["peak"] == pytest.approx(without["peak"], rel=0.001)
     assert added["peak"] <= estimate["memory"]
-    assert added["flops"] == pytest.approx(estimate["flops"], rel=0.03), "plan counts a fused QKV weight as one matrix"
+    assert added["flops"] == pytest.approx(estimate["flops"], rel=0.01)
     assert added["sent"] == pytest.approx(estimate["sent"], rel=0.15)
     assert added["waits"] == 1

@@ -3,9 +3,15 @@
 A few directions dominate a replica's update, and the outer momentum overshoots in those. Each replica therefore
 replaces every matrix D of its pseudo-gradient by
 
-    gain * s * U        U is D with singular values near 1, and s = <U, D> / <U, U> brings it nearest to D
+    R + max(0, 1 - kept) * D
 
-The idea is IsoLoCo's (https://github.com/shoroi/isoloco), which applies it to the sum. Before the sum, replicas stay
+    R = gain * s * U          U is D with singular values near 1, and s = <U, D> / <U, U> brings it nearest to D
+    kept = <R, D> / <D, D>    the share of D that is still in R
+
+The second term matters if D has a low rank, as in a wide model early in its training. R then shrinks the directions in
+which the window has made its progress, so that the outer step would undo most of the window.
+
+R is IsoLoCo's idea (https://github.com/shoroi/isoloco), which applies it to the sum. Before the sum, replicas stay
 equal even if their GPUs round matrix products differently. The result is proportional to D, so it keeps D's weight.
 
 GPUs compute and send bfloat16, as TorchTitan's Muon does. CPUs use float32, which is faster on most of them.
@@ -23,7 +29,7 @@ import torch.distributed as dist
 
 from monarch_titan import titan, upstream
 from monarch_titan.training.outliers.rule import OVERFLOW
-from monarch_titan.training.sync.outer.whole_matrices import Axes, axes_of, divide_work, map_whole
+from monarch_titan.training.sync.outer.whole_matrices import Axes, axes_of, divide_work, map_whole, stack_shape
 from monarch_titan.training.tensors import PIECE, largest_element, rank_count
 
 ROUNDING = 1.01
@@ -36,24 +42,34 @@ class Kind:
 
     rows: int
     columns: int
-    heads: titan.FusedHeads | None
+    fused: titan.Fused | None
     axes: Axes
+
+    @property
+    def shapes(self) -> list[tuple[int, int]]:
+        """Those of the matrices that are orthogonalized in each."""
+        return self.fused.shapes(self.rows * self.columns) if self.fused else [(self.rows, self.columns)]
 
     @property
     def per_rank(self) -> int:
         """The number of whole matrices that a rank has at once."""
         return max(1, PIECE // (self.rows * self.columns))
 
+    def stack_of(self, shard: torch.Tensor) -> torch.Tensor:
+        """Return a view of a parameter's shard, as (count, rows, columns)."""
+        return shard.view(stack_shape(shard.shape, _row_dim(self.fused)))
+
 
 def kinds_of(
-    parameters: Sequence[tuple[str, torch.Tensor]], matrices: Mapping[str, titan.FusedHeads | None]
+    parameters: Sequence[tuple[str, torch.Tensor]], matrices: Mapping[str, titan.Fused | None]
 ) -> dict[Kind, list[int]]:
     """Return the indices of the parameters of each kind. ``matrices`` is the result of ``titan.block_matrices``."""
     kinds: dict[Kind, list[int]] = {}
     for index, (name, parameter) in enumerate(parameters):
         if name in matrices and parameter.numel():
-            rows, columns = parameter.shape[-2:]
-            kind = Kind(rows=rows, columns=columns, heads=matrices[name], axes=axes_of(name, parameter))
+            row_dim = _row_dim(matrices[name])
+            _, rows, columns = stack_shape(parameter.shape, row_dim)
+            kind = Kind(rows=rows, columns=columns, fused=matrices[name], axes=axes_of(name, parameter, row_dim))
             kinds.setdefault(kind, []).append(index)
     return kinds
 
@@ -69,7 +85,7 @@ class Orthogonalizer:
     def __init__(
         self,
         parameters: Sequence[tuple[str, torch.Tensor]],
-        matrices: Mapping[str, titan.FusedHeads | None],
+        matrices: Mapping[str, titan.Fused | None],
         gain: float,
     ) -> None:
         self._kinds = kinds_of(parameters, matrices)
@@ -91,7 +107,7 @@ class Orthogonalizer:
         self._largest = torch.zeros(3, dtype=torch.float32, device=self._device)
         self._largest[0].fill_(limit)
         for kind, indices in self._kinds.items():
-            parts = [part for index in indices for part in _single_matrices(shards[index])]
+            parts = [part for index in indices for part in kind.stack_of(shards[index]).unbind()]
             divide_work(functools.partial(self._change, kind), parts, kind.axes.replicating)
         if rank_count() > 1:
             dist.all_reduce(self._largest, dist.ReduceOp.MAX)
@@ -103,7 +119,7 @@ class Orthogonalizer:
         return max(limit, after)
 
     def _change(self, kind: Kind, parts: Sequence[torch.Tensor]) -> None:
-        change_whole = functools.partial(self._change_whole, kind.heads)
+        change_whole = functools.partial(self._change_whole, kind.fused)
         count = kind.per_rank * math.prod(axis.size for axis in kind.axes.sharding)
         for start in range(0, len(parts), count):
             together = list(parts[start : start + count])
@@ -112,14 +128,14 @@ class Orthogonalizer:
             for part, result in zip(together, stack, strict=True):
                 part.copy_(result)
 
-    def _change_whole(self, heads: titan.FusedHeads | None, matrices: torch.Tensor) -> torch.Tensor:
+    def _change_whole(self, fused: titan.Fused | None, matrices: torch.Tensor) -> torch.Tensor:
         self._note_largest(1, matrices)
-        if heads is None:
+        if fused is None:
             matrices = equalized(matrices, self._gain)
         else:
             matrices = matrices.contiguous()
-            for rows in heads.split(matrices):
-                projections = rows.reshape(len(matrices), -1, matrices.size(-1))
+            for rows in fused.split(matrices):
+                projections = rows.reshape(len(matrices), -1, fused.columns)
                 rows.copy_(equalized(projections, self._gain).reshape(rows.shape))
         self._note_largest(2, matrices)
         return matrices
@@ -129,13 +145,19 @@ class Orthogonalizer:
 
 
 def equalized(matrices: torch.Tensor, gain: float) -> torch.Tensor:
-    """Return ``gain`` times the nearest matrix with equal singular values, for each of (count, rows, columns)."""
+    """Apply the module's formula to each matrix of (count, rows, columns)."""
     direction = titan.orthogonal(matrices)
     overlap = (direction * matrices).sum((1, 2), keepdim=True, dtype=torch.float32)
     square = direction.square().sum((1, 2), keepdim=True, dtype=torch.float32)
-    scale = overlap / square.where(square > 0, 1.0)  # a replica without a weight has only zeros
-    return direction.mul_(gain * scale)
+    norm = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True, dtype=torch.float32)
+    scale = gain * _ratio(overlap, square)
+    kept = _ratio(scale, norm) * _ratio(overlap, norm)
+    return direction.mul_(scale).addcmul_(matrices, (1 - kept).clamp(min=0))
 
 
-def _single_matrices(shard: torch.Tensor) -> Sequence[torch.Tensor]:
-    return shard.view(math.prod(shard.shape[:-2]), *shard.shape[-2:]).unbind()
+def _ratio(part: torch.Tensor, whole: torch.Tensor) -> torch.Tensor:
+    return part / whole.where(whole > 0, 1.0)  # a replica without a weight has only zeros
+
+
+def _row_dim(fused: titan.Fused | None) -> int:
+    return fused.row_dim if fused else -2

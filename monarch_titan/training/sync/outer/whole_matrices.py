@@ -100,14 +100,20 @@ class Axes(NamedTuple):
     """In the order in which they are undone."""
 
 
-def axes_of(name: str, parameter: torch.Tensor) -> Axes:
-    """Return the axes of a parameter. Raises ConfigError."""
+def stack_shape(shape: Sequence[int], row_dim: int) -> tuple[int, int, int]:
+    """Return the count, rows and columns of the matrices in a tensor. All after ``row_dim`` is one row."""
+    return math.prod(shape[:row_dim]), shape[row_dim], math.prod(shape[row_dim + 1 :])
+
+
+def axes_of(name: str, parameter: torch.Tensor, row_dim: int = -2) -> Axes:
+    """Return the axes of a parameter, see ``stack_shape``. Raises ConfigError."""
     if not isinstance(parameter, DTensor):
         return Axes()
     mesh = parameter.device_mesh
     replicating = []
     sharding = []
-    lengths = {-2: parameter.size(-2), -1: parameter.size(-1)}
+    _, rows, columns = stack_shape(parameter.size(), row_dim)
+    lengths = {-2: rows, -1: columns}
     # FSDP precedes tensor parallelism in the mesh, but divides its shards. Such a placement has a split factor.
     as_applied = sorted(enumerate(parameter.placements), key=lambda each: hasattr(each[1], "split_factor"))
     for index, placement in as_applied:
@@ -115,11 +121,11 @@ def axes_of(name: str, parameter: torch.Tensor) -> Axes:
             continue
         if (dim := getattr(placement, "dim", None)) is None:
             replicating.append(Axis(mesh=mesh, index=index))
-        elif (dim := dim - parameter.ndim) in lengths:
+        elif (dim := dim - parameter.ndim - row_dim - 2) in lengths:  # -2 for the rows
             axis = ShardAxis(mesh=mesh, index=index, dim=dim, length=lengths[dim])
             lengths[dim] = axis.own_length
             sharding.append(axis)
-    if local(parameter).shape[-2:] != (lengths[-2], lengths[-1]):
+    if stack_shape(local(parameter).shape, row_dim)[1:] != (lengths[-2], lengths[-1]):
         rule = f"be false, because {name} has an unknown sharding, {parameter.placements}"
         raise ConfigError.must("fault_tolerance.outer_optimizer.orthogonalize", rule, True)
     return Axes(tuple(replicating), tuple(reversed(sharding)))

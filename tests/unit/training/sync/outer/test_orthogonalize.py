@@ -2,37 +2,41 @@
 
 from __future__ import annotations
 
+import collections
 import copy
 import dataclasses
 import functools
 import math
+import re
 
 import pytest
 import torch
 from torch import nn
 
-from monarch_titan import load
+from monarch_titan import load, titan
 from monarch_titan.config.checks import check
 from monarch_titan.config.notes import loss_notes
 from monarch_titan.config.origins import options_set
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
+from monarch_titan.titan import installed
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.sync.outer import orthogonalize
 from monarch_titan.training.sync.outer.outer_optimizer import stable_alpha
 from tests.support.float8_exchange import FLOAT8, Peers, same
 from tests.support.outer_steps import Replica
-from tests.support.whole_updates import ON, equalized
+from tests.support.whole_updates import ON, equalized, share_kept
 
 OUTER = "fault_tolerance.outer_optimizer"
 MATRICES = {"layers.0.wide": (8, 24), "layers.0.tall": (24, 8), "layers.0.experts": (3, 2, 8, 12)}
 OTHERS = {"embedding": (16, 8), "layers.0.norm": (8,), "layers.0.router.gate": (3, 8), "lm_head": (16, 8)}
+ONLY_0_3 = pytest.mark.until(3, "later releases have no such override")
 
 
-def model():
+def model(shapes=MATRICES | OTHERS):
     root = nn.Module()
-    for name, shape in (MATRICES | OTHERS).items():
+    for name, shape in shapes.items():
         *path, last = name.split(".")
         owner = root
         for part in path:
@@ -76,10 +80,65 @@ def test_singular_values_become_about_the_gain_times_their_mean(dtype, tolerance
     assert (result - equalized(matrices)).norm() < (tolerance + 1e-4) * result.norm()
 
 
+@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-4), (torch.bfloat16, 0.05)])
+@pytest.mark.parametrize("size", [1e-6, 1.0, 1e6])
+def test_update_of_a_low_rank_keeps_its_progress(dtype, tolerance, size):
+    torch.manual_seed(0)
+    update = size * (torch.randn(96, 2) @ torch.randn(2, 128) + 0.05 * torch.randn(96, 128))
+    (result,) = orthogonalize.equalized(update[None].to(dtype), 2.5).float()
+    before, after = torch.linalg.svdvals(update), torch.linalg.svdvals(result)
+    assert share_kept(result, update) == pytest.approx(1, abs=tolerance)
+    assert after[0] > 0.8 * before[0] and after[50] > 5 * before[50]
+    assert (result - equalized(update)).norm() < tolerance * result.norm()
+
+
 @pytest.mark.parametrize("size", [0.0, 1e-30, 1e30])
 def test_extreme_matrix_stays_finite_and_does_not_grow_beyond_the_gain(size):
     result = orthogonalize.equalized(torch.full((1, 4, 6), size), 2.5)
-    assert result.abs().max() <= 2.51 * size
+    assert result.min() >= 0.99 * size and result.max() <= 2.51 * size
+
+
+@pytest.mark.parametrize(
+    ("name", "fuse"),
+    [
+        ("w13.weight", lambda gate, up: torch.stack([gate, up], -3)),
+        ("w13", lambda gate, up: torch.stack([gate, up], -2)),
+        ("mlp1_weight_EGD", lambda gate, up: torch.stack([gate, up], -2).flatten(-3, -2)),
+        ("gate_up_proj.weight", lambda gate, up: torch.cat([gate, up], -2)),
+    ],
+)
+@pytest.mark.parametrize("shape", [(12, 8), (3, 6, 8)])
+def test_fused_gate_and_up_projection_are_two_matrices(name, fuse, shape):
+    torch.manual_seed(0)
+    gate, up = torch.randn(shape), 10 * torch.randn(shape)
+    update = fuse(gate, up)
+    fused = model({f"layers.0.feed_forward.{name}": update.shape})
+    orthogonalizer = orthogonalize.Orthogonalizer(list(fused.named_parameters()), titan.block_matrices([fused]), 2.5)
+    orthogonalizer.apply([update], limit=100.0)
+    torch.testing.assert_close(update, fuse(equalized(gate), equalized(up)), atol=1e-3, rtol=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("family", "overrides"),
+    [
+        ("llama3", []),
+        ("gpt_oss", []),
+        pytest.param("llama3", ["fused_swiglu"], marks=ONLY_0_3),
+        pytest.param("deepseek_v3", ["fused_swiglu", "fused_grouped_experts"], marks=ONLY_0_3),
+    ],
+)
+def test_gate_and_up_projection_of_torchtitan_each_have_the_size_of_the_down_projection(family, overrides):
+    imports = ",".join(f"torchtitan.overrides.fused_swiglu.{each}" for each in overrides)
+    whole = installed.meta_model(load(f"{family}_debug", f"override.imports=[{imports}]")).whole
+    named = [each for each in whole.named_parameters() if ".attention." not in each[0]]
+    shapes = collections.Counter()
+    for kind, indices in orthogonalize.kinds_of(named, titan.block_matrices([whole])).items():
+        shapes.update(kind.shapes * sum(len(kind.stack_of(named[index][1])) for index in indices))
+    downs = [each for name, each in named if re.search(r"\.w2|mlp2_weight", name) and "bias" not in name]
+    expected = collections.Counter()
+    for rows, columns in (each.shape[-2:] for each in downs for _ in range(math.prod(each.shape[:-2]))):
+        expected.update([(rows, columns), (columns, rows), (columns, rows)])
+    assert shapes == expected and downs
 
 
 @pytest.mark.parametrize("piece", [1, 2**26])

@@ -130,6 +130,19 @@ def test_each_matrix_is_whole_on_one_rank_and_returns_to_its_shards(shape, place
     assert sum(changed) == count and max(changed) == math.ceil(count / math.prod(shape))
 
 
+@pytest.mark.parametrize(("shape", "placements"), [((3,), [Shard(1)]), ((2, 2), [Shard(1), Shard(0)])], ids=str)
+def test_rows_of_two_dimensions_stay_together_in_uneven_shards(shape, placements):
+    whole = torch.arange(4 * 7 * 2 * 5).view(4, 7, 2, 5)
+
+    def on_rank(rank):
+        mesh = Mesh(shape, rank)
+        parameter = parameter_of(whole, mesh, placements)
+        result = map_whole(running_sums, parameter.shard.flatten(2), axes_of("w13", parameter, row_dim=-3).sharding)
+        assert torch.equal(result, shard_of(running_sums(whole.flatten(2)), mesh, placements))
+
+    together([functools.partial(on_rank, rank) for rank in range(math.prod(shape))])
+
+
 def test_unknown_sharding_is_refused():
     parameter = parameter_of(torch.zeros(8, 4), Mesh((2,), 0), [Shard(0)])
     parameter.shard = torch.zeros(5, 4)
