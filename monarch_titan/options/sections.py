@@ -155,11 +155,12 @@ class OuterOptimizer(Watched):
     """Keyword arguments of ``optimizer``."""
 
     orthogonalize: bool = False
-    """Give each matrix of the blocks equal singular values in a replica's pseudo-gradient, before the sum. This lowers
-    the loss of small models, the more so with many replicas."""
+    """Raise the small singular values of the blocks' matrices in a replica's pseudo-gradient, before the sum. This
+    lowers the loss of small models that train from scratch."""
 
     orthogonal_gain: float = 2.5
-    """Factor of these matrices with ``orthogonalize``. Their outer learning rate is ``lr`` times this."""
+    """With ``orthogonalize``, each singular value becomes about this many times the mean of all. If the matrix then
+    keeps less than the whole update along the update's own direction, the missing share is added back."""
 
     # The value of ramp_momentum until it is set. It is no field, so that files omit it; dataclasses.replace passes it.
     _default_ramp: InitVar[bool | None] = None

@@ -92,5 +92,6 @@ def stable_alpha(config: FaultTolerance) -> float:
     momentum = ramped_momentum(config, sys.maxsize // 2, sys.maxsize)
     momentum = outer.momentum if momentum is None else momentum
     factor = (1 + 2 * momentum if outer.nesterov else 1) / (1 + momentum)
-    overshoot = outer.lr * outer.orthogonal_gain * factor - 1
+    gain = max(1.0, outer.orthogonal_gain)  # with a lower one, an update still keeps all of its progress
+    overshoot = outer.lr * gain * factor - 1
     return 1 / overshoot if overshoot > 0 else math.inf

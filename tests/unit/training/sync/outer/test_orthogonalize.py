@@ -220,7 +220,13 @@ def test_damage_in_the_buffer_never_reaches_the_model(moment, value, float8):
 @pytest.mark.slow
 @pytest.mark.parametrize(("factor", "grows"), [(0.9, False), (1.1, True)])
 @pytest.mark.parametrize(
-    "outer", [{"momentum": 0.8}, {"lr": 1.0, "momentum": 0.0, "nesterov": False}, {"lr": 1.0, "momentum": 0.5}]
+    "outer",
+    [
+        {"momentum": 0.8},
+        {"lr": 1.0, "momentum": 0.0, "nesterov": False},
+        {"lr": 1.0, "momentum": 0.5},
+        {"lr": 2.0, "momentum": 0.8, "orthogonal_gain": 0.5},
+    ],
 )
 def test_updates_grow_from_the_alpha_that_is_refused(outer, factor, grows):
     outer = OuterOptimizer(orthogonalize=True, ramp_momentum=False, **outer)
