@@ -278,9 +278,10 @@ $(PROGRAMS)/linux/.ready:
 	/sbin/depmod --basedir $(@D) $$(ls $(@D)/lib/modules)
 	@touch $@
 
+# They take turns, because a micromamba can fail while another one rewrites the cache of the channel's index.
 $(PROGRAMS)/hip-runtime-amd/.ready: PIN := =6.3.3
 $(PROGRAMS)/%/.ready:
-	micromamba create --quiet --yes --prefix $(@D) --channel conda-forge $*$(PIN)
+	flock Makefile micromamba create --quiet --yes --prefix $(@D) --channel conda-forge $*$(PIN)
 	@touch $@
 
 $(TITAN_VENV)-skypilot/.ready: $(READY)
