@@ -227,14 +227,14 @@ class Restart:
             saved = await self._checkpoints.last_step()
             if self._newest_copies():
                 saved_outer_step = (await self._checkpoints.newest_unread()).outer_step
-            if not self._copies_from(saved, saved_outer_step):
+            if not self._copies_not_before(saved, saved_outer_step):
                 if saved < self.saved:
                     raise FileNotFoundError(f"step {self.saved} has disappeared")
                 loaders = [record for record in self._candidates() if not record.queued] or self._candidates()
                 checkpoint = await self._checkpoints.newest([record.replica_id for record in loaders])
                 saved = self.saved = checkpoint.step
                 saved_outer_step = checkpoint.outer_step
-        if chosen := self._copies_from(saved, saved_outer_step):
+        if chosen := self._copies_not_before(saved, saved_outer_step):
             source = "copies"
             step = self._copy_step()
             outer_step = chosen[0].copies.outer_step
@@ -269,7 +269,7 @@ class Restart:
         newest = max((record.copies for record in owners), key=lambda each: (each.outer_step, each.step), default=None)
         return [record for record in owners if newest is not None and record.copies.history == newest.history]
 
-    def _copies_from(self, step: int, outer_step: int) -> list[ReplicaRecord]:
+    def _copies_not_before(self, step: int, outer_step: int) -> list[ReplicaRecord]:
         """Return ``_newest_copies`` unless they are older than a checkpoint.
 
         The steps alone do not tell: a copy of step 34 may precede the outer step with which a stop has saved step 34.

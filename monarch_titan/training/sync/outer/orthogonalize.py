@@ -47,7 +47,7 @@ class Kind:
 
     @property
     def shapes(self) -> list[tuple[int, int]]:
-        """Those of the matrices that are orthogonalized in each."""
+        """The rows and columns of each matrix that one weight holds: one matrix, unless the weight is fused."""
         return self.fused.shapes(self.rows * self.columns) if self.fused else [(self.rows, self.columns)]
 
     @property
