@@ -102,7 +102,7 @@ def check_working_directory() -> None:
         if f'VERSION = "{VERSION}"' in (clone / "released.py").read_text(encoding="utf-8"):
             return
     raise ConfigError(
-        f"the trainers would import {clone.absolute()}, which is not version {VERSION} like this program: "
+        f"the trainers would import {clone.absolute()}, which is not {NAME} {VERSION} like this program: "
         "install that clone, or start in another directory."
     )
 

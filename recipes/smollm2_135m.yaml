@@ -16,4 +16,4 @@ fault_tolerance:
 monarch:
   min_replicas: 1  # one replica continues while the other restarts
   recovery:
-    copy_interval: 0  # a laptop has no memory for copies of the state
+    copy_interval: 0  # a laptop has no room for in-memory checkpoints

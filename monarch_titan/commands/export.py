@@ -249,7 +249,7 @@ def _carry_out(model: Export, name: str) -> None:
 
     if RECORD not in read_options(model.checkpoint):
         assumed = "the model is taken from config.toml, which lacks any change that a program has made in Python"
-        _say(f"this checkpoint is of version 0.1.0: {assumed}")
+        _say(f"this checkpoint is of monarch-titan 0.1.0: {assumed}")
     if not (_write_model(model, _console()) or model.weights_only):
         _say(f"transformers has no such model: {model.folder} has no config.json")
     _say(f"exported {name}")

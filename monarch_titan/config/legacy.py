@@ -59,7 +59,9 @@ def is_legacy(given: SourcedValue) -> bool:
     if chosen is not None:
         model = given.value.get("model")  # TorchTitan 0.4 has a table of this name, too
         if model and (not isinstance(model.value, dict) or any(f"model.{key}" in TABLE for key in model.value)):
-            rule = "[model] is how TorchTitan 0.2 names a model and [torchtitan] how 0.3 does; keep one of them"
+            rule = (
+                "[model] is how TorchTitan 0.2 names a model and [torchtitan] how later releases do; keep one of them"
+            )
             raise ConfigError(f"{rule}.", where=model.where)
         return False
     return any(key in OLD_NAMES and key not in SHARED for key, _ in leaves(given))
@@ -222,7 +224,7 @@ class _Translator:
         siblings = [name for name in known if name.rpartition(".")[0] == prefix]
         near = closest(key, siblings, cutoff=0.85)
         if (custom := self._custom_module()) and (section not in sections or not near):
-            self._not_applied(key, item, f"it belongs to {custom}, which TorchTitan 0.3.0 does not read")
+            self._not_applied(key, item, f"it belongs to {custom}, which TorchTitan 0.3 does not read")
             return False
         hint = did_you_mean(key, [near] if near else known, f"there are the sections {', '.join(sorted(sections))}.")
         message = f"unknown option {key}; {hint}"
@@ -307,7 +309,9 @@ class _Translator:
         recipe = f"{legacy_options.LINEAR}.recipe_name"
         given = any(key in self._rules and self._rules[key].to == recipe for key in self._items)
         if item is not None and "float8_linear" in chosen and not given:
-            self._not_applied(key, item, "without a recipe_name float8 scaled whole tensors; 0.3.0 scales their rows")
+            self._not_applied(
+                key, item, "without a recipe_name float8 scaled whole tensors; TorchTitan 0.3 scales their rows"
+            )
         return None
 
     def _default_quantized_path(self, item: SourcedValue) -> None:

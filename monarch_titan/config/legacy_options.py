@@ -91,7 +91,7 @@ def group_for(backend: Any) -> Any:
 def rowwise(recipe: Any) -> Any:
     """Reject the float8 recipe ``tensorwise``, which was removed."""
     if recipe == "tensorwise":
-        raise ValueError('be "rowwise" or "rowwise_with_gw_hp": TorchTitan 0.3.0 has no tensorwise scaling')
+        raise ValueError('be "rowwise" or "rowwise_with_gw_hp": TorchTitan 0.3 has no tensorwise scaling')
     return recipe
 
 
@@ -111,9 +111,9 @@ CONDITION_DEFAULTS = {MODE: "selective", "model.name": "llama3", "validation.ena
 
 SCALES = "float8_comm.all_gather has one scale per 128 elements: there is no per-tensor scale to precompute"
 SKIPPED_NOT_CHOSEN = (
-    "MXFP8 of 0.3.0 takes the modules to convert, not those to skip: [torchtitan.converters.mxfp8_linear] fqns"
+    "MXFP8 of TorchTitan 0.3 takes the modules to convert, not those to skip: [torchtitan.converters.mxfp8_linear] fqns"
 )
-ALL_EXPERTS = "0.3.0 converts all routed experts: [torchtitan.converters.{}_grouped_experts]"
+ALL_EXPERTS = "TorchTitan 0.3 converts all routed experts: [torchtitan.converters.{}_grouped_experts]"
 DERIVED = "the controller assigns replica ids"
 
 
@@ -139,12 +139,14 @@ TABLE: dict[str, Rule] = {
     "job.save_config_file": to("debug.save_config_file"),
     "job.config_file": removed(str, reason="the file is named on the command line"),
     "job.use_for_integration_test": removed(bool, reason="it selected TorchTitan's own tests"),
-    "job.custom_config_module": removed(str, reason="0.3.0 has configuration functions for this: [torchtitan] module"),
+    "job.custom_config_module": removed(
+        str, reason="TorchTitan 0.3 has configuration functions for this: [torchtitan] module"
+    ),
     "experimental.custom_args_module": removed(
-        str, reason="0.3.0 has configuration functions for this: [torchtitan] module"
+        str, reason="TorchTitan 0.3 has configuration functions for this: [torchtitan] module"
     ),
     "experimental.custom_import": removed(
-        str, reason="0.3.0 has configuration functions for this: [torchtitan] module"
+        str, reason="TorchTitan 0.3 has configuration functions for this: [torchtitan] module"
     ),
     # [profiling]
     **moved(
@@ -164,7 +166,7 @@ TABLE: dict[str, Rule] = {
     "model.converters": to("torchtitan.converters"),
     "model.hf_assets_path": to("hf_assets_path"),
     "model.tokenizer_path": to("hf_assets_path", value=folder_of, reason="a folder now"),
-    "model.print_after_conversion": removed(bool, reason="TorchTitan 0.3.0 logs the model automatically"),
+    "model.print_after_conversion": removed(bool, reason="TorchTitan 0.3 logs the model automatically"),
     # [optimizer]
     "optimizer.name": to(f"{ADAMW}.optimizer_name"),
     "optimizer.lr": to(f"{ADAMW}.optimizer_kwargs.lr", types=(int, float)),
@@ -173,7 +175,7 @@ TABLE: dict[str, Rule] = {
     "optimizer.eps": to(f"{ADAMW}.optimizer_kwargs.eps", types=(int, float)),
     "optimizer.weight_decay": to(f"{ADAMW}.optimizer_kwargs.weight_decay", types=(int, float)),
     "optimizer.implementation": to("optimizer.implementation"),
-    "optimizer.early_step_in_backward": only(False, reason="be false: TorchTitan 0.3.0 steps after the backward pass"),
+    "optimizer.early_step_in_backward": only(False, reason="be false: TorchTitan 0.3 steps after the backward pass"),
     # [lr_scheduler]
     **same("lr_scheduler", "warmup_steps total_steps decay_ratio decay_type min_lr_factor"),
     "lr_scheduler.lr_min": to("lr_scheduler.min_lr_factor"),  # 0.1
@@ -204,17 +206,15 @@ TABLE: dict[str, Rule] = {
     "parallelism.expert_parallel_comm_backend": to(
         "torchtitan.moe_comm_backend", when=("model.name", ("deepseek_v3", "qwen3", "gpt_oss"))
     ),
-    "parallelism.expert_tensor_parallel_degree": only(
-        1, reason="be 1: TorchTitan 0.3.0 has no tensor parallel experts"
-    ),
+    "parallelism.expert_tensor_parallel_degree": only(1, reason="be 1: TorchTitan 0.3 has no tensor parallel experts"),
     "parallelism.pipeline_parallel_split_points": only(
-        [], reason="be empty: 0.3.0 takes whole stages, parallelism.module_fqns_per_model_part"
+        [], reason="be empty: TorchTitan 0.3 takes whole stages, parallelism.module_fqns_per_model_part"
     ),
-    "parallelism.disable_loss_parallel": removed(bool, reason="TorchTitan 0.3.0 decides this automatically"),
-    "parallelism.enable_compiled_autograd": removed(bool, reason="TorchTitan 0.3.0 does not use compiled autograd"),
-    "parallelism.context_parallel_rotate_method": removed(str, reason="TorchTitan 0.3.0 has one method"),
+    "parallelism.disable_loss_parallel": removed(bool, reason="TorchTitan 0.3 decides this automatically"),
+    "parallelism.enable_compiled_autograd": removed(bool, reason="TorchTitan 0.3 does not use compiled autograd"),
+    "parallelism.context_parallel_rotate_method": removed(str, reason="TorchTitan 0.3 has one method"),
     "parallelism.pipeline_parallel_expert_parallel_overlap": removed(
-        bool, reason="TorchTitan 0.3.0 decides this by its schedule"
+        bool, reason="TorchTitan 0.3 decides this by its schedule"
     ),
     # [checkpoint]
     **same(
@@ -241,7 +241,7 @@ TABLE: dict[str, Rule] = {
     "activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns": to(
         "activation_checkpoint.force_recompute_mm_shapes_by_fqns", when=(MODE, ("selective",))
     ),
-    "activation_checkpoint.early_stop": removed(bool, reason="0.3.0 leaves this to torch"),
+    "activation_checkpoint.early_stop": removed(bool, reason="TorchTitan 0.3 leaves this to torch"),
     **{
         f"activation_checkpoint.{name}": to(f"activation_checkpoint.{name}", when=(MODE, ("memory_budget",)))
         for name in ("memory_budget", "visualize_memory_budget_pareto")
@@ -259,16 +259,20 @@ TABLE: dict[str, Rule] = {
     **_float8_linear("float8"),
     "quantize.grouped_mm.float8.fqns": removed(list, str, reason=ALL_EXPERTS.format("float8")),
     "quantize.grouped_mm.mx.fqns": removed(list, str, reason=ALL_EXPERTS.format("mxfp8")),
-    "quantize.grouped_mm.mx.recipe_name": removed(str, reason="0.3.0 has one recipe"),
+    "quantize.grouped_mm.mx.recipe_name": removed(str, reason="TorchTitan 0.3 has one recipe"),
     "float8.moe_fqns_prototype": removed(list, str, reason=ALL_EXPERTS.format("float8")),  # before 0.2
     "mx.moe_fqns_prototype": removed(list, str, reason=ALL_EXPERTS.format("mxfp8")),  # before 0.2
-    "mx.mxfp8_dim1_cast_kernel_choice": removed(str, reason="0.3.0 chooses the kernel automatically"),  # before 0.2
+    "mx.mxfp8_dim1_cast_kernel_choice": removed(
+        str, reason="TorchTitan 0.3 chooses the kernel automatically"
+    ),  # before 0.2
     "quantize.linear.mx.filter_fqns": removed(list, reason=SKIPPED_NOT_CHOSEN),
-    "quantize.linear.mx.recipe_name": removed(str, reason="0.3.0 has one recipe"),
-    "quantize.linear.mx.mxfp8_dim1_cast_kernel_choice": removed(str, reason="0.3.0 chooses the kernel automatically"),
+    "quantize.linear.mx.recipe_name": removed(str, reason="TorchTitan 0.3 has one recipe"),
+    "quantize.linear.mx.mxfp8_dim1_cast_kernel_choice": removed(
+        str, reason="TorchTitan 0.3 chooses the kernel automatically"
+    ),
     "mx.filter_fqns": removed(list, reason=SKIPPED_NOT_CHOSEN),
-    "mx.recipe_name": removed(str, reason="0.3.0 has one recipe"),
-    "mx.use_fp8_dim1_cast_triton_kernel": removed(bool, reason="0.3.0 chooses the kernel automatically"),
+    "mx.recipe_name": removed(str, reason="TorchTitan 0.3 has one recipe"),
+    "mx.use_fp8_dim1_cast_triton_kernel": removed(bool, reason="TorchTitan 0.3 chooses the kernel automatically"),
     # [comm]
     **same(
         "comm",
@@ -306,8 +310,8 @@ TABLE: dict[str, Rule] = {
         "validator.dataloader",
         "num_workers persistent_workers pin_memory prefetch_factor",
     ),
-    "validation.local_batch_size": removed(int, reason="0.3.0 validates with training.local_batch_size"),
-    "validation.seq_len": removed(int, reason="0.3.0 validates with training.seq_len"),
+    "validation.local_batch_size": removed(int, reason="TorchTitan 0.3 validates with training.local_batch_size"),
+    "validation.seq_len": removed(int, reason="TorchTitan 0.3 validates with training.seq_len"),
     # Options of TorchTitan's experiments, whose models are refused by name.
     "hf_transformers.model": removed(str, reason="only transformers_modeling_backend reads it"),
     **{
@@ -346,7 +350,7 @@ FLUX: dict[str, Rule] = {
     **moved("validation", "validator", "save_img_count save_img_folder all_timesteps"),
     "validation.eval_freq": to("validator.freq"),
     "eval.dataset": to("validator.dataloader.dataset"),  # 0.1
-    "eval.batch_size": removed(int, reason="0.3.0 validates with training.local_batch_size"),  # 0.1
+    "eval.batch_size": removed(int, reason="TorchTitan 0.3 validates with training.local_batch_size"),  # 0.1
     **{
         f"eval.{old}": to(f"validator.{new}", when=("validation.enable", (True,)))
         for old, new in {
@@ -375,9 +379,9 @@ MODELS = {name: name for name in ("llama3", "deepseek_v3", "qwen3", "gpt_oss", "
 """The module of TorchTitan 0.3 for each ``model.name``."""
 
 UNSUPPORTED_MODELS = {
-    "llama4": "TorchTitan 0.3.0 has no Llama 4",
-    "transformers_modeling_backend": "TorchTitan 0.3.0 has a separate trainer for it, without replicas",
-    "vlm": "TorchTitan 0.3.0 has no such vision-language model; qwen3_5 and kimi_k2_7 are its multimodal ones",
+    "llama4": "TorchTitan 0.3 has no Llama 4",
+    "transformers_modeling_backend": "TorchTitan 0.3 has a separate trainer for it, without replicas",
+    "vlm": "TorchTitan 0.3 has no such vision-language model; qwen3_5 and kimi_k2_7 are its multimodal ones",
 }
 """Unsupported models, each with the reason."""
 

@@ -203,7 +203,7 @@ def _copies(config: MonarchTrainer.Config, given: SourcedValue) -> Iterator[Sett
     with previous_in(folder, given) as previous:
         interval = lookup(previous.config(), COPIES)
     if not previous.step:
-        yield COPIES, 0, "copies in host memory would more than double the memory; a replica heals from a peer"
+        yield COPIES, 0, "in-memory checkpoints would more than double the memory; a replica heals from a peer"
     elif interval is not None:
         yield COPIES, interval, "as at the run's last start"
 
@@ -243,7 +243,7 @@ def _remat(
         return REMAT, "selective", "the memory cannot be estimated"
     reason = f"a rank needs {needed / GIB:,.1f} of {memory / GIB:,.1f} GiB"
     if cpu and estimate.host.peak:
-        purpose = "for copies in host memory" if estimate.host.has_copies else "to heal or to save"
+        purpose = "for in-memory checkpoints" if estimate.host.has_copies else "to heal or to save"
         reason += f", and {estimate.host.peak / estimate.host.ranks / GIB:,.1f} more {purpose}"
     return REMAT, mode, reason
 

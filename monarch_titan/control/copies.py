@@ -1,4 +1,7 @@
-"""The controller's record of a replica's copies in host memory, and the rules that trainers and estimates share."""
+"""The controller's record of a replica's copies, and the rules that trainers and estimates share.
+
+A *copy* is what the manual and all messages call an in-memory checkpoint. Options, events and the code have this name.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class CopyLost(RuntimeError):
     """A replica cannot read its copy, and has no other state to resume from."""
 
     def __init__(self) -> None:
-        super().__init__("its copy in host memory is lost")
+        super().__init__("its in-memory checkpoint is lost")
 
 
 def automatic_interval(copy_seconds: float, step_seconds: float) -> int:
@@ -160,4 +163,4 @@ class CopyRecord:
     def turn_off(self) -> None:
         """Record that the replica takes no copies."""
         self.location = None
-        self.missing_reason = "copies are off"
+        self.missing_reason = "they are off"

@@ -90,11 +90,12 @@ class RecoveryPolicy(Watched, metaclass=OldNames):
     ``hang_timeout_seconds``."""
 
     copy_interval: int | None = None
-    """Steps between two copies (in-memory checkpoints) of each rank's state, from which a failed replica resumes.
-    0 turns copies off. Default: chosen during training so that copies take less than 1% of the time."""
+    """Steps between two in-memory checkpoints, from which a failed replica resumes. 0 turns them off. Default:
+    chosen during training so that they take less than 1% of the time."""
 
     copies: int = 0
-    """Number of other hosts of the replica that also keep each rank's copy, so that it survives the loss of a host."""
+    """Number of other hosts of the replica that also keep each rank's in-memory checkpoint, so that it survives the
+    loss of a host."""
 
     policy: str = ""
     """Import path of a ``monarch_titan.RecoveryPolicy`` subclass that chooses the action after a failure."""

@@ -1,8 +1,8 @@
 """DiLoCo's cost in GPU hours, from the losses in "Scaling Laws for DiLoCo" (https://arxiv.org/abs/2503.09799v1).
 
 The *worth* of a GPU hour with DiLoCo is the fraction of an hour that tuned synchronous training needs for the same
-loss. The paper trains on 20 tokens per parameter, so compute grows with the square of the parameters, and a loss that
-is 1% higher wastes 19% of the hours.
+loss. The manual and ``plan`` call it the token efficiency. The paper trains on 20 tokens per parameter, so compute
+grows with the square of the parameters, and a loss that is 1% higher wastes 19% of the hours.
 
 The range of the fit is its mean error on a held-out model, 1.2% of the loss, and is no confidence interval.
 """

@@ -69,15 +69,15 @@ class Host:
         if self.healing:
             yield f"host memory to heal or to serve a peer: {gib(self.healing)} per host"
         if self.saving.peak:
-            blocks = f"training waits for them with less than {gib(self.saving.required)} free"
-            yield f"checkpoints in the background: {gib(self.saving.peak)} per host; {blocks}"
+            needed = f"they need {gib(self.saving.required)} free, or training waits for them"
+            yield f"checkpoints in the background: {gib(self.saving.peak)} per host; {needed}"
         if self.copies.peak:
-            off = f"off with less than {gib(self.copies.required)} free"
-            yield f"copies in host memory: {gib(self.copies.peak)} per host, {off}"
+            needed = f"they need {gib(self.copies.required)} free, or they are off"
+            yield f"in-memory checkpoints: {gib(self.copies.peak)} per host; {needed}"
         if math.isfinite(self.free) and self.peak:
             effects = [f"peak {gib(self.peak)}"]
             if self.copies.peak:
-                effects.append("with copies" if self.has_copies else "without copies")
+                effects.append(f"{'with' if self.has_copies else 'without'} in-memory checkpoints")
             if not self.saves_in_background:
                 effects.append("and training waits for checkpoints")
             ranks = "1 rank" if self.ranks == 1 else f"{self.ranks} ranks"

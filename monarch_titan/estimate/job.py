@@ -231,7 +231,7 @@ def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel, host_bytes: f
 def _host_notes(host: Host, groups: list[RankGroup]) -> list[str]:
     """Return a note on the items that a full GPU keeps in host memory."""
     items = sorted({item for group in groups for item in group.memory.streamed})
-    shared = ", as a part of the copies" if host.has_copies else ""
+    shared = ", as a part of the in-memory checkpoints" if host.has_copies else ""
     return [f"Host memory keeps the {item}{shared}. monarch-titan plan shows the time for that." for item in items]
 
 

@@ -111,7 +111,7 @@ def _rates_line(job: Plan) -> str:
 def _overhead_lines(job: Plan) -> Iterator[str]:
     shares = job.shares
     replicas = job.estimate.num_replicas
-    yield f"{job.efficiency:.2%} of the speed of a single replica without copies and checkpoints:"
+    yield f"{job.efficiency:.2%} of the speed of a single replica that saves nothing:"
     if replicas > 1:
         averaged = "gradients at every step" if job.sync_steps == 1 else f"models every {job.sync_steps} steps"
         sent = f"{_size(job.exchange.sent)} per GPU over {job.exchange.backend}"
@@ -131,7 +131,7 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
     if interval := job.copies.interval:
         cost = "" if job.assumed.speed else f": {shares['copies']:.2%} of the time"
         steps = "step" if interval == 1 else f"{round(interval, 1):g} steps"
-        yield f"- a copy in host memory every {steps}{cost}"
+        yield f"- an in-memory checkpoint every {steps}{cost}"
     if interval := job.checkpoints.interval:
         yield (
             f"- a checkpoint of {_size(job.checkpoint_bytes)} every {interval} steps takes {job.writing:,.0f} s, "
@@ -173,7 +173,8 @@ def _failure_lines(job: Plan) -> Iterator[str]:
     share = f"{1 - job.kept:.2%} of all work"
     pinning = f" ({job.pinning:,.0f} s to pin host memory)" if round(job.pinning) else ""
     if replicas == 1:
-        saved = "the last copy" if job.mirrored else "the last checkpoint" if job.checkpoints.interval else "the start"
+        on_disk = "the last checkpoint" if job.checkpoints.interval else "the start"
+        saved = "the last in-memory checkpoint" if job.mirrored else on_disk
         restart = f"{job.absence + job.copying:,.0f} s for the restart{pinning}"
         yield f"{expected} {job.lost_steps(job.sync_steps):,.0f} steps since {saved}, and {restart}: {share}"
         return
@@ -222,7 +223,7 @@ def _diloco_lines(job: Plan) -> Iterator[str]:
     replicas = job.estimate.num_replicas
     run = diloco_cost.nearest(active, replicas)
     fit = diloco_cost.fit(active, replicas)
-    yield "DiLoCo also changes the loss. Against synchronous training, a useful hour is worth (arXiv 2503.09799):"
+    yield "DiLoCo also changes the loss. Its token efficiency against synchronous training is (arXiv 2503.09799):"
     yield f"- {run.worth:.0%} in the nearest measurement: {run.replicas} replicas, {_count(run.parameters)} parameters"
     yield (
         f"- {fit.low:.0%} to {fit.high:.0%}, around {fit.worth:.0%}, by the paper's fit for {replicas} replicas and "
@@ -241,7 +242,7 @@ def _diloco_lines(job: Plan) -> Iterator[str]:
 
 
 def _methods_table(methods: Sequence[Plan], job: Plan) -> RenderableType:
-    table = _table("method", "tokens/s per GPU", "worth", "after loss and failures", "memory")
+    table = _table("method", "tokens/s per GPU", "token efficiency", "after loss and failures", "memory")
     for each in sorted(methods, key=lambda each: each.sync_steps, reverse=True):
         name = ("DiLoCo" if each.uses_diloco else "synchronous") + (", current" if each is job else "")
         memory = "too much" if each.estimate.shortage() else f"{each.estimate.worst.memory.total / 2**30:,.0f} GiB"

@@ -201,7 +201,8 @@ class Trainings:
                 2 * estimate.host.peak / GIB,
             ),
         ]
-        message = f"60 steps in windows of 20; {f'copies were off: {off[0].reason}' if off else 'with copies'}"
+        copies = f"in-memory checkpoints were off: {off[0].reason}" if off else "with in-memory checkpoints"
+        message = f"60 steps in windows of 20; {copies}"
         return Finding(subject="two replicas", message=message, rows=rows)
 
     def _kill(self, subject: str, options: tuple[str, ...]) -> Finding:

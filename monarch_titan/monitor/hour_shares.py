@@ -24,7 +24,7 @@ class Cause(Enum):
 
 MEANINGS = {
     Cause.USEFUL: "training that is in the model",
-    Cause.SYNC_AND_SAVING: "outer steps, copies, checkpoints, validation",
+    Cause.SYNC_AND_SAVING: "outer steps, checkpoints (also in memory), validation",
     Cause.WAITING: "waiting for slow or failed peers",
     Cause.STARTS: "starts, restarts, healing and the shutdown",
     Cause.LOST_WORK: "training that was dropped or undone, hangs",

@@ -32,7 +32,11 @@ QUIET_WINDOWS = 20
 SLOW_CPU_TOKENS = 1024
 """Tokens per step and rank that take seconds on a CPU, even with the smallest models."""
 
-SOURCE_LABELS = {"peer's copy": "peer copy", "peer": "peer snapshot"}
+SOURCE_LABELS = {
+    "own copy": "its in-memory checkpoint",
+    "peer's copy": "a peer's in-memory checkpoint",
+    "peer": "a peer's snapshot",
+}
 """Labels of skipped sources, where they differ from the names in ``SourceUsed``."""
 
 MISSED = "missed an outer step, so its steps in that window are dropped; it"
@@ -49,7 +53,7 @@ DATA_LEFT = "and some is left: only local_text can pad a step that other ranks o
 MAX_VALIDATION_NOTES = 3
 """Different reasons for skipping a validation that get a line."""
 
-SLOW_CAUSES = {"user code": " in callbacks, logging or validation", "saving": " in copies or checkpoints"}
+SLOW_CAUSES = {"user code": " in callbacks, logging or validation", "saving": " in checkpoints, on disk or in memory"}
 
 OUTLIER_ACTIONS = {
     "left out": "its update is left out",
@@ -206,20 +210,20 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
 
         # Recovery
         case events.ReplicaRejoined() if _replica(run, event.replica).state in ALIVE:
-            how = "restored its copy in memory" if event.source is None else "healed from its peers"
+            how = "restored its in-memory checkpoint" if event.source is None else "healed from its peers"
             yield "good", _return(event, _replica(run, event.replica), how)
         case events.SourceUsed() if run.is_back_at_once(event):
             yield "good", _source(event, event.step)
         case events.CopyRestored() if _replica(run, event.replica).source is None:
-            yield "info", f"replica {event.replica} loaded its copy of step {event.step}"
+            yield "info", f"replica {event.replica} loaded its in-memory checkpoint of step {event.step}"
         case events.Restarted():
-            source = "the copies in memory" if event.source == "copies" else "the checkpoint"
+            source = "the in-memory checkpoints" if event.source == "copies" else "the checkpoint"
             where = f"{source} of step {event.step}" if event.step else "step 0 (no checkpoint yet)"
             yield "warning", f"no replica has the current training state: restarting from {where}"
         case events.LighthouseStarted() if run.lighthouse_failures:
             yield "good", f"lighthouse is back at {event.address}"
         case events.CopiesOff() if not run.copies_off:  # the other replicas have the same needs
-            yield "warning", f"copies in host memory are off for replica {event.replica}: {event.reason}"
+            yield "warning", f"in-memory checkpoints are off for replica {event.replica}: {event.reason}"
         case events.TransportLimited() if event.reason not in run.transport_limits:
             yield "warning", f"replica {event.replica} cannot use RDMA: {event.reason}"
         case events.CheckpointDamaged():
@@ -400,8 +404,8 @@ def _source(used: events.SourceUsed, step: int, after: str = "") -> str:
     older = "" if used.step == step else f" (of step {used.step})"
     action = "resumed" if used.step == step else "rejoined"
     how = {
-        "own copy": f"restored its copy in memory{older}",
-        "peer's copy": f"healed from replica {used.peer}'s copy{older}",
+        "own copy": f"restored its in-memory checkpoint{older}",
+        "peer's copy": f"healed from replica {used.peer}'s in-memory checkpoint{older}",
         "peer": f"healed from replica {used.peer}'s snapshot{older}",
         "outer step": "healed from its peers in an outer step",
         "checkpoint": f"loaded the checkpoint of step {used.step} and {action}",

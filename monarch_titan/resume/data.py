@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 CHANGED_CHATS = (
-    "chats: the run resumes at its row. Unlike in version 0.3.0, an answer that the chat template changes in later "
-    "turns gets a sequence of its own, reasoning and a system column reach the model, and tool results, unwanted "
+    "chats: the run resumes at its row. Unlike in monarch-titan 0.3.0, an answer that the chat template changes in "
+    "later turns gets a sequence of its own, reasoning and a system column reach the model, and tool results, unwanted "
     "answers and padding count in no loss; see CHANGELOG.md, Upgrading to 0.4.0"
 )
 

@@ -227,9 +227,9 @@ class Store:
                 connection.fill(data := buffer[:size])
                 checksum.update(data)
                 if os.pwrite(file.descriptor, data, offset) < size:
-                    raise Refused("the copy was written only in part")
+                    raise Refused("the in-memory checkpoint was written only in part")
             if connection.receive()["checksum"] != checksum.intdigest():
-                raise Refused("the copy was corrupted in transit")
+                raise Refused("the in-memory checkpoint was corrupted in transit")
             self._complete(connection, file)
         connection.send()
 

@@ -82,7 +82,7 @@ class Callback:
         """Called on the controller when the target number of replicas changes."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state to save in checkpoints and copies, and to send to a healing peer."""
+        """Return the state to save in checkpoints, on disk and in memory, and to send to a healing peer."""
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

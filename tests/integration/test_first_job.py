@@ -80,7 +80,7 @@ def test_job_is_submitted_heals_stops_exports_and_continues(cluster: Cluster, tm
 
         type_in(kill.text)
         wait_for_all(run, run.wait_for(ReplicaStarted, lambda event: event.attempt == 1).time)
-        recovered = re.compile("replica 1 (healed from|restored its copy in memory)")
+        recovered = re.compile("replica 1 (healed from|restored its in-memory checkpoint)")
         run.wait_until(lambda: recovered.search(run.terminal()) is not None)
         assert len(run.events(HostsLent)) == 3
         assert {event.hosts[0] for event in run.events(ReplicaStarted)} == {"node-0", "node-1", "node-2"}

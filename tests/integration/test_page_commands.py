@@ -22,7 +22,7 @@ pytestmark = pytest.mark.integration
 PROGRAMS = {"monarch-titan", "torchrun", "source", "mkdir", "cp"}
 """Programs that stay on this host, besides ``make demo``. A block with another one needs a reason."""
 
-STAGES_OF_CI = re.compile(r"^(pip install \.|make test)( +#.*)?\n", re.MULTILINE)
+STAGES_OF_CI = re.compile(r"^(pip install \S+|make test)( +#.*)?\n", re.MULTILINE)
 """Lines that are left out here, because ``make test-installed`` and ``make test`` are stages of their own."""
 
 SMALL = "training.seq_len=32 training.local_batch_size=1"
@@ -59,7 +59,7 @@ def run_block(block: Block, folder: Path, overrides: str = SHORT) -> None:
         toml = block.toml if ".toml" in block.text else ""  # a recipe does not read the page's file
         remote = starts_jobs and re.search(r"\b(scheduler|cluster) ?=", toml + " ".join(words))
         local = (words[0] in PROGRAMS or words == ["make", "demo"]) and not remote
-        assert local, f"start the block of `{shlex.join(words)}` with '# Not run in CI: needs ... .'"
+        assert local, f"put '<!-- Not run in CI: needs ... . -->' before the block of `{shlex.join(words)}`"
     write_toml(folder, block)
     write_programs(folder / ".venv/bin", overrides)
     proxies = dict.fromkeys(("https_proxy", "HTTPS_PROXY"), "http://127.0.0.1:1")  # so that a download fails

@@ -17,7 +17,8 @@ from tests.support.published import save_model
 
 SLURM_GUIDE = "docs/guide/slurm.md"
 FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
-EXCUSE = re.compile(r"(#!.*\n)?# Not run in CI: needs \w.*\.\n")
+EXCUSE = re.compile(r"^ *<!-- Not run in CI: needs \w.*\. -->\n\Z", re.MULTILINE)
+"""The line before a block. Readers do not see it."""
 
 MODELS = ("Qwen3-8B", "Qwen/Qwen3-0.6B", "HuggingFaceTB/SmolLM2-135M", "HuggingFaceTB/SmolLM2-135M-Instruct")
 """Models that pages name. A folder hides a name on the Hub, so a small model can replace each."""
@@ -30,10 +31,7 @@ class Block:
     text: str
     toml: str = ""
     """The last TOML block before this one on its page."""
-
-    @property
-    def excused(self) -> bool:
-        return EXCUSE.match(self.text) is not None
+    excused: bool = False
 
     def commands(self) -> list[list[str]]:
         """Return the words of each command, including those in pipes and lists."""
@@ -53,13 +51,14 @@ class Block:
 def shell_blocks(markdown: str) -> list[Block]:
     """Return a page's shell blocks, including unlabelled blocks that start with one of our commands."""
     blocks, toml = [], ""
-    for language, indented in FENCE.findall(markdown):
+    for fence in FENCE.finditer(markdown):
+        language, indented = fence.groups()
         text = textwrap.dedent(indented)
         if language == "toml":
             toml = text
         elif language in {"sh", "bash", "shell", "console"} or re.match(r"(\$|monarch-titan|make|pip|torchrun) ", text):
             typed = "".join(re.findall(r"^\$ (.*\n)", text, re.MULTILINE))  # a transcript also has output
-            blocks.append(Block(typed or text, toml))
+            blocks.append(Block(typed or text, toml, excused=bool(EXCUSE.search(markdown, 0, fence.start()))))
     return blocks
 
 

@@ -110,7 +110,7 @@ def architecture() -> str:
 
 def upgrading() -> str:
     """``docs/upgrading.md``, with the defaults that a run keeps."""
-    lines = ["| option | changed in | old value | new default | applies |", "|---|---|---|---|---|"]
+    lines = ["| option | changed in monarch-titan | old value | new default | applies |", "|---|---|---|---|---|"]
     for each in CHANGED:
         version = "0.1.0, third release" if each.version == THIRD else each.version
         values = f"`{json.dumps(each.old)}` | `{json.dumps(each.new)}`"
@@ -133,11 +133,11 @@ def torchtitan() -> str:
     lines = ["| TorchTitan | needs torch | tested with torch | extra | layout of weights |", "|---|---|---|---|---|"]
     for each in reversed(RELEASES):
         torch = f"{each.oldest_torch} or newer | {each.tested_torch}"
-        lines.append(f"| {each.version} | {torch} | `titan{each.minor}` | that of 0.{each.weights} |")
+        lines.append(f"| {each.version} | {torch} | `titan{each.minor}` | that of TorchTitan 0.{each.weights} |")
     moved = []
     for each in (each for each in RELEASES if each.moved_options):
         rows = (f"| `{old}` | `{new}` |" for old, new in each.moved_options.items())
-        moved.append("\n".join([f"| 0.{each.minor - 1} | 0.{each.minor} |", "|---|---|", *rows]))
+        moved.append("\n".join([f"| TorchTitan 0.{each.minor - 1} | {each.name} |", "|---|---|", *rows]))
     return _with_tables("reference/torchtitan.md", "\n".join(lines), "\n\n".join(moved))
 
 

@@ -122,7 +122,7 @@ def test_printed(write, capsys):
     assert applied not in lines and lines[-1].endswith("; --all lists them")
     main(["validate", file, "--all"])
     assert applied in capsys.readouterr().out.splitlines()
-    assert "not applied validation.seq_len = 64   0.3.0 validates with training.seq_len" in lines
+    assert "not applied validation.seq_len = 64   TorchTitan 0.3 validates with training.seq_len" in lines
     graphs = installed.option_name("training.disable_cuda_graphs")
     assert f"default     {graphs} = true   default of TorchTitan 0.1 and 0.2" in lines
 

@@ -4,6 +4,8 @@ A folder may follow the bucket if the run has resumed elsewhere with the same ab
 training options, and the folder has no later steps of its own. Training options are all but ``training.steps``,
 ``hf_assets_path`` and the tables ``monarch``, ``parallelism``, ``comm``, ``checkpoint``, ``metrics`` and ``profiler``.
 Setting ``checkpoint.load_step``, ``exclude_from_loading`` or ``monarch.skip_data`` counts too.
+On another release of TorchTitan, only the options that both releases have written into ``config.toml`` are compared.
+That misses one that was unset before, and the batch size of a run of TorchTitan 0.3.
 """
 
 from __future__ import annotations

@@ -47,9 +47,10 @@ class ReplicaRejoined(Event):
     step: int
     """Inner step after which it continues."""
     source: int | None
-    """The peer that it healed from; None if it restored its own copy from host memory."""
+    """The peer that it healed from; None if it restored its own in-memory checkpoint."""
     transport: str = ""
-    """How rank 0's state was transferred: ``memory`` on the same host, ``tcp`` or ``rdma``. Empty in files of 0.1.0."""
+    """How rank 0's state was transferred: ``memory`` on the same host, ``tcp`` or ``rdma``. Empty in files of
+    monarch-titan 0.1.0."""
 
 
 @event_kind
@@ -59,8 +60,8 @@ class SourceUsed(Event):
 
     replica: int
     source: str
-    """``own copy``, ``peer's copy``, ``peer`` (a snapshot that a peer took on request), ``outer step`` (healing in a
-    quorum), ``checkpoint`` or ``initial state``."""
+    """``own copy`` or ``peer's copy`` (an in-memory checkpoint), ``peer`` (a snapshot that a peer took on request),
+    ``outer step`` (healing in a quorum), ``checkpoint`` or ``initial state``."""
     step: int
     """Inner step of that state."""
     peer: int | None = None
@@ -84,18 +85,18 @@ class TransportLimited(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CopyRestored(Event):
-    """A restarted replica has loaded its own copy from host memory."""
+    """A restarted replica has loaded its own in-memory checkpoint."""
 
     replica: int
     step: int
-    """Step of the copy. The replica trains again on the batches after it."""
+    """Step of that checkpoint. The replica trains again on the batches after it."""
     outer_step: int
 
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CopiesOff(Event):
-    """A replica trains without copies in host memory until its next restart."""
+    """A replica trains without in-memory checkpoints until its next restart."""
 
     replica: int
     reason: str

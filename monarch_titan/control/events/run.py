@@ -29,7 +29,7 @@ class RunStarted(Event):
     device: str
     """``cpu``, ``cuda`` or another of TorchTitan's device types; on a cluster, the scheduler."""
     versions: dict[str, str]
-    """Package name -> version, for torch, torchtitan, torchft, torchmonarch and, since 0.2.0, monarch-titan."""
+    """Package name -> version, for torch, torchtitan, torchft, torchmonarch and monarch-titan from its 0.2.0 on."""
     spares: int = 0
     """Number of hot spares."""
     rank_tokens: int = 0
@@ -98,7 +98,7 @@ class Restarted(Event):
     """All replicas have lost their training state, so the run resumes from the newest saved state."""
 
     source: str
-    """``copies`` in host memory, or a ``checkpoint``, whose ``step`` is 0 if none had been written yet."""
+    """``copies`` (in-memory checkpoints), or a ``checkpoint``, whose ``step`` is 0 if none had been written yet."""
     step: int
     outer_step: int
     replicas: list[int]

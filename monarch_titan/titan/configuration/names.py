@@ -154,7 +154,7 @@ def refuse_later_names(config: Any, given: SourcedValue) -> None:
             while (earlier := _move_to(oldest.old)) is not None and not moves.since(earlier.release.minor):
                 oldest = earlier
             raise ConfigError(
-                f"{path} is an option of {move.release.name}, but 0.{moves.release().minor} is installed; install "
-                f"0.{move.release.minor}, or use {oldest.old}, which works on both.",
+                f"{path} is an option of {move.release.name}, but {moves.release().name} is installed; install "
+                f"{move.release.name}, or use {oldest.old}, which works on both.",
                 where=item.where,
             )

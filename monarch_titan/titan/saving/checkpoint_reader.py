@@ -88,6 +88,6 @@ def require_version(options: Mapping[str, Any]) -> None:
         then = written_by(options)
         now = moves.release().minor
         raise ConfigError(
-            f"torchtitan must be 0.{then}, as when the checkpoint was written, got 0.{now}: install 0.{then}, or set "
-            f"checkpoint.load_step to a step that 0.{now} wrote."
+            f"torchtitan must be 0.{then}, as when the checkpoint was written, got 0.{now}: install TorchTitan "
+            f"0.{then}, or set checkpoint.load_step to a step that TorchTitan 0.{now} wrote."
         )

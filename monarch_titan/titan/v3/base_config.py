@@ -48,8 +48,8 @@ def base_config(base: Base) -> Any:
     if base.model:
         return _published_config(base)
     if is_within(base.module, "torchtitan_recipes") and not _exists(base.module):
-        remedy = 'install 0.4, or name a model of 0.3, such as "llama3"'
-        problem = f"{base.module} is part of TorchTitan 0.4, but 0.3 is installed; {remedy}."
+        remedy = 'install TorchTitan 0.4, or name a model of the installed release, such as "llama3"'
+        problem = f"{base.module} is part of TorchTitan 0.4, but TorchTitan 0.3 is installed; {remedy}."
         raise ConfigError.about("torchtitan.module", problem)
     registry = _registry(base.module)
     if not base.config:

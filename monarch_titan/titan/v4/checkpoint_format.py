@@ -107,13 +107,13 @@ class CheckpointFormat:
 
     def _move_notes(self, previous: Mapping[str, Any]) -> list[str]:
         then = written_by(previous)
-        now = f"0.{moves.release().minor}"
+        now = moves.release().name
         if then >= moves.release().minor:
             return []
         if has_installed_layout(previous):
             return [f"the run moves from TorchTitan 0.{then} to {now}; docs/upgrading.md says how to go back"]
         notes = [
-            f"the checkpoint is migrated from TorchTitan 0.3 to {now}. The checkpoints of 0.3 and {kept_config(3)} "
+            f"the checkpoint is migrated from TorchTitan 0.3 to {now}. The older checkpoints and {kept_config(3)} "
             "stay until you delete them, regardless of checkpointer.keep_latest_k"
         ]
         if self._loads_into_grain:
@@ -121,10 +121,10 @@ class CheckpointFormat:
         if self._config.fault_tolerance.num_fragments > 1:
             notes.append(
                 f"a weight at the border of two fragments may change its fragment, because {now} fuses w1 and w3: its "
-                "state is kept, but the losses differ slightly from those of 0.3"
+                "state is kept, but the losses differ slightly from those of TorchTitan 0.3"
             )
         if feature := new_in_0_4(self.model):
-            remedy = "" if self._config.torchtitan.model else ". To keep the model, name it in [torchtitan] as on 0.3"
+            remedy = "" if self._config.torchtitan.model else ". To keep the model, name it in [torchtitan] as before"
             notes.append(f"the model has {feature}, unlike those of TorchTitan 0.3, so the loss may jump{remedy}")
         return notes
 

@@ -265,7 +265,7 @@ class Copies:
     def _note_failure(self, error: BaseException | None) -> None:
         """Count a failed copy, and turn copies off if they keep failing."""
         reason = max(from_all_ranks("" if error is None else one_line(error)))
-        logger.warning("could not copy the state to host memory: %s", reason)
+        logger.warning("could not write an in-memory checkpoint: %s", reason)
         self._failures += 1
         self._slots.protect(self._complete_slot)
         if self._failures >= TRIES:

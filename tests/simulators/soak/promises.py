@@ -10,7 +10,7 @@ from monarch_titan.control.events import (
 )
 from tests.simulators.soak.cluster import KILLED
 
-FOLLOW_UPS = "its copy in host memory is lost", "it failed when only some ranks had theirs"
+FOLLOW_UPS = "its in-memory checkpoint is lost", "it failed when only some ranks had theirs"
 """Failures that a kill at the wrong moment may add."""
 
 AFTER_DAMAGE = "an outlier", "no replica is healthy", "its last state cannot be saved"

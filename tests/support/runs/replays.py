@@ -29,5 +29,5 @@ def assert_replayed_bit_for_bit(run: TrainingRun) -> None:
     states = run.events(ReplicaState)
     hashes = {(each.global_parameters, each.outer_optimizer, each.optimizer) for each in states}
     assert len(hashes) == len({(each.rank, each.outer_step) for each in states})
-    assert "replica 0 restored its copy in memory at step 9" in run.terminal()
+    assert "replica 0 restored its in-memory checkpoint at step 9" in run.terminal()
     assert run.left_over() == []

@@ -92,7 +92,7 @@ def test_comments_and_order_are_kept(write):
 
 def test_what_is_left_out_stays_as_a_comment_with_its_reason(write):
     text = convert(write(f"{MODEL}[validation]\nseq_len = 64\n"))
-    assert "# validation.seq_len = 64: 0.3.0 validates with training.seq_len" in text.splitlines()
+    assert "# validation.seq_len = 64: TorchTitan 0.3 validates with training.seq_len" in text.splitlines()
 
 
 def test_legacy_defaults_are_written_down(write):

@@ -323,7 +323,7 @@ def test_model_and_its_attention(write, name, flavor, expected):
 @pytest.mark.parametrize("name", legacy_options.UNSUPPORTED_MODELS)
 def test_models_without_a_home_are_refused_by_name(write, name):
     with pytest.raises(
-        ConfigError, match=rf"run\.toml:2: model\.name must be one of .*: TorchTitan 0\.3\.0 has .*'{name}'"
+        ConfigError, match=rf"run\.toml:2: model\.name must be one of .*: TorchTitan 0\.3 has .*'{name}'"
     ):
         load(write(f'[model]\nname = "{name}"\n'))
 
@@ -381,7 +381,7 @@ def test_filter_that_no_layer_has_is_noted(write):
         (
             '[parallelism]\npipeline_parallel_split_points = ["layers.2"]\n',
             5,
-            "must be empty: 0.3.0 takes whole stages",
+            "must be empty: TorchTitan 0.3 takes whole stages",
         ),
         ('[float8]\nrecipe_name = "tensorwise"\n', 5, 'float8.recipe_name must be "rowwise" or "rowwise_with_gw_hp"'),
         ("[fault_tolerance]\nreplica_id = 2\n", 5, "fault_tolerance.replica_id must be left out"),
@@ -427,13 +427,13 @@ def test_refused(write, text, line, message):
         ("[float8]\nenable_fsdp_float8_all_gather = true\n", "model.converters does not enable float8"),
         ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = true\n", "there is no per-tensor scale"),
         ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = false\n", NO_EFFECT),
-        ("[parallelism]\ndisable_loss_parallel = true\n", "TorchTitan 0.3.0 decides this automatically"),
+        ("[parallelism]\ndisable_loss_parallel = true\n", "TorchTitan 0.3 decides this automatically"),
         ("[activation_checkpoint]\nselective_ac_option = '2'\n", "always selects by operator"),
         ("[activation_checkpoint]\nmode = 'none'\npreserve_rng_state = true\n", "it has no effect with activation_"),
-        ("[validation]\nseq_len = 64\n", "0.3.0 validates with training.seq_len"),
+        ("[validation]\nseq_len = 64\n", "TorchTitan 0.3 validates with training.seq_len"),
         ("[memory_estimation]\nenable = true\n", "monarch-titan validate estimates memory"),
         ("[fault_tolerance]\ngroup_size = 2\n[monarch]\nnum_replicas = 2\n", "the number of replica groups, 2"),
-        ("[experimental]\ncustom_import = 'my_pkg'\n", "0.3.0 has configuration functions for this"),
+        ("[experimental]\ncustom_import = 'my_pkg'\n", "TorchTitan 0.3 has configuration functions for this"),
     ],
 )
 def test_left_out_with_the_reason(write, text, reason):
@@ -446,7 +446,7 @@ def test_sections_of_a_third_party_pass_when_it_is_named(write):
     rows = {row.old: row for row in load_given(find(write(text))).rows}
     for key in ("mine.x", "training.my_option"):
         assert rows[key].status == "not applied"
-        assert rows[key].reason == "it belongs to my_pkg.job_config, which TorchTitan 0.3.0 does not read"
+        assert rows[key].reason == "it belongs to my_pkg.job_config, which TorchTitan 0.3 does not read"
 
 
 def test_a_slip_beside_a_third_party_is_a_slip(write):
@@ -574,6 +574,6 @@ def test_scaling_that_only_the_old_version_had_is_reported(write):
         rows = legacy.translate(find(write(text))).rows
         return [row.reason for row in rows if row.status == "not applied"]
 
-    reason = "without a recipe_name float8 scaled whole tensors; 0.3.0 scales their rows"
+    reason = "without a recipe_name float8 scaled whole tensors; TorchTitan 0.3 scales their rows"
     assert said(converters) == [reason]
     assert said(converters + recipe) == []

@@ -105,7 +105,7 @@ def test_run_that_continues_keeps_its_copies(tiny, folder, then, interval):
     assert loaded("monarch.num_replicas=2", *folder).config.monarch.recovery.copy_interval == interval
 
 
-@pytest.mark.parametrize(("replicas", "purpose"), [(1, "for copies in host memory"), (2, "to heal or to save")])
+@pytest.mark.parametrize(("replicas", "purpose"), [(1, "for in-memory checkpoints"), (2, "to heal or to save")])
 def test_need_of_a_cpu_rank_includes_copies_or_healing(tiny, replicas, purpose):
     assert loaded(f"monarch.num_replicas={replicas}").settings[-1].reason.endswith(f"more {purpose}")
 

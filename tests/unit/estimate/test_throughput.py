@@ -360,7 +360,7 @@ def test_plan_counts_copies_in_host_memory(capsys):
         code = main(["plan", "llama3_8b_diloco", *options, "--gpu", "H100-80GB", "--speed", "1000"])
         told = capsys.readouterr()
         assert code == 0, told.err
-        what, gib = re.findall(r"(copies in host memory|host memory to heal).*?: ([\d.]+) GiB per host", told.out)[-1]
+        what, gib = re.findall(r"(in-memory checkpoints|host memory to heal).*?: ([\d.]+) GiB per host", told.out)[-1]
         size = round(float(gib) * 2**30 / 8.03e9, 1)  # bytes per parameter
         return what, size, int(re.search(r"failed replica (\d+) steps", told.out)[1])
 
@@ -368,7 +368,7 @@ def test_plan_counts_copies_in_host_memory(capsys):
     assert plan("copy_interval=0") == ("host memory to heal", 8, 250)
     # Each host has these twice for the whole replica, and the parameters once.
     what, size, steps = plan("copies=1")
-    assert (what, size) == ("copies in host memory", 36) and steps < 30
+    assert (what, size) == ("in-memory checkpoints", 36) and steps < 30
 
 
 @pytest.mark.slow
@@ -377,7 +377,7 @@ def test_plan_counts_copies_in_host_memory(capsys):
     [
         ("checkpoint.interval=400", 200, "the last checkpoint"),
         ("checkpoint.enable=false", 900, "the start"),
-        ("monarch.recovery.copies=1", 5, "the last copy"),
+        ("monarch.recovery.copies=1", 5, "the last in-memory checkpoint"),
     ],
 )
 def test_plan_counts_the_failures_of_a_single_replica(capsys, option, steps, since):

@@ -197,23 +197,25 @@ def test_the_dashboard_draws_waiting_and_the_readings(browser, tmp_path):
     [
         (
             [used("own copy", 23, transport="memory"), COPY, rejoined(None, 23)],
-            f"restored its copy in memory at step 23, {BACK}",
+            f"restored its in-memory checkpoint at step 23, {BACK}",
         ),
         (
             [used("own copy", 23), COPY, rejoined(None)],
-            f"restored its copy in memory (of step 23) at step 25, {BACK}",
+            f"restored its in-memory checkpoint (of step 23) at step 25, {BACK}",
         ),
         (
             [used("peer's copy", 25, peer=0, transport="rdma", passed_over=HOST_LOST), rejoined(0)],
-            f"healed from replica 0's copy over rdma at step 25, {BACK}; skipped own copy (its host was lost)",
+            f"healed from replica 0's in-memory checkpoint over rdma at step 25, {BACK}; "
+            "skipped its in-memory checkpoint (its host was lost)",
         ),
         (
             [used("peer", 25, peer=0, transport="tcp", passed_over={"own copy": "a", "peer's copy": "b"}), rejoined(0)],
-            f"healed from replica 0's snapshot over tcp at step 25, {BACK}; skipped own copy (a), peer copy (b)",
+            f"healed from replica 0's snapshot over tcp at step 25, {BACK}; "
+            "skipped its in-memory checkpoint (a), a peer's in-memory checkpoint (b)",
         ),
         (
             [HEALING, used("outer step", 30, passed_over={"peer": "too late"}), COMMIT],
-            f"healed from its peers in an outer step at step 30, {BACK}; skipped peer snapshot (too late)",
+            f"healed from its peers in an outer step at step 30, {BACK}; skipped a peer's snapshot (too late)",
         ),
         ([used("checkpoint", 20), COMMIT], f"loaded the checkpoint of step 20 and rejoined at step 30, {BACK}"),
         ([used("initial state", 0), COMMIT], f"loaded the initial state and rejoined at step 30, {BACK}"),
@@ -226,8 +228,8 @@ def test_a_return_is_told_once(all_events, text):
 
 def test_a_return_without_a_source_keeps_its_old_lines():
     assert notes(FAILED, UP, COPY, rejoined(None))[1:] == [
-        "replica 1 loaded its copy of step 23",
-        f"replica 1 restored its copy in memory at step 25, {BACK}",
+        "replica 1 loaded its in-memory checkpoint of step 23",
+        f"replica 1 restored its in-memory checkpoint at step 25, {BACK}",
     ]
 
 
@@ -261,7 +263,8 @@ def test_an_added_replica_names_its_source():
 def test_a_replica_without_outer_steps_names_its_source_at_once():
     single = dataclasses.replace(STARTED, num_replicas=1, method="none")
     assert notes(single, events.SourceUsed(replica=0, source="checkpoint", step=20, passed_over=HOST_LOST)) == [
-        "replica 0 loaded the checkpoint of step 20 and resumed at step 20; skipped own copy (its host was lost)"
+        "replica 0 loaded the checkpoint of step 20 and resumed at step 20; "
+        "skipped its in-memory checkpoint (its host was lost)"
     ]
 
 

@@ -10,9 +10,8 @@ from tests.bench.__main__ import BENCHES
 from tests.support import ROOT, messages
 from tests.tools.pages import PAGES
 
-MANUAL = sorted(
-    page for pattern in ("*.md", "docs/**/*.md", "recipes/*.md", "kernels/*.md") for page in ROOT.glob(pattern)
-)
+PATTERNS = "*.md", "docs/**/*.md", "recipes/*.md", "kernels/*.md", "tests/bench/*.md"
+MANUAL = sorted(page for pattern in PATTERNS for page in ROOT.glob(pattern))
 
 
 @pytest.mark.parametrize("name", PAGES)

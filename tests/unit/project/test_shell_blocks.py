@@ -45,7 +45,7 @@ def test_commands_parse_and_their_options_load(page, load_commands):
 )
 def test_wrong_command_is_found_in_an_excused_block(command, error, load_commands):
     with pytest.raises(error):
-        load_commands(Block(f"# Not run in CI: needs GPUs.\ntrue && monarch-titan {command} | cat  # it's wrong\n"))
+        load_commands(Block(f"true && monarch-titan {command} | cat  # it's wrong\n", excused=True))
 
 
 def test_output_of_a_transcript_is_not_run():
@@ -53,5 +53,6 @@ def test_output_of_a_transcript_is_not_run():
 
 
 def test_only_a_stated_reason_excuses_a_block():
-    page = "```sh\n# Not run in CI: needs GPUs.\nls\n```\n  ```bash\n  # Not run in CI\n  ls\n  ```\n```\npip list\n```"
+    page = "<!-- Not run in CI: needs GPUs. -->\n```sh\nls\n```\n"
+    page += "  <!-- Not run in CI -->\n  ```bash\n  ls\n  ```\n```\npip list\n```"
     assert [block.excused for block in shell_blocks(page)] == [True, False, False]

@@ -55,7 +55,7 @@ def lost_position(case: str) -> ConfigError:
     return ConfigError(
         "checkpointer.exclude_from_loading must contain 'dataloader' to resume this checkpoint of TorchTitan 0.3, "
         f"because {moves.release().name} cannot read its position in a Hugging Face dataset {case}: set it to "
-        "['dataloader'] for one start, which reads the data from its beginning, or finish the run on 0.3.",
+        "['dataloader'] for one start, which reads the data from its beginning, or finish the run on TorchTitan 0.3.",
         option="checkpointer.exclude_from_loading",
     )
 

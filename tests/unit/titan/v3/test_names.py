@@ -49,9 +49,11 @@ def test_the_numbers_kept_for_0_4_are_those_of_0_3(module, name):
         ("checkpointer.interval=5", "use checkpoint,"),
         ("optim.optimizer.optimizers.0.lr=0.1", "use optimizer.lr"),
         ("model.local_compile_regions=[]", "use compile.enable"),
-        ("torchtitan.module=torchtitan_recipes.models.llama3", "name a model of 0.3"),
+        ("torchtitan.module=torchtitan_recipes.models.llama3", "name a model of the installed release"),
     ],
 )
 def test_a_name_of_0_4_is_explained(option, advice):
-    with pytest.raises(ConfigError, match=f"^command line: .* TorchTitan 0.4, but 0.3 is installed; .*{advice}"):
+    with pytest.raises(
+        ConfigError, match=f"^command line: .* TorchTitan 0.4, but TorchTitan 0.3 is installed; .*{advice}"
+    ):
         load("llama3_debug", option)

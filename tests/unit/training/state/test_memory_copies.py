@@ -125,7 +125,7 @@ def test_copies_that_do_not_fit_are_turned_off_with_one_line_before_the_first_is
     summary(off)
     summary(off)
     (note,) = summary.notes
-    assert note.text.startswith("copies in host memory are off for replica 0: they need")
+    assert note.text.startswith("in-memory checkpoints are off for replica 0: they need")
 
 
 def test_copies_that_keep_failing_are_turned_off_and_freed(host, monkeypatch):
