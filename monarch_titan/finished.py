@@ -14,6 +14,7 @@ from monarch_titan.control.events import RunFinished
 from monarch_titan.errors import ConfigError
 from monarch_titan.monitor.event_file import last_event
 from monarch_titan.monitor.run_state import RunState
+from monarch_titan.options.given import lookup
 from monarch_titan.resume.checks import OF_ONE_START, changed_values
 from monarch_titan.resume.data import has_same_files
 from monarch_titan.titan import installed
@@ -62,9 +63,15 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
         end = f"has already trained all its data, in {point.step} steps"
     else:
         return
-    is_finished = last is not None and last.missed_on_end is None and _has_outputs(folder, point.step, text)
+    has_outputs = _has_outputs(folder, point.step, text)
+    if last is not None and not has_outputs and _wants_model(text):
+        return  # an export may need other options, as on fewer GPUs
+    is_finished = last is not None and last.missed_on_end is None and has_outputs
     if is_finished:
         changed = changed_values(point, text, also=OF_A_SWEEP)
+    if last is not None and last.resumed == point.step:  # the command of such an export is repeated
+        stored = read_config(folder.config)
+        changed = {name: values for name, values in changed.items() if lookup(stored, name, ...) != values[1]}
     if unused := _unused(changed, point, text):
         option = everyday_name(unused[0])
         before, now = ("not set" if each is ... else inline(each) for each in changed[unused[0]])
@@ -108,8 +115,11 @@ def _has_read_all(last: RunState, config: MonarchTrainer.Config, point: ResumePo
 
 def _has_outputs(folder: RunFolder, step: int, text: str) -> bool:
     """Return whether the last start has written its last step where, and in the forms that, this one asks for."""
-    outputs = final_outputs(tomllib.loads(text))
-    if outputs != final_outputs(read_config(folder.config)):
+    if final_outputs(tomllib.loads(text)) != final_outputs(read_config(folder.config)):
         return False
-    wants_model = outputs["last_save_model_only"] or outputs["last_save_in_hf"]
-    return not wants_model or any(folder.model(replica, step).is_dir() for replica in folder.replicas())
+    return not _wants_model(text) or any(folder.model(replica, step).is_dir() for replica in folder.replicas())
+
+
+def _wants_model(text: str) -> bool:
+    outputs = final_outputs(tomllib.loads(text))
+    return bool(outputs["last_save_model_only"] or outputs["last_save_in_hf"])

@@ -48,6 +48,7 @@ from monarch_titan.resume.checks import (
     keep_shards,
     require_no_experiment,
     require_resumable,
+    upgrade_notes,
 )
 from monarch_titan.resume.data import RunData, list_data
 from monarch_titan.resume.earlier_starts import keep_checkpoints
@@ -143,7 +144,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             data = _check_and_download(config, checkpoint)
             exportable = is_exportable(config, notes=start_notes, previous=checkpoint)
             shard_notes = keep_shards(config, checkpoint)
-            resume_notes = resolved.kept + shard_notes
+            resume_notes = resolved.kept + shard_notes + upgrade_notes(config, checkpoint, text)
             checkpoint, data = _adapt_to_checkpoint(config, saved, checkpoint, data)
             require_same_code(checkpoint, text, folder.config if saved.has_matching_config() else None)
             copy_assets_to_run(config, folder)

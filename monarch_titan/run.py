@@ -27,7 +27,7 @@ from monarch_titan.control.verdict import Verdict
 from monarch_titan.errors import ConfigError, RunFailed, one_line
 from monarch_titan.finished import AlreadyFinished
 from monarch_titan.launch.contracts import MeshLauncher
-from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.event_file import EventFile, last_event
 from monarch_titan.prepare import RunPlan, prepare, say
 from monarch_titan.released import moved_names
 from monarch_titan.resume.run_checkpoints import RunCheckpoints
@@ -59,7 +59,7 @@ def run(
         config: the configuration, which stays unchanged.
         observers: called with every event, each on its own thread.
         summary: called with every event at once, on the controller's thread. If the run has already finished, it gets
-            the recorded events, and the observers get none.
+            the recorded events, and the observers get only the last, ``RunFinished``.
     """
     raise_open_file_limit()
     try:
@@ -75,6 +75,10 @@ def run(
         with contextlib.closing(EventFile(finished.folder.events)) as file:
             for event in file.rest():
                 summary(event)
+        if (end := last_event(finished.folder.events)) is not None:
+            for observer in observers:  # a program may wait for that event
+                with contextlib.suppress(Exception):  # an observer's error never fails a run
+                    observer(end)
 
 
 @contextlib.contextmanager

@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.runtime.timeouts import SHORTEST_REPEAT_SECONDS
 
 HOST_LEAD = 4
-"""Failures that a host must have beyond twice those of any other, unless ``respawns`` is higher."""
+"""Failures that a host must have beyond those that chance explains, unless ``respawns`` is higher."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -40,6 +41,8 @@ class Situation:
     """Whether the owner lacks hosts while enough peers have theirs, and may still be loading their checkpoint."""
 
     is_cluster: bool = False
+    num_hosts: int = 0
+    """The hosts that replicas hold, also those that have never failed."""
     is_single: bool = False
     """Whether the run has one replica."""
     resumes: bool = False
@@ -209,10 +212,21 @@ def _hosts_that_fail_most(failure: Incident, failures: list[Incident], run: Situ
         elif each.step is not None and not each.kind.is_external:
             for host in each.suspects:
                 places[host].add((each.shard, each.batches.start) if each.batches else each.step)
-    others = max((len(each) for host, each in places.items() if host not in failure.suspects), default=0)
-    # The gaps between equal hosts grow with their counts, so they would reach any fixed lead.
-    limit = 2 * others + max(HOST_LEAD, run.policy.respawns)
+    others = [len(each) for host, each in places.items() if host not in failure.suspects]
+    others += [0] * (run.num_hosts - len(failure.suspects) - len(others))
+    limit = _explained_by_chance(others or [0]) + max(HOST_LEAD, run.policy.respawns)
     return frozenset(host for host in failure.suspects if len(places[host]) >= limit)
+
+
+def _explained_by_chance(others: list[int]) -> int:
+    """Return the failures that a healthy host may have, given those of each other host.
+
+    The gaps between equal hosts grow with their counts, so they would reach any fixed lead. Hence twice the worst. But
+    two bad hosts would then hide each other, so a host that is far above the median must only be the worst.
+    """
+    worst = max(others)
+    far_above_median = 3 * statistics.median_high(others) + 2
+    return min(2 * worst, max(worst, far_above_median))
 
 
 def _usual_suspects(failure: Incident, recent: list[Incident]) -> frozenset[str]:

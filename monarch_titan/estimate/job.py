@@ -298,7 +298,7 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
         "gathered parameters": gathered,
         "unreduced gradients": gathered,
         "float8": gathered,
-        "activations": ([] if full else ["full activation checkpointing"]) + tokens,
+        "activations": ([] if full else ["full activation checkpointing"]) + tokens + on_host,
         "weights gathered for a checkpoint": ["TorchTitan 0.4", "more parallelism.pipeline_parallel_degree"],
         "logits": ["more loss chunks", *tokens],
     }

@@ -52,6 +52,10 @@ MAX_FAILURES_SHOWN = 5
 MAX_NOTES = 6
 """The short report shows this many notes of this start, the newest ones."""
 
+MAX_EARLIER_BYTES = 64 * 2**20
+"""The last lines of a start read its earlier starts up to this size of the events, which takes about 2 s. A month's
+events would take minutes, while the controller's job holds its GPUs or reaches its time limit."""
+
 MAX_EARLIER_HOSTS = 20
 """Limit on the hosts that have failed, but are no longer bad or down."""
 
@@ -61,7 +65,7 @@ def report(run_dir: Path, console: Console) -> int:
     path = RunFolder(run_dir).events
     try:
         # This comes first, or a run that ends in between would seem killed.
-        is_alive = shared_files.exists(path) and requests.is_running(run_dir)
+        is_alive = shared_files.exists(path) and requests.liveness(run_dir)
         summary = RunSummary.read(path)
     except Unreadable:
         raise
@@ -129,12 +133,14 @@ def print_report(
 
 
 def _with_earlier_starts(summary: RunSummary, run_dir: Path) -> RunSummary:
-    """Return a summary with all its ``parts``. That of a live view has seen only the newest start."""
+    """Return a summary with all its ``parts``, if that is quick. That of a live view has seen only the newest start."""
     if len(summary.parts) > 1:
         return summary
     summary = copy.copy(summary)
     with contextlib.suppress(OSError):
-        summary.read_earlier_parts(RunFolder(run_dir).events)
+        path = RunFolder(run_dir).events
+        if path.stat().st_size <= MAX_EARLIER_BYTES:
+            summary.read_earlier_parts(path)
     return summary
 
 

@@ -136,6 +136,8 @@ class TerminalView:
 
     def __call__(self, event: events.Event) -> None:
         """Show one event and the notes that it produced."""
+        if self.summary.started is None and isinstance(event, events.RunFinished):  # it had finished before
+            return
         # The lock keeps the refresh thread from seeing half an event. It is not held while printing, because
         # printing waits for the refresh thread.
         with self._lock:

@@ -27,7 +27,7 @@ class _Gap(NamedTuple):
 @dataclass(slots=True)
 class _Shard:
     batches: int | None = None
-    """The committed batches that are counted. None until this start knows a position."""
+    """The committed batches that are counted. None while the events have not told that position."""
     reader: int | None = None
     gaps: dict[int, _Gap] = field(default_factory=dict)
     """Uncommitted gaps by their first batch, so that one which is read again counts once."""
@@ -48,6 +48,8 @@ class TrainedData:
         self._tokens = StepTotals()
         self._batches: dict[int, StepTotals] = {}
         """Replica -> the batches that each of its ranks has trained."""
+        self._last_batches: dict[int, int] = {}
+        """Replica -> the batches of each of its ranks in its last outer step."""
         self._idle_ranks: dict[int, int] = {}
         self._idle_since: int | None = None
         self.has_idled_long = False
@@ -121,12 +123,24 @@ class TrainedData:
         shard.gaps[event.first_batch] = _Gap(self._tokens_in(event.batches), event.batches)
 
     def _add_outer_step(self, event: events.OuterStep) -> None:
+        if event.shard is not None and event.seen_batches and event.contributed:
+            self._last_batches[event.replica] = event.seen_batches[event.shard] - event.first_batch
+        if event.merged:
+            self._add_merged_steps(event)
+            return
         if event.shard is None or not event.seen_batches:
             return
         shard = self._shards[event.shard]
         # A replica that returns names its own shard, although a peer may have trained that window.
         if event.contributed or shard.reader == event.replica:
             self._commit(event.replica, event.step, shard, event.first_batch, event.seen_batches[event.shard])
+
+    def _add_merged_steps(self, event: events.OuterStep) -> None:
+        """Count equal synchronous steps. They may have read several shards, of which the event names only the last."""
+        batches = (1 + event.merged) * self._last_batches.get(event.replica, self._step_batches)
+        self._add(event.replica, event.step, self._tokens_in(batches), batches)
+        for shard in self._shards.values():
+            shard.batches = shard.reader = None
 
     def _commit(self, replica: int, step: int, shard: _Shard, first: int, end: int) -> None:
         """Count a shard up to the batch ``end``: from its last counted position or, without one, from ``first``."""
@@ -137,10 +151,14 @@ class TrainedData:
         shard.gaps = {batch: gap for batch, gap in shard.gaps.items() if batch >= end}
         shard.batches = end
         shard.reader = replica
-        self._tokens.add(step, self._tokens_in(end - first) - sum(gap.tokens for gap in gaps))
-        batches = self._batches.setdefault(replica, StepTotals())
-        batches.start = self._resumed
-        batches.add(step, end - first - sum(gap.batches for gap in gaps))
+        tokens = self._tokens_in(end - first) - sum(gap.tokens for gap in gaps)
+        self._add(replica, step, tokens, end - first - sum(gap.batches for gap in gaps))
+
+    def _add(self, replica: int, step: int, tokens: int, batches: int) -> None:
+        self._tokens.add(step, tokens)
+        totals = self._batches.setdefault(replica, StepTotals())
+        totals.start = self._resumed
+        totals.add(step, batches)
 
     def _tokens_in(self, batches: int) -> int:
         return batches * self._step_tokens // self._step_batches

@@ -36,10 +36,26 @@ def expand_variables(text: str, where: str) -> str:
             return os.environ[name]
         if match[2] is None:
             raise ConfigError(f"{where}: ${{oc.env:{name}}}: this environment variable is not set.", option=where)
-        unquoted = re.sub(r"""\A(['"])(.*)\1\Z""", r"\2", match[2].strip())
-        return expand_variables(unquoted, where)
+        # In shell code, the quotes are the shell's, as in export FLAGS=${oc.env:FLAGS,"-O2 -g"}.
+        default = match[2].strip() if where in SHELL_OPTIONS else _unquoted(match[2])
+        return expand_variables(default, where)
 
     return REFERENCE.sub(value, text)
+
+
+def without_quoted_defaults(text: str) -> str:
+    """Remove the quotes around each variable's default."""
+
+    def reference(match: re.Match[str]) -> str:
+        if match[2] is None:
+            return match[0]
+        return f"${{oc.env:{match[1]},{without_quoted_defaults(_unquoted(match[2]))}}}"
+
+    return REFERENCE.sub(reference, text)
+
+
+def _unquoted(default: str) -> str:
+    return re.sub(r"""\A(['"])(.*)\1\Z""", r"\2", default.strip())
 
 
 def as_shell_variables(text: str) -> str:

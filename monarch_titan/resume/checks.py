@@ -7,6 +7,8 @@ import tomllib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from packaging.version import Version
+
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config, replicas_to_load
 from monarch_titan.checkpoints.folder.files import CONFIG, SKIP_DATA, read_manifest
@@ -17,6 +19,8 @@ from monarch_titan.resume.earlier_starts import keep_first_model, keep_special_i
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.way_in import borrow
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.changed_defaults import run_defaults
+from monarch_titan.titan.configuration.names import everyday_name
 from monarch_titan.titan.configuration.stored_options import shared_options, with_items
 from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release
 
@@ -64,6 +68,20 @@ def require_no_experiment(saved: SavedRun, changed: list[str]) -> None:
         )
         cause = f"it belongs to the run in {home.path}, and this start has another {changed[0]}: {ways}."
         raise saved.remote.bucket.refusal("be a URL that no other run is using", cause)
+
+
+def upgrade_notes(config: MonarchTrainer.Config, point: ResumePoint, resolved: str) -> list[str]:
+    """Name what trains differently after a checkpoint of monarch-titan 0.6.0 or older, even with the same file."""
+    defaults = run_defaults(point)
+    if defaults is None or Version(defaults.version) >= Version("0.7.0"):
+        return []
+    notes = []
+    # Those releases ignored a dotted key in YAML. An option that they have not stored may have had today's value.
+    if changed := [name for name, values in changed_values(point, resolved).items() if ... not in values]:
+        notes.append(f"these options differ from those of the checkpoint: {', '.join(map(everyday_name, changed))}")
+    if config.fault_tolerance.outer_optimizer.orthogonalize:
+        notes.append("orthogonalize has a corrected rule, so the losses change from the next outer step on")
+    return [f"{note}; see docs/upgrading.md" for note in notes]
 
 
 def changed_options(point: ResumePoint, resolved: str) -> list[str]:

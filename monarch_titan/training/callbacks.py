@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -192,10 +193,11 @@ def unknown_hooks(callback: type[Callback]) -> list[str]:
     return [name for name in named if not hasattr(Callback, name) and name not in used]
 
 
-def _state_values(callback: Callback) -> Values:
+def _state_values(state_dict: Callable[[], object]) -> Values:
+    """Return the values of a state, or none. They serve only a warning, which must not fail a restart."""
     try:
-        return values_of(callback.state_dict())
-    except Exception:  # noqa: BLE001 (before on_begin, it may lack an attribute that it returns)
+        return values_of(state_dict())
+    except Exception:  # noqa: BLE001 (before on_begin, a callback may lack an attribute that it returns)
         return {}
 
 
@@ -231,9 +233,9 @@ class Callbacks:
         self._has_begun = True
         for path, callback in self._callbacks.items():
             loaded = self._loaded.pop(path, None)
-            before = {} if loaded is None else _state_values(callback)
+            before = {} if loaded is None else _state_values(callback.state_dict)
             call({path: callback}, "on_begin")
-            if loaded is not None and (paths := erased(loaded, before, _state_values(callback))):
+            if loaded is not None and (paths := erased(loaded, before, _state_values(callback.state_dict))):
                 self._warn(f"{path}.on_begin", ERASES_STATE.format(path=paths[0].partition("]")[0] + "]"))
 
     def call(self, method: str, *arguments: Any) -> None:
@@ -279,7 +281,7 @@ class Callbacks:
         for path, callback in self._callbacks.items():
             if path in states:
                 if not self._has_begun and getattr(callback.on_begin, "__func__", None) is not Callback.on_begin:
-                    self._loaded[path] = values_of(states[path])
+                    self._loaded[path] = _state_values(functools.partial(states.get, path))
                 callback.load_state_dict(states[path])
         self._clock.set_lr_factor(state.get("lr_factor", 1.0))
 

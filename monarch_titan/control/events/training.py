@@ -117,7 +117,7 @@ class StepPadded(Event):
     first_batch: int
     """Number of the shard's batches before this step; 0 without fault tolerance, where batches are not counted."""
     tokens: int
-    """Tokens of padding, over all ranks."""
+    """Tokens of padding, over all ranks. The usual padding after the last chat of a sample does not count."""
     idle_ranks: int
     """Ranks that had no data for this step."""
 

@@ -15,13 +15,15 @@ from monarch_titan.control.events import Event, OuterStep, Quorum
 
 ROUTINE = (
     events.Step,
-    events.StepPadded,
     events.Metrics,
     events.Validation,
     events.ReplicaState,
     events.CheckpointUploaded,
 )
-"""The other events of a healthy run. Any event besides these is written after all that have come before it."""
+"""The other events of a healthy run. Any event besides these is written after all that have come before it.
+
+So a step with padding or with skipped batches has its own line, and merged steps have equal numbers of tokens.
+"""
 
 HELD_SECONDS = 60.0
 """The longest time between two lines of a replica, whatever ``metrics.log_freq`` is."""

@@ -145,15 +145,26 @@ def _show_life(folder: Path, ended: threading.Event) -> None:
 
 
 def is_running(folder: Path) -> bool:
-    """Return whether a run is alive. Waits a little if its controller was killed on another host. Raises Unreadable."""
+    """Return whether a run is known to be alive. Raises Unreadable."""
+    return liveness(folder) is True
+
+
+def liveness(folder: Path) -> bool | None:
+    """Return whether a run is alive, or None if its controller cannot be asked. Raises Unreadable.
+
+    It waits a little if the controller was killed on another host.
+    """
     if lock.is_held(folder):
         return True
     if lock.has_ended(folder):
         return False
     state = folder, lock.read_text(folder), shared_files.size_of(folder / EVENTS) or 0
-    with contextlib.suppress(shared_files.Unreadable), shared_files.without_retries():  # a colleague may not write
-        if state not in _silent and takes_probe(folder):
-            return True
+    try:
+        with shared_files.without_retries():
+            if state not in _silent and takes_probe(folder):
+                return True
+    except shared_files.Unreadable:  # a colleague may not write
+        return None
     _silent.add(state)
     return False
 

@@ -103,6 +103,13 @@ def padding_of(positions: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
     return documents.bincount((labels != IGNORED).float())[documents] == 0
 
 
+def padding_at_end(positions: torch.Tensor, labels: torch.Tensor, seq_len: int) -> int:
+    """Return the tokens that are padding because the data has ended. A sample of chats always has some of its own."""
+    padding = padding_of(positions.flatten(), labels.flatten()).view(-1, seq_len)
+    has_prompt = ((labels.reshape(-1, seq_len) == IGNORED) & ~padding).any(dim=1)
+    return int(padding[~has_prompt].sum())
+
+
 class PackedSource:
     """One source and the position of its next sample. The arguments are those of ``LocalTextDataset``."""
 

@@ -21,7 +21,7 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
-from monarch_titan.data.reading.packing import PackedSource, Reader, Sample, Tokenizer, padding_samples
+from monarch_titan.data.reading.packing import PackedSource, Reader, Sample, Tokenizer, padding_at_end, padding_samples
 from monarch_titan.data.reading.skipped_rows import CrashMarker, RowWarnings, SkippedRows
 from monarch_titan.data.reading.text_files import Corpus, Cursor
 from monarch_titan.data.selection.manifest import Layout
@@ -112,6 +112,11 @@ class LocalTextDataset(IterableDataset):
         more_inputs, more_labels = self.filled(None, missing)
         joined = {name: torch.cat([each.view(-1, self._seq_len), more_inputs[name]]) for name, each in inputs.items()}
         return joined, torch.cat([labels.view(-1, self._seq_len), more_labels])
+
+    def padding_in(self, batch: Sample) -> int:
+        """Return the tokens of a batch that are padding because the data has ended."""
+        inputs, labels = batch
+        return padding_at_end(inputs["positions"], labels, self._seq_len)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next sample."""

@@ -114,13 +114,13 @@ def _corpus(
     return Corpus.of(source.path, source.options, listed), source.weight
 
 
-def reopened(state: dict[str, Any], texts: LocalTextDataset) -> dict[str, Any]:
-    """Return the dataloader state, changed to "unfinished" if files were added to the data.
+def reopened(state: dict[str, Any], texts: LocalTextDataset, *, stays_at_end: bool) -> dict[str, Any]:
+    """Return the dataloader state, changed to "unfinished" if files were added to the data, or no epoch is to follow.
 
-    From a finished state, the dataloader would start all data again instead of reading the added files.
+    From a finished state, the dataloader would start all data again, also instead of reading the added files.
     """
     grown = any(corpus is not None and corpus.has_grown for corpus in texts.corpora)
-    return upstream.as_unfinished(state) if grown else state
+    return upstream.as_unfinished(state) if grown or stays_at_end else state
 
 
 def places_between(texts: LocalTextDataset, start: Mapping[str, Any], end: Mapping[str, Any]) -> list[str]:

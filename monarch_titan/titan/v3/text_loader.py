@@ -11,7 +11,7 @@ from torchtitan.components.tokenizer import BaseTokenizer
 
 from monarch_titan import upstream
 from monarch_titan.data.formats.content import UTF_8
-from monarch_titan.data.reading.packing import Sample, padding_of
+from monarch_titan.data.reading.packing import Sample
 from monarch_titan.options.data import DType, Source
 from monarch_titan.titan.saving.reader_keys import require_readers
 from monarch_titan.titan.text.local_text import WithManifest, open_texts, reopened
@@ -81,10 +81,10 @@ class LocalTextDataLoader(ParallelAwareDataloader):
         )
 
     def filled(self, batch: Sample | None) -> tuple[Sample, int]:
-        """Pad a batch, or none, to the full size. Also returns its tokens of padding."""
+        """Pad a batch, or none, to the full size. Also returns the tokens that its data lacks."""
         assert self.batch_size is not None
-        inputs, labels = full = self.texts.filled(batch, self.batch_size)
-        return full, int(padding_of(inputs["positions"].flatten(), labels.flatten()).sum())
+        full = self.texts.filled(batch, self.batch_size)
+        return full, self.texts.padding_in(full)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next batch."""
@@ -99,5 +99,6 @@ class LocalTextDataLoader(ParallelAwareDataloader):
         if state_dict:
             require_readers(state_dict, {self.dp_rank})
             own = f"dp_rank_{self.dp_rank}"
-            state_dict = state_dict | {own: pickle.dumps(reopened(pickle.loads(state_dict[own]), self.texts))}
+            state = reopened(pickle.loads(state_dict[own]), self.texts, stays_at_end=self.stays_at_end)
+            state_dict = state_dict | {own: pickle.dumps(state)}
         super().load_state_dict(state_dict)

@@ -118,13 +118,13 @@ class LocalTextDataLoader(BaseDataLoader):
         )
 
     def filled(self, batch: TokenizedTrainingMicrobatch | None) -> tuple[TokenizedTrainingMicrobatch, int]:
-        """Pad a micro-batch, or none, to the full size. Also returns its tokens of padding."""
+        """Pad a micro-batch, or none, to the full size. Also returns the tokens that its data lacks."""
         assert self._batches.batch_size is not None
         samples = None if batch is None else ({"input": batch.input, "positions": batch.positions}, batch.labels)
         full = self.texts.filled(samples, self._batches.batch_size)
         if batch is None or full is not samples:
             batch = self._microbatch(full)
-        return batch, int(batch.padding_mask.sum())
+        return batch, self.texts.padding_in(full)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next micro-batch."""
@@ -140,7 +140,8 @@ class LocalTextDataLoader(BaseDataLoader):
         if (stored := state_dict["world_size"]) != self.dp_world_size:
             raise ConfigError(f"the data must be split over the checkpoint's {stored} ranks, got {self.dp_world_size}.")
         require_readers(state_dict, {self.dp_rank})
-        self._batches.load_state_dict(reopened(pickle.loads(state_dict[f"dp_rank_{self.dp_rank}"]), self.texts))
+        state = pickle.loads(state_dict[f"dp_rank_{self.dp_rank}"])
+        self._batches.load_state_dict(reopened(state, self.texts, stays_at_end=self.stays_at_end))
 
 
 def samples_per_microbatch(tokens: int, context_length: int) -> int:

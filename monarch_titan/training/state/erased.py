@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 from collections import deque
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from typing import TypeAlias
 
 import numpy
@@ -17,43 +18,56 @@ from monarch_titan.training.tensors import local, quick_checksum
 Values: TypeAlias = dict[str, Hashable]
 """Path -> a number, a text, or a checksum. Nothing in it changes with the state."""
 
-
-MAX_DEPTH = 6
-"""Objects may refer to each other, so their attributes are followed only this far."""
+MAX_DEPTH = 8
+MAX_ITEMS = 100
+MAX_ELEMENTS = 2**20
+"""Peers may wait for a restart, so only the first levels, items and elements of a large state are compared."""
 
 
 def values_of(state: object) -> Values:
     """Return the values in a state. What is None or empty has none, and an object of another kind only its path."""
-    return dict(_values(state, ""))
+    return dict(_values(state, "", 0, {}))
 
 
-def _values(value: object, path: str) -> Iterator[tuple[str, Hashable]]:
+def _values(value: object, path: str, depth: int, visited: dict[int, object]) -> Iterator[tuple[str, Hashable]]:
+    """Containers may refer to each other, so ``visited`` has those so far. It keeps them alive, so no id recurs."""
     match value:
         case None:
             return
         case torch.Tensor():
             yield from _of_tensor(local(value.detach()), path)
         case numpy.ndarray() | numpy.generic() if value.size == 1:
-            yield from _values(value.item(), path)
+            yield from _values(value.item(), path, depth, visited)
         case numpy.ndarray():
-            yield from _values(hash(value.tobytes()) if value.size else None, path)
-        case torch.nn.Module():
-            yield from _values(value.state_dict(), path)
-        case Mapping():
-            for key, item in value.items():
-                yield from _values(item, f"{path}[{key!r}]")
-        case list() | tuple() | deque():
-            yield from _values(dict(enumerate(value)), path)
+            if value.size:
+                yield path, hash(value.flat[:MAX_ELEMENTS].tobytes())
         case set() | frozenset():
-            yield from _values(dict.fromkeys(value, True), path)
+            if value:  # a new member may change the order of the others, so the first ones tell nothing
+                yield path, "a set"
         case float() if math.isnan(value):  # it differs from itself
             yield path, "nan"
         case int() | float() | str() | bytes():
             yield path, value
-        case _ if path.count("[") < MAX_DEPTH and (attributes := _attributes(value)):
-            yield from _values(attributes, path)
+        case _ if id(value) in visited:
+            return
+        case _ if depth < MAX_DEPTH and (items := _items(value)) is not None:
+            visited[id(value)] = value
+            for key, item in itertools.islice(items, MAX_ITEMS):
+                yield from _values(item, f"{path}[{key!r}]", depth + 1, visited)
         case _:
             yield path, None
+
+
+def _items(value: object) -> Iterable[tuple[object, object]] | None:
+    """Return the keys and the items of a container or of an object with attributes, and else None."""
+    match value:
+        case torch.nn.Module():
+            return value.state_dict().items()
+        case Mapping():
+            return value.items()
+        case list() | tuple() | deque():
+            return enumerate(value)
+    return _attributes(value).items() or None
 
 
 def _attributes(value: object) -> dict[str, object]:
@@ -68,9 +82,9 @@ def _of_tensor(shard: torch.Tensor, path: str) -> Iterator[tuple[str, Hashable]]
     if not is_plain(shard) or shard.is_meta or shard.is_complex():
         yield path, None
     elif shard.numel() == 1:
-        yield from _values(shard.item(), path)
+        yield from _values(shard.item(), path, 0, {})
     elif shard.numel():  # the checksum stays if the tensor moves to another device, or from bfloat16 to float32
-        yield path, (shard.shape, quick_checksum([shard.float().contiguous()]))
+        yield path, (shard.shape, quick_checksum([shard.flatten()[:MAX_ELEMENTS].float()]))
 
 
 def erased(loaded: Values, before: Values, after: Values) -> list[str]:

@@ -193,6 +193,24 @@ def test_shell_code_in_yaml_may_refer_to_options():
     assert found(text)["monarch"]["slurm"]["setup"] == "cd out ${USER} ${folder} ${oc.env:A,out}"
 
 
+def test_quotes_of_a_default_in_shell_code_are_the_shells_except_in_yaml():
+    def submitted(file):
+        return expand_variables(lookup(find(file), "monarch.slurm.setup").value, "monarch.slurm.setup")
+
+    toml = written("mine.toml", """monarch.slurm.setup = 'export A=${oc.env:MT_UNSET,"-O2 -g"}'""")
+    yaml_file = written("mine.yaml", """monarch.slurm.setup: export A="${oc.env:MT_UNSET,'-O2 -g'}" """)
+    assert submitted(toml) == submitted(yaml_file) == 'export A="-O2 -g"'
+
+
+@pytest.mark.slow
+def test_run_stays_in_the_folder_that_omegaconf_has_named():
+    text = "dump_folder: lr_${oc.env:MT_UNSET,1e-4}"
+    assert on_debug(text).dump_folder == "lr_1e-4"
+    Path("lr_0.0001").mkdir()
+    Path("lr_0.0001/events.jsonl").touch()
+    assert on_debug(text).dump_folder == "lr_0.0001"
+
+
 def test_variable_that_a_resolver_puts_into_shell_code_gets_a_note():
     given = find(written("mine.yaml", "monarch.slurm.setup: export A=${oc.decode:${oc.env:MT_SECRET}}"))
     assert "use no secret there" in lookup(given, "monarch.slurm.setup").note

@@ -69,6 +69,13 @@ def test_ids_and_masks_are_those_of_transformers(model, template):
     assert sequence.labels.tolist() == [each if counts else IGNORED for each, counts in zip(ids, mask, strict=True)][1:]
 
 
+def test_padding_after_the_chats_of_a_sample_is_not_that_of_ended_data(model, tmp_path):
+    dataset = LocalTextDataset(Corpus(write(tmp_path / "chats.jsonl", [turns("?", "a")])), tokenizer(model), seq_len=90)
+    ((inputs, labels),) = dataset
+    assert padding_of(inputs["positions"], labels).any()
+    assert dataset.padding_in(dataset.filled((inputs, labels), 3)) == 2 * 90
+
+
 def test_chats_are_packed_whole_and_continue_after_any_sample(model, tmp_path):
     chats = [turns(f"{n}?", "a" * (1 + 7 * n % 40)) for n in range(30)]
     path, built = write(tmp_path / "chats.jsonl", chats), tokenizer(model)

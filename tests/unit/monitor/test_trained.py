@@ -1,5 +1,7 @@
 """The report counts the tokens and the steps that are in the weights. Replicas are threads, whose passes are known."""
 
+import contextlib
+import errno
 import io
 import re
 
@@ -7,15 +9,19 @@ import pytest
 from rich.console import Console
 
 from monarch_titan import cli
-from monarch_titan.control.events import Event, RunFinished, to_json
+from monarch_titan.control.events import Event, RunFinished
 from monarch_titan.control.folder import requests
-from monarch_titan.monitor.report import report
+from monarch_titan.control.folder.event_log import EventLog
+from monarch_titan.monitor.report import print_report, report
+from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.runtime.shared_files import Unreadable
 from tests.support.threads.actions import kill, kill_for
 from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
 
-RARE_LOGS = "metrics.log_freq=7"
+LOG_INTERVAL = 7
+RARE_LOGS = f"metrics.log_freq={LOG_INTERVAL}"
 TEXTS = ("torchtitan.config=on_texts", "dataloader.infinite=false", "training.steps=90")
 
 
@@ -23,8 +29,9 @@ def trained(run, *options, ends=True):
     """Train, add the start to the folder's events, and return the report with single spaces."""
     run.train(*options)
     end = [RunFinished(status="succeeded", seconds=1.0)] if ends else []
-    with (run.folder / "events.jsonl").open("a") as file:
-        file.writelines(to_json(event) + "\n" for event in [*run.events(Event), *end])
+    with contextlib.closing(EventLog(run.folder / "events.jsonl", LOG_INTERVAL)) as log:
+        for event in [*run.events(Event), *end]:
+            log(event)
     console = Console(file=io.StringIO(), width=200)
     assert report(run.folder, console) == 0
     return " ".join(console.file.getvalue().split())
@@ -54,6 +61,27 @@ def test_synchronous_steps_between_a_log_and_a_failure_count(run):
     run.before(step=6, replica=1, do=kill_for(outer_steps=3))
     text = trained(run, RARE_LOGS, SYNCHRONOUS, "training.steps=12")
     assert f" {8 * len(run.inputs)} tokens trained, {192 - 8 * len(run.inputs)} fewer" in text
+
+
+def test_merged_synchronous_steps_count_if_they_have_read_two_shards(run):
+    run.before(step=6, replica=1, do=kill_for(outer_steps=80))
+    text = trained(run, RARE_LOGS, SYNCHRONOUS, "training.steps=110", "lr_scheduler.total_steps=110")
+    assert steps_by_replica(text) == [110, 5 + 24]
+    assert f" {8 * (110 + 29):,} tokens trained, " in text
+    assert len(run.inputs) == 110 + 29 + 1, "the step in which it heals has no weight"
+
+
+@pytest.mark.parametrize(("limit", "line"), [(2**20, " 192 tokens trained "), (0, " 64 tokens trained since step 8 ")])
+def test_last_lines_do_not_read_the_earlier_starts_of_a_long_run(run, monkeypatch, limit, line):
+    monkeypatch.setattr("monarch_titan.monitor.report.MAX_EARLIER_BYTES", limit)
+    trained(run, CHECKPOINTS)
+    trained(run, CHECKPOINTS, "training.steps=12")
+    live = RunSummary()
+    for event in run.events(Event):
+        live(event)
+    console = Console(file=io.StringIO(), width=200)
+    print_report(console, live, run.folder)
+    assert line in " ".join(console.file.getvalue().split())
 
 
 @pytest.mark.parametrize("options", [(COPIES,), (CHECKPOINTS, "checkpoint.interval=4")])
@@ -91,3 +119,14 @@ def test_status_knows_whether_the_run_is_alive(run, capsys):
         assert cli.main(["status", str(run.folder)]) == 0
     output = capsys.readouterr().out
     assert "running after" in output and "killed" not in output and "To resume" not in output
+
+
+def test_reader_who_cannot_ask_a_controller_on_another_host_is_not_told_that_it_was_killed(run, monkeypatch, capsys):
+    def refuse(folder):
+        raise Unreadable(errno.EACCES, "Permission denied", folder)
+
+    trained(run, CHECKPOINTS, ends=False)
+    monkeypatch.setattr(requests.lock, "has_ended", lambda folder: False)
+    monkeypatch.setattr(requests, "takes_probe", refuse)
+    assert cli.main(["status", str(run.folder)]) == 0
+    assert "it still runs, or its controller was killed" in " ".join(capsys.readouterr().out.split())

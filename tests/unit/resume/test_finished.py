@@ -6,9 +6,12 @@ import pytest
 
 import monarch_titan as mt
 from monarch_titan.cli import main
+from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import Event, RunFinished, to_json
 from monarch_titan.errors import CallbackFailed, ConfigError
 from monarch_titan.finished import AlreadyFinished
+from monarch_titan.resume.checks import upgrade_notes
+from tests.support.checkpoints import previous
 from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
@@ -63,6 +66,23 @@ def test_other_replicas_are_another_value_of_a_sweep_unless_they_export(run):
     assert (run.folder / "replica_0" / "model" / "step-8").is_dir()
 
 
+@pytest.mark.parametrize("option", ["monarch.num_replicas=1", "training.max_norm=5"])
+def test_export_takes_other_options_and_can_be_repeated(run, option):
+    finish(run)
+    finish(run, option, WITH_MODEL)
+    with pytest.raises(AlreadyFinished):
+        finish(run, option, WITH_MODEL)
+    with pytest.raises(ConfigError, match="would train nothing"):
+        finish(run, option, WITH_MODEL, "optimizer.lr=0.5")
+
+
+def test_observers_of_a_finished_run_get_its_end(run):
+    finish(run)
+    seen = []
+    mt.train(mt.load(CONFIG, f"dump_folder='{run.folder}'", CHECKPOINTS), observers=[seen.append])
+    assert [(type(event), event.status) for event in seen] == [(RunFinished, "succeeded")]
+
+
 def test_ranks_start_for_a_model_that_is_newly_wanted_or_missing(run):
     model = run.folder / "replica_0" / "model" / "step-8"
     finish(run, *WITHOUT_PEERS)
@@ -109,3 +129,26 @@ def test_run_whose_data_has_ended_continues_only_with_new_data(run, tmp_path, la
     (tmp_path / "texts" / "c.txt").write_text("c" * 7)
     finish(run, *options, "optimizer.lr=0.5")
     assert len(run.inputs) == samples + 1
+
+
+def test_checkpoint_that_would_begin_the_next_epoch_gets_no_second_pass(run, tmp_path, monkeypatch):
+    (tmp_path / "a.txt").write_text("a" * 20)
+    options = *WITHOUT_PEERS, "torchtitan.config=on_texts", f"dataloader.dataset_path='{tmp_path}/a.txt'"
+    options += "dataloader.infinite=false", "training.steps=90"
+    with monkeypatch.context() as older:  # as monarch-titan 0.6.0 has saved it
+        older.setattr("monarch_titan.upstream.as_unfinished", lambda state: state)
+        finish(run, *options, status="interrupted")
+    samples = len(run.inputs)
+    finish(run, *options)
+    assert len(run.inputs) == samples
+
+
+@pytest.mark.parametrize(("version", "count"), [("0.6.0", 2), ("0.7.0", 0)])
+def test_start_after_an_upgrade_names_what_trains_differently(run, monkeypatch, version, count):
+    orthogonalize = "fault_tolerance.outer_optimizer.orthogonalize=true"
+    run.train(CHECKPOINTS)
+    monkeypatch.setattr("monarch_titan.titan.configuration.changed_defaults._version", lambda *_, **__: version)
+    config = mt.load(CONFIG, f"dump_folder='{run.folder}'", CHECKPOINTS, orthogonalize, "optimizer.lr=0.5")
+    notes = upgrade_notes(config, previous(config), to_toml(config))
+    assert len(notes) == count
+    assert all(word in note for word, note in zip(["optimizer.lr", "corrected rule"], notes, strict=False))

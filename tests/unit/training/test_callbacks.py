@@ -14,6 +14,7 @@ from monarch_titan.config.notes import callback_notes
 from monarch_titan.control.events import CodeWarning, Metrics, ReplicaFailed, ReplicaFinished
 from monarch_titan.errors import CallbackFailed
 from monarch_titan.training.callbacks import call
+from monarch_titan.training.state.erased import erased, values_of
 from tests.support.threads.actions import kill
 from tests.support.threads.run import CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
 
@@ -174,6 +175,20 @@ def test_state_that_on_begin_erases_is_named_once_it_has_been_loaded(run, callba
     run.train(CHECKPOINTS, chosen(callback))
     (reason,) = set(run.events(CodeWarning, "reason"))
     assert f"{callback.__name__}.on_begin replaces ['count']" in reason and "on_setup" in reason
+
+
+def cycle():
+    parent = {"children": []}
+    parent["children"] += [SimpleNamespace(parent=parent, number=number) for number in range(1000)]
+    return parent
+
+
+@pytest.mark.parametrize("make", [cycle, lambda: set(range(10**5)), lambda: list(range(10**5))])
+def test_large_or_cyclic_state_has_few_values_that_show_its_loss(make):
+    loaded = values_of({"state": make()})
+    assert 0 < len(loaded) <= 200
+    assert not erased(loaded, loaded, values_of({"state": make()}))
+    assert erased(loaded, loaded, values_of({"state": type(make())()}))
 
 
 class Leave(Callback):

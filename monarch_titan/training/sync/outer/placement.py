@@ -92,6 +92,7 @@ class Placement:
         FSDP allocates the gradients on a stream of its own, and torch keeps freed memory for the stream that had it.
         The next activations would settle in the buffer's segment, which could then not be released for the gradients.
         """
+        # With outer_state = "host", the user expects more than the measured peak, as in a late validation.
         is_full = self._writer is not None or not self._headroom.fits_at_peak(buffer_bytes + self._unmeasured_bytes)
         self._unmeasured_bytes = 0
         if is_full and self._device.type not in ("cpu", "meta"):
