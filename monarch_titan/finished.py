@@ -43,8 +43,8 @@ class AlreadyFinished(Exception):
         self.folder = folder
 
 
-def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint, text: str) -> None:
-    """Raise unless a start from ``point`` has something to do. ``text`` is its ``config.toml``.
+def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint, text: str) -> list[str]:
+    """Raise unless a start from ``point`` has something to do, and return notes. ``text`` is its ``config.toml``.
 
     Raises:
         ConfigError: no step is left, so a changed option of the training would never be used.
@@ -52,9 +52,9 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
     """
     options = installed.titan_options(config)
     if not point.step or point.within_window or point.plain is not None or options.load_only:
-        return
+        return []
     if point.step < options.steps and options.data.infinite:
-        return
+        return []
     changed = changed_values(point, text)
     last = _successful_start(folder, point.step)
     if point.step == options.steps:
@@ -62,11 +62,15 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
     elif last is not None and _has_read_all(last, config, point, list(changed)):
         end = f"has already trained all its data, in {point.step} steps"
     else:
-        return
-    has_outputs = _has_outputs(folder, point.step, text)
-    if last is not None and not has_outputs and _wants_model(text):
-        return  # an export may need other options, as on fewer GPUs
-    is_finished = last is not None and last.missed_on_end is None and has_outputs
+        return []
+    outputs = final_outputs(tomllib.loads(text))
+    has_same_outputs = outputs == final_outputs(read_config(folder.config))
+    wants_model = bool(outputs["last_save_model_only"] or outputs["last_save_in_hf"])
+    if last is not None and wants_model and not has_same_outputs:  # a new export may need others, as on fewer GPUs
+        names = ", ".join(map(everyday_name, _unused(changed, point, text)))
+        return [f"the run {end}, so the exported model is not trained with the changed {names}"] if names else []
+    lacks_model = wants_model and not any(folder.model(each, point.step).is_dir() for each in folder.replicas())
+    is_finished = last is not None and last.missed_on_end is None and has_same_outputs and not lacks_model
     if is_finished:
         changed = changed_values(point, text, also=OF_A_SWEEP)
     if last is not None and last.resumed == point.step:  # the command of such an export is repeated
@@ -84,6 +88,7 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
         more = "raise training.steps" if point.step == options.steps else "add data"
         line = f"the run in {folder.path} {end}: {more} to continue it, or set another dump_folder"
         raise AlreadyFinished(line, folder)
+    return []
 
 
 def _unused(changed: dict[str, tuple[Any, Any]], point: ResumePoint, text: str) -> list[str]:
@@ -111,15 +116,3 @@ def _has_read_all(last: RunState, config: MonarchTrainer.Config, point: ResumePo
     reads_anew = not installed.titan_options(config).loads_data_position
     has_other_data = any(name.startswith("dataloader.") and not name.endswith(OF_READING) for name in changed)
     return has_ended and not (reads_anew or has_other_data) and has_same_files(config, point)
-
-
-def _has_outputs(folder: RunFolder, step: int, text: str) -> bool:
-    """Return whether the last start has written its last step where, and in the forms that, this one asks for."""
-    if final_outputs(tomllib.loads(text)) != final_outputs(read_config(folder.config)):
-        return False
-    return not _wants_model(text) or any(folder.model(replica, step).is_dir() for replica in folder.replicas())
-
-
-def _wants_model(text: str) -> bool:
-    outputs = final_outputs(tomllib.loads(text))
-    return bool(outputs["last_save_model_only"] or outputs["last_save_in_hf"])

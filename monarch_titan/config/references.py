@@ -24,7 +24,7 @@ MISSING = "???"
 """OmegaConf's mark for a value that an argument must give."""
 
 STORED_VARIABLE = "{option} has a variable inside another reference, so its value is stored: use no secret there"
-FORMER_FOLDER = "dump_folder is {path}, where an earlier version of monarch-titan has started this run"
+FORMER_FOLDER = "dump_folder is {path}, as monarch-titan 0.6.0 has spelled it, because that folder holds a run"
 
 
 def with_arguments(recipe: SourcedValue, overrides: Iterable[str] = ()) -> SourcedValue:
@@ -101,7 +101,7 @@ def _resolved(given: SourcedValue, paths: list[str]) -> SourcedValue:
 
 
 def _former_folder(given: SourcedValue, folder: object) -> str:
-    """Return the folder that monarch-titan 0.6.0 has made of ``dump_folder``, if that is another one and holds a run.
+    """Return the folder that monarch-titan 0.6.0 has made of ``dump_folder``, if only that one holds a run.
 
     It let OmegaConf expand the variables, which turns ``lr_${oc.env:LR,1e-4}`` into ``lr_0.0001``.
     """
@@ -110,8 +110,8 @@ def _former_folder(given: SourcedValue, folder: object) -> str:
 
     try:
         former = Path(str(OmegaConf.create(_content(_under_all_names(given))).dump_folder)).expanduser()
-        is_other = former != Path(expand_variables(str(folder), "dump_folder")).expanduser()
-        return str(former) if is_other and RunFolder(former).events.is_file() else ""
+        present = Path(expand_variables(str(folder), "dump_folder")).expanduser()
+        return str(former) if RunFolder(former).events.is_file() and not RunFolder(present).events.is_file() else ""
     except (OmegaConfBaseException, ConfigError, OSError):  # the usual checks name an unset variable
         return ""
 

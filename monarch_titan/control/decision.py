@@ -41,8 +41,8 @@ class Situation:
     """Whether the owner lacks hosts while enough peers have theirs, and may still be loading their checkpoint."""
 
     is_cluster: bool = False
-    num_hosts: int = 0
-    """The hosts that replicas hold, also those that have never failed."""
+    num_replicas: int = 0
+    """Those that have hosts, also if they have never failed."""
     is_single: bool = False
     """Whether the run has one replica."""
     resumes: bool = False
@@ -206,27 +206,39 @@ def _hosts_that_fail_most(failure: Incident, failures: list[Incident], run: Situ
     if not run.is_cluster or failure.step is None or failure.kind.is_external:
         return frozenset()
     places: defaultdict[str, set[object]] = defaultdict(set)
+    positions: dict[str, int] = {}
     for each in failures:
         if each.has_blamed_host:  # the counts start anew, or each further bad host would need twice its failures
             places.clear()
         elif each.step is not None and not each.kind.is_external:
             for host in each.suspects:
                 places[host].add((each.shard, each.batches.start) if each.batches else each.step)
-    others = [len(each) for host, each in places.items() if host not in failure.suspects]
-    others += [0] * (run.num_hosts - len(failure.suspects) - len(others))
-    limit = _explained_by_chance(others or [0]) + max(HOST_LEAD, run.policy.respawns)
-    return frozenset(host for host in failure.suspects if len(places[host]) >= limit)
+                positions[host] = each.hosts.index(host)
+    others = {host: len(each) for host, each in places.items() if host not in failure.suspects}
+    worst = max(others.values(), default=0)
+    of_all = _median(list(others.values()), run.num_replicas * len(failure.hosts) - len(failure.suspects))
+
+    def limit(suspect: str) -> int:
+        # A flaky on_log hits the first host of each replica, so those must be compared with each other.
+        alike = [count for host, count in others.items() if positions[host] == positions[suspect]]
+        usual = max(of_all, _median(alike, run.num_replicas - 1))
+        return _explained_by_chance(worst, usual) + max(HOST_LEAD, run.policy.respawns)
+
+    return frozenset(host for host in failure.suspects if len(places[host]) >= limit(host))
 
 
-def _explained_by_chance(others: list[int]) -> int:
-    """Return the failures that a healthy host may have, given those of each other host.
+def _median(counts: list[int], hosts: int) -> int:
+    """Return the median of the failures of some hosts. ``counts`` lacks those that have none."""
+    return statistics.median_high(counts + [0] * (hosts - len(counts)) or [0])
+
+
+def _explained_by_chance(worst: int, usual: int) -> int:
+    """Return the failures that a healthy host may have, given those of the worst and of a usual other host.
 
     The gaps between equal hosts grow with their counts, so they would reach any fixed lead. Hence twice the worst. But
-    two bad hosts would then hide each other, so a host that is far above the median must only be the worst.
+    two bad hosts would then hide each other, so a host that is far above the usual one must only be the worst.
     """
-    worst = max(others)
-    far_above_median = 3 * statistics.median_high(others) + 2
-    return min(2 * worst, max(worst, far_above_median))
+    return min(2 * worst, max(worst, 3 * usual + 2))
 
 
 def _usual_suspects(failure: Incident, recent: list[Incident]) -> frozenset[str]:

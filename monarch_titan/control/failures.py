@@ -226,7 +226,7 @@ class Failures:
             failures=earlier + 1,
             counted=counted if earlier else 0,
             is_cluster=self._is_cluster,
-            num_hosts=sum(len(each.hosts.names) for each in self._records if each.hosts is not None),
+            num_replicas=sum(each.hosts is not None for each in self._records),
             is_single=self._restart.single,
             resumes=bool(self._load_step),
             has_trained=self._patience.has_trained,

@@ -161,8 +161,7 @@ class Rank(titan.Adapter):
             if self.place is not None and not self._opened:
                 CodeChecks(self.place.wait(), self.methods).refuse("__init__", NOT_BUILT)
         keep_precision(self.checkpointer)
-        has_one_epoch = "train" not in self.methods and not self.has_users_generator
-        with_last_pieces(getattr(self, "dataloader", None), has_one_epoch=has_one_epoch)
+        with_last_pieces(getattr(self, "dataloader", None))
         options = self.options
         self.replica_checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
         validation_manager = self.manager if config.monarch.shard_validation else None

@@ -18,6 +18,7 @@ from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.manifest import ListedSource, read_manifest
 from monarch_titan.data.sources import Configured, configured
 from monarch_titan.errors import ConfigError
+from monarch_titan.stock import is_running
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import special_ids
 
@@ -114,13 +115,14 @@ def _corpus(
     return Corpus.of(source.path, source.options, listed), source.weight
 
 
-def reopened(state: dict[str, Any], texts: LocalTextDataset, *, stays_at_end: bool) -> dict[str, Any]:
+def reopened(state: dict[str, Any], texts: LocalTextDataset) -> dict[str, Any]:
     """Return the dataloader state, changed to "unfinished" if files were added to the data, or no epoch is to follow.
 
     From a finished state, the dataloader would start all data again, also instead of reading the added files.
+    monarch-titan 0.6.0 has saved such a state at the end of the data. Only a user's loop begins another epoch there.
     """
     grown = any(corpus is not None and corpus.has_grown for corpus in texts.corpora)
-    return upstream.as_unfinished(state) if grown or stays_at_end else state
+    return upstream.as_unfinished(state) if grown or is_running("Trainer.train") else state
 
 
 def places_between(texts: LocalTextDataset, start: Mapping[str, Any], end: Mapping[str, Any]) -> list[str]:

@@ -99,6 +99,5 @@ class LocalTextDataLoader(ParallelAwareDataloader):
         if state_dict:
             require_readers(state_dict, {self.dp_rank})
             own = f"dp_rank_{self.dp_rank}"
-            state = reopened(pickle.loads(state_dict[own]), self.texts, stays_at_end=self.stays_at_end)
-            state_dict = state_dict | {own: pickle.dumps(state)}
+            state_dict = state_dict | {own: pickle.dumps(reopened(pickle.loads(state_dict[own]), self.texts))}
         super().load_state_dict(state_dict)

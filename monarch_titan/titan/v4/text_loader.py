@@ -140,8 +140,7 @@ class LocalTextDataLoader(BaseDataLoader):
         if (stored := state_dict["world_size"]) != self.dp_world_size:
             raise ConfigError(f"the data must be split over the checkpoint's {stored} ranks, got {self.dp_world_size}.")
         require_readers(state_dict, {self.dp_rank})
-        state = pickle.loads(state_dict[f"dp_rank_{self.dp_rank}"])
-        self._batches.load_state_dict(reopened(state, self.texts, stays_at_end=self.stays_at_end))
+        self._batches.load_state_dict(reopened(pickle.loads(state_dict[f"dp_rank_{self.dp_rank}"]), self.texts))
 
 
 def samples_per_microbatch(tokens: int, context_length: int) -> int:

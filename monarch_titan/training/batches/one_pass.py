@@ -34,15 +34,10 @@ def _can_pad(loader: Any) -> bool:
     return inspect.unwrap(type(loader).__iter__) is inspect.unwrap(LocalTextDataLoader.__iter__)
 
 
-def with_last_pieces(loader: Any, *, has_one_epoch: bool = False) -> Any:
-    """Let a new dataloader keep the tokens at the end of its data. Call it before the dataloader has workers.
-
-    Args:
-        has_one_epoch: no code will begin another epoch. A checkpoint of monarch-titan 0.6.0 or older can say to do so.
-    """
+def with_last_pieces(loader: Any) -> Any:
+    """Let a new dataloader keep the tokens at the end of its data. Call it before the dataloader has workers."""
     if isinstance(loader, LocalTextDataLoader):
         loader.texts.pad_last_pieces()
-        loader.stays_at_end |= has_one_epoch
     return loader
 
 

@@ -2,6 +2,7 @@
 
 import json
 import random
+import shutil
 import tomllib
 from pathlib import Path
 
@@ -209,6 +210,8 @@ def test_run_stays_in_the_folder_that_omegaconf_has_named():
     Path("lr_0.0001").mkdir()
     Path("lr_0.0001/events.jsonl").touch()
     assert on_debug(text).dump_folder == "lr_0.0001"
+    shutil.copytree("lr_0.0001", "lr_1e-4")
+    assert on_debug(text).dump_folder == "lr_1e-4"
 
 
 def test_variable_that_a_resolver_puts_into_shell_code_gets_a_note():

@@ -286,13 +286,19 @@ def test_evidence_against_a_host_grows_with_the_failures_of_the_others(others, n
     assert blames(*spread("bc" * others + "a" * needed), failures=1).index("h") == 2 * others + needed - 1
 
 
-@pytest.mark.parametrize(("num_hosts", "blamed"), [(2, False), (16, True)])
-def test_bad_host_does_not_hide_behind_another_one(num_hosts, blamed):
-    assert ("h" in blames(*spread("ab" * 20 + "aaaa"), failures=1, num_hosts=num_hosts)) == blamed
+@pytest.mark.parametrize(("replicas", "blamed"), [(2, False), (16, True)])
+def test_bad_host_does_not_hide_behind_another_one(replicas, blamed):
+    assert ("h" in blames(*spread("ab" * 20 + "aaaa"), failures=1, num_replicas=replicas)) == blamed
+
+
+@pytest.mark.parametrize(("others", "blamed"), [(["bjkl", "cmno"], False), (["bjkl"], True)])
+def test_fault_of_one_rank_in_most_replicas_blames_no_host(others, blamed):
+    failures = spread(["aghi", *others] * 20 + ["aghi"] * 8)
+    assert ("h" in blames(*failures, failures=1, num_replicas=4)) == blamed
 
 
 def test_lead_is_no_evidence_if_most_hosts_fail_often():
-    assert "h" not in blames(*spread("abcd" * 10 + "a" * 12), failures=1, num_hosts=5)
+    assert "h" not in blames(*spread("abcd" * 10 + "a" * 12), failures=1, num_replicas=5)
 
 
 @pytest.mark.parametrize(

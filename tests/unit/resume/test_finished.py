@@ -76,6 +76,16 @@ def test_export_takes_other_options_and_can_be_repeated(run, option):
         finish(run, option, WITH_MODEL, "optimizer.lr=0.5")
 
 
+def test_new_export_names_a_changed_rate_but_a_missing_model_does_not_excuse_it(run):
+    finish(run)
+    finish(run, WITH_MODEL, "optimizer.lr=0.5")
+    assert "not trained with the changed optimizer.lr" in (run.folder / "events.jsonl").read_text()
+    for model in run.folder.glob("replica_*/model"):
+        shutil.rmtree(model)
+    with pytest.raises(ConfigError, match="would train nothing"):
+        finish(run, WITH_MODEL, "optimizer.lr=0.7")
+
+
 def test_observers_of_a_finished_run_get_its_end(run):
     finish(run)
     seen = []
