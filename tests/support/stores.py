@@ -49,7 +49,8 @@ def context_of(replica=0, **fields):
 
 def memory_bytes(server):
     """Return the bytes of memory that the files of a server's store take."""
-    return sum(512 * os.fstat(file.descriptor).st_blocks for file in server.store._files.values())
+    with server.store._lock:
+        return sum(512 * os.fstat(file.descriptor).st_blocks for file in server.store._files.values())
 
 
 def until(condition, seconds=60):
