@@ -243,6 +243,7 @@ def _diloco_lines(job: Plan) -> Iterator[str]:
 
 def _methods_table(methods: Sequence[Plan], job: Plan) -> RenderableType:
     table = _table("method", "tokens/s per GPU", "token efficiency", "after loss and failures", "memory")
+    table.columns[0].no_wrap = True  # in 80 columns, the headings wrap instead
     for each in sorted(methods, key=lambda each: each.sync_steps, reverse=True):
         name = ("DiLoCo" if each.uses_diloco else "synchronous") + (", current" if each is job else "")
         memory = "too much" if each.estimate.shortage() else f"{each.estimate.worst.memory.total / 2**30:,.0f} GiB"

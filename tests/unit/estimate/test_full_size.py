@@ -242,7 +242,9 @@ def test_run_that_has_used_gloo_keeps_it(tmp_path, monkeypatch, without, then, k
 @pytest.mark.ci(case="llama3_8b")
 def test_defaults_keep_98_percent_of_a_lone_replicas_speed(recipe):
     job = planned(recipe)
-    assert 0.98 <= job.efficiency < 0.999 and all(share > 0 for share in job.shares.values())
+    assert 0.98 <= job.efficiency < 0.999
+    free = {name for name, share in job.shares.items() if not share}
+    assert free == ({"copies"} if recipe == DEEPSEEK else set()), "its usual host has no room for them"
     assert job.exchange.backend == "nccl" and job.copying > 5
 
 

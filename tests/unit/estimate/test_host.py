@@ -60,10 +60,8 @@ def test_return_of_a_replica_includes_its_pinning():
 
 def test_validate_names_the_host_that_it_assumes(capsys):
     assert main(["validate", LLAMA, "monarch.target_gpu=H200", "data=local_text", "hf_assets_path=byte_tokenizer"]) == 0
-    assert (
-        "assumed host: 1,862.65 GiB free for 8 ranks; peak 269.24 GiB, with in-memory checkpoints"
-        in capsys.readouterr().out
-    )
+    told = " ".join(capsys.readouterr().out.split())
+    assert "assumed host: 1,862.65 GiB free for 8 ranks; peak 269.24 GiB, with in-memory checkpoints" in told
 
 
 @pytest.mark.parametrize(("optimizer", "size"), [("AdamW", 12), ("Adagrad", 8), ("SGD", 4)])

@@ -278,7 +278,7 @@ def test_plan_counts_the_all_to_all_of_the_float8_reduce_scatter():
 def test_plan_counts_the_copy_after_each_outer_step(capsys, option, steps):
     """The cost of a copy alone would allow one about every 13 steps, but then each window of 20 would have two."""
     assert main(["plan", "llama3_8b_diloco", f"monarch.recovery.{option}", "--gpu", "H200"]) == 0
-    assert re.search(r"memory\s+every\s+([\d.]+)\s+steps", capsys.readouterr().out)[1] == steps
+    assert re.search(r"in-memory\s+checkpoint\s+every\s+([\d.]+)\s+steps", capsys.readouterr().out)[1] == steps
 
 
 def test_exchange_of_replicas_takes_what_its_bytes_take():
