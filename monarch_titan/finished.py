@@ -78,9 +78,11 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
         changed = {name: values for name, values in changed.items() if lookup(stored, name, ...) != values[1]}
     if unused := _unused(changed, point, text):
         option = everyday_name(unused[0])
-        before, now = ("not set" if each is ... else inline(each) for each in changed[unused[0]])
+        before, now = changed[unused[0]]
+        trained = f"without {option}" if before is ... else f"with {option} = {inline(before)}"
+        change = "leaving it out" if now is ... else inline(now)
         raise ConfigError(
-            f"the run in {folder.path} {end} with {option} = {before}, so {now} would train nothing: "
+            f"the run in {folder.path} {end} {trained}, so {change} would train nothing: "
             "set another dump_folder for a new run.",
             option=option,
         )

@@ -69,7 +69,8 @@ def save(run, step, *, replicas=(0, 1), shares=1, size=1000, **seal):
 def test_run_outlasts_the_server_and_continues_without_its_folder(server, url, tmp_path, capsys):
     """The first run is not interrupted. The second has only the bucket, where the last step is damaged."""
     options = ("monarch.num_replicas=2", "monarch.min_replicas=2", f"checkpoint.folder={url}", "checkpoint.interval=10")
-    with TrainingRun(tmp_path, *options, "dataloader.batch_seconds=0.05") as run:
+    options += ("dataloader.batch_seconds=0.05",)
+    with TrainingRun(tmp_path, *options) as run:
         run.wait_for(events.ReplicaStarted)
         large = save(run.folder, 5, size=64 * MIB, start=run.events(events.RunStarted)[0].start_id)
         (large / "KEEP").touch()  # its upload takes long enough to be hit

@@ -28,7 +28,8 @@ def test_suggested_command_continues_with_a_note_and_another_model_is_refused(tm
         assert "lr_scheduler.total_steps" in " ".join(run.terminal().split())
 
     before = sorted(tmp_path.glob("run/replica_*/*/step-*"))
-    with TrainingRun(tmp_path, *SHORT, "checkpoint.load_step=10", "torchtitan.config=llama3_deeper") as run:
+    deeper = "checkpoint.load_step=10", "training.steps=20", "torchtitan.config=llama3_deeper"
+    with TrainingRun(tmp_path, *SHORT, *deeper) as run:
         assert run.finish() == 2, run.terminal()
         assert "the model must be that of the checkpoint to resume" in run.terminal()
         assert "where layers.1." in run.terminal() and "use another dump_folder to start a new run" in run.terminal()

@@ -34,7 +34,7 @@ class Audit(mt.Callback):
         self._damage = damage
         self._strikes = 0
         self._places = {}
-        """The name of a batch -> its shard, and its number there."""
+        """The name of a batch -> its shard, and its number there. None for the padding of a rank without data."""
         self._place = None
         """That of the last batch."""
         self.number_pass = None
@@ -43,6 +43,8 @@ class Audit(mt.Callback):
     def on_begin(self):
         for shard, names in enumerate(self._reference()):
             self._places |= {name: (shard, index) for index, name in enumerate(names)}
+        padding, _ = self.trainer.membership.data.loaders.open(0).filled(None)
+        self._places[_name(rows_of(padding)[0]["input"])] = None
         self.trainer.model_parts[0].register_forward_pre_hook(self._train, prepend=True)  # before FSDP gathers
 
     def _reference(self):

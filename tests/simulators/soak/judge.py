@@ -16,8 +16,8 @@ class Forward:
     """A rank begins a forward pass, and asks for its number."""
 
     reading: Reading
-    place: tuple[int, int]
-    """The shard of its batch, and the batch's number there."""
+    place: tuple[int, int] | None
+    """The shard of its batch, and the batch's number there. None if the rank's data has ended."""
 
 
 @dataclass(frozen=True)
@@ -56,10 +56,10 @@ class Judge:
         """Take a ``Forward``, a ``Commit`` or an ``End`` of each rank of a replica. Return their answer."""
         reading = of_all_ranks([each.reading for each in of_ranks])
         match of_ranks[0]:
-            case Forward(place=place):
-                if len(places := {each.place for each in of_ranks}) > 1:
+            case Forward():
+                if len(places := {each.place for each in of_ranks} - {None}) > 1:
                     self.broken.setdefault("ranks read other batches", places)
-                return self.oracle.note_pass(reading, *place)
+                return self.oracle.note_pass(reading, *min(places)) if places else None
             case Commit():
                 self.oracle.note_commit(reading)
                 self._check_other_parameters(reading, of_ranks)
@@ -79,5 +79,5 @@ class Judge:
         lengths = None
         if not option(config, "dataloader.infinite"):
             names = (json.loads(path.read_text(encoding="utf-8")) for path in folder.path.glob("batches_*.json"))
-            lengths = [min(map(len, shard)) for shard in zip(*names, strict=True)]
+            lengths = [max(map(len, shard)) for shard in zip(*names, strict=True)]
         self.oracle.note_end(self._finished, folder, lengths)
