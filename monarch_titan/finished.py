@@ -63,19 +63,19 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
         end = f"has already trained all its data, in {point.step} steps"
     else:
         return []
+    last_config = read_config(folder.config)
     outputs = final_outputs(tomllib.loads(text))
-    has_same_outputs = outputs == final_outputs(read_config(folder.config))
+    has_same_outputs = outputs == final_outputs(last_config)
     wants_model = bool(outputs["last_save_model_only"] or outputs["last_save_in_hf"])
-    if last is not None and wants_model and not has_same_outputs:  # a new export may need others, as on fewer GPUs
+    if last is not None and wants_model and not has_same_outputs:  # a new export may need other options
         names = ", ".join(map(everyday_name, _unused(changed, point, text)))
         return [f"the run {end}, so the exported model is not trained with the changed {names}"] if names else []
     lacks_model = wants_model and not any(folder.model(each, point.step).is_dir() for each in folder.replicas())
     is_finished = last is not None and last.missed_on_end is None and has_same_outputs and not lacks_model
     if is_finished:
         changed = changed_values(point, text, also=OF_A_SWEEP)
-    if last is not None and last.resumed == point.step:  # the command of such an export is repeated
-        stored = read_config(folder.config)
-        changed = {name: values for name, values in changed.items() if lookup(stored, name, ...) != values[1]}
+    if last is not None and last.resumed == point.step:  # the last start only exported, and may be repeated
+        changed = {name: values for name, values in changed.items() if lookup(last_config, name, ...) != values[1]}
     if unused := _unused(changed, point, text):
         option = everyday_name(unused[0])
         before, now = changed[unused[0]]

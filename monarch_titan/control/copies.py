@@ -1,6 +1,6 @@
 """The controller's record of a replica's copies, and the rules that trainers and estimates share.
 
-A *copy* is what the manual and all messages call an in-memory checkpoint. Options, events and the code have this name.
+A *copy* is what the manual and the messages call an in-memory checkpoint. Options, events and the code have this name.
 """
 
 from __future__ import annotations
