@@ -47,7 +47,7 @@ from monarch_titan.launch.agents.agent_connection import (
 )
 from monarch_titan.launch.agents.leases import Lease, starting_stamp
 from monarch_titan.launch.agents.session import AgentSession, Session, monarch_timeouts
-from monarch_titan.launch.contracts import ADDRESS, host_name, job_log, job_owner, reserved_port
+from monarch_titan.launch.contracts import ADDRESS, host_name, job_log, job_owner, other_reserved_port
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.network.interfaces import NoInterface
 from monarch_titan.runtime import shared_files, stop_signals
@@ -202,7 +202,7 @@ class HostAgent:
         """Serve one connection. Return None if the controller releases this host, else why the connection ended."""
         certificate = contextlib.ExitStack()
         try:
-            connection.send(previous=self._session, **identity(self._job))
+            connection.send(previous=self._session, address=connection.local_address, **identity(self._job))
             request = await connection.receive()
             if "release" in request:
                 return None
@@ -310,7 +310,7 @@ class HostAgent:
             session.send(checked=fault or "")
 
         variables = {AGENT_SOCKET: self._services.server.path, **monarch_timeouts(timeout)}
-        with lease.held(), _worker(address, environment | variables) as (port, worker):
+        with lease.held(), _worker(address, set(request["used_ports"]), environment | variables) as (port, worker):
             connection.send(address=address, port=port, fallbacks=self._fallbacks, **ready)
             session = AgentSession(connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save)
             self._current = session
@@ -410,9 +410,11 @@ class _Stop:
 
 
 @contextlib.contextmanager
-def _worker(address: str, environment: dict[str, str]) -> Generator[tuple[int, subprocess.Popen[bytes]]]:
+def _worker(
+    address: str, used_ports: set[int], environment: dict[str, str]
+) -> Generator[tuple[int, subprocess.Popen[bytes]]]:
     """Run Monarch's worker on a free port of this address. The processes that it starts end with it."""
-    port, reserved = reserved_port(address)
+    port, reserved = other_reserved_port(address, used_ports)
     url = f"tls://{host_port(address, port)}"
     command = [sys.executable, "-m", "monarch_titan.host.monarch_worker", url]
     with reserved, subprocess.Popen(command, env=environment, start_new_session=True) as process:

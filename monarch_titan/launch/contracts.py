@@ -7,10 +7,11 @@ enter its working directory and write the job's log. docs/reference/clusters.md 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import socket
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from monarch_titan.control.contracts import Allocation, HostShortage, HostsLost, Launcher, LaunchError
@@ -228,6 +229,16 @@ def reserved_port(address: str = "") -> tuple[int, socket.socket]:
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind((address, 0))
     return holder.getsockname()[1], holder
+
+
+def other_reserved_port(address: str, used: Collection[int]) -> tuple[int, socket.socket]:
+    """Reserve a port as ``reserved_port`` does, but none of ``used``."""
+    with contextlib.ExitStack() as rejected:
+        while True:
+            port, holder = reserved_port(address)
+            if port not in used:
+                return port, holder
+            rejected.enter_context(holder)  # so that the kernel offers another
 
 
 def host_name() -> str:

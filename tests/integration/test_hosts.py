@@ -204,6 +204,17 @@ def test_program_starts_one_run_after_another(tmp_path: Path) -> None:
             assert run.finish(300) == 0, run.terminal()
 
 
+def test_host_that_is_lent_again_and_again_stays_reachable(tmp_path: Path) -> None:
+    """With 64 ports, and none that lingers after its close, the kernel soon offers the port of an earlier worker."""
+    with network(1) as names:
+        narrow = "cd /proc/sys/net/ipv4 && echo 40000 40063 > ip_local_port_range && echo 0 > tcp_max_tw_buckets"
+        ip("netns", "exec", names[0], "sh", "-c", narrow)
+        options = *over_ssh(names), f"monarch.controller_address={address()}"
+        command = [sys.executable, "-m", "tests.support.programs.lends_again", *options]
+        with TrainingRun(tmp_path, command=command, warm=False, namespace=SWITCH) as run:
+            assert run.finish(300) == 0, run.terminal()
+
+
 def _is_host_program(pid: int, job: str) -> bool:
     words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     return b"monarch_titan.host.host_agent" in words and any(word.startswith(job.encode()) for word in words)

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import os
 import secrets
+from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,10 @@ from monarch_titan.runtime.timeouts import (
 logger = logging.getLogger(__name__)
 
 TOO_OLD = f"it has monarch-titan 0.1.0, but the controller has {VERSION}"
+
+_used_ports: defaultdict[str, list[int]] = defaultdict(list)
+"""A host's address -> the ports of its workers that any run of this process has lent. Monarch 0.7 keeps its connection
+to such a port for the life of the process, and cannot attach to a later worker there."""
 
 
 class AgentLauncher:
@@ -168,6 +173,8 @@ class AgentLauncher:
             self.lending.take_back(slots)
             slots = await self.lending.lend(name)
         lent = LentHosts(slots, self.table, self.queue, self.lending, self.network)
+        for host in lent.members:
+            _used_ports[host.address].append(host.port)
         numbers = ",".join(dict.fromkeys(slot.job.number for slot in slots if slot.job.number))
         devices = [describe_gpus(host.devices) for host in lent.members]
         self._has_seen_gpus |= any(devices)
@@ -272,6 +279,7 @@ class AgentLauncher:
                 require_gpus=self.expects_gpus,
                 network=self.network.option,
                 directory=self._directory,
+                used_ports=_used_ports.get(hello.get("address", ""), []),  # an older agent sends no address
             )
             # An agent of 0.1.0 compares the installed version, which after an upgrade is not the one that it runs.
             ready: dict[str, Any] = {"unfit": TOO_OLD} if "word" in hello else await connection.receive()

@@ -5,7 +5,7 @@ import struct
 
 import pytest
 
-from monarch_titan.launch.contracts import reserved_port
+from monarch_titan.launch.contracts import other_reserved_port, reserved_port
 
 IP_LOCAL_PORT_RANGE = 51  # of Linux 6.3 on; Python has no name for it
 
@@ -27,6 +27,14 @@ def test_goes_to_nobody_who_takes_any(address):
     reserved.close()
     with only(port) as taker:
         taker.bind((address, 0))
+
+
+def test_other_port_is_none_of_the_used_ones():
+    used = {port for port in range(1 << 16) if port % 100 != 1}
+    for _ in range(5):
+        port, reserved = other_reserved_port("127.0.0.1", used)
+        with reserved:
+            assert port % 100 == 1 and reserved.getsockname()[1] == port
 
 
 @pytest.mark.parametrize("address", ["", "127.0.0.1"])
