@@ -546,6 +546,12 @@ def test_what_is_already_done_is_not_advised(plain):
     assert len(plain.advice["optimizer states"]) - len(done.advice["optimizer states"]) == 2
 
 
+def test_outer_state_that_is_held_on_the_gpu_is_advised_to_leave_it(plain):
+    remedy = 'fault_tolerance.outer_state = "auto"'
+    assert measure(configure(fault_tolerance__outer_state="gpu")).advice["outer state"][0] == remedy
+    assert remedy not in plain.advice["outer state"]
+
+
 def test_the_gpu_is_taken_from_the_configuration():
     config = configure(monarch__target_gpu="H200")
     assert measure(config).gpu == "H200"

@@ -7,7 +7,7 @@ import pytest
 import monarch_titan as mt
 from monarch_titan.cli import main
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.events import Event, RunFinished, to_json
+from monarch_titan.control.events import Event, Resumed, RunFinished, to_json
 from monarch_titan.errors import CallbackFailed, ConfigError
 from monarch_titan.finished import AlreadyFinished
 from monarch_titan.resume.checks import upgrade_notes
@@ -162,3 +162,6 @@ def test_start_after_an_upgrade_names_what_trains_differently(run, monkeypatch, 
     notes = upgrade_notes(config, previous(config), to_toml(config))
     assert len(notes) == count
     assert all(word in note for word, note in zip(["optimizer.lr", "corrected rule"], notes, strict=False))
+    run.train(CHECKPOINTS, "optimizer.lr=0.5", "training.steps=12")  # this model has no matrix to orthogonalize
+    (shown,) = run.events(Resumed, "notes")
+    assert any("differ from those of the checkpoint" in note for note in shown) == bool(count)
