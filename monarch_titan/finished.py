@@ -65,9 +65,12 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
         return []
     last_config = read_config(folder.config)
     outputs = final_outputs(tomllib.loads(text))
-    has_same_outputs = outputs == final_outputs(last_config)
+    assert point.step_dir is not None
+    # An export that was interrupted has already written its options into the run's config.toml.
+    earlier_config = read_config(point.step_dir / CONFIG) if last is None else last_config
+    has_same_outputs = outputs == final_outputs(earlier_config)
     wants_model = bool(outputs["last_save_model_only"] or outputs["last_save_in_hf"])
-    if last is not None and wants_model and not has_same_outputs:  # a new export may need other options
+    if wants_model and not has_same_outputs:  # a new export may need other options
         names = ", ".join(map(everyday_name, _unused(changed, point, text)))
         return [f"the run {end}, so the exported model is not trained with the changed {names}"] if names else []
     lacks_model = wants_model and not any(folder.model(each, point.step).is_dir() for each in folder.replicas())

@@ -30,6 +30,7 @@ COMMUNICATION_ERROR = re.compile(r"Dist\w*Error|gloo|[nr]ccl|timed out|SIGABRT",
 """Exceptions that a bad link can explain. Torch raises many of them as RuntimeError, so only their text tells."""
 
 NOT_STARTED = f"it hung: its processes did not start within {START_SECONDS:.0f} s"
+NOT_ANSWERED = f"it hung: its processes did not start to answer within {START_SECONDS:.0f} s"
 
 
 class ReplicaProcesses:
@@ -159,7 +160,7 @@ class ReplicaProcesses:
             try:
                 await asyncio.wait_for(awaited(self._actor.remote_pids.call_one()), START_SECONDS)
             except TimeoutError:
-                return Failure(cause=NOT_STARTED)
+                return Failure(cause=NOT_ANSWERED)
         return await asyncio.Future()  # waits forever
 
     async def assign(self, launch: Launch) -> None:

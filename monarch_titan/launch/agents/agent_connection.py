@@ -6,9 +6,9 @@ of another version answers ``unfit``.
 
 0. Agent: ``challenge``. Controller: its own ``challenge``, and a ``proof`` that it knows the token. Agent: ``proof``.
    An agent of version 0.1 skips this, and sends the token itself as ``word`` in its first message. It is always unfit.
-1. Agent: ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``.
-2. Controller: ``start``, ``authority``, ``needs``, ``accelerators``, ``require_gpus``, ``network``, ``directory``;
-   or ``release``.
+1. Agent: ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``, ``address``.
+2. Controller: ``start``, ``authority``, ``needs``, ``accelerators``, ``require_gpus``, ``network``, ``directory``,
+   ``used_ports`` (those that its Monarch worker must avoid); or ``release``.
 3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``, ``rdma_fault``, ``fallbacks``; or ``unfit``; or
    ``host_fault`` (a GPU is faulty, or a network interface is missing). A faulty host waits for ``release``, and
    connects anew for its next check.
@@ -53,6 +53,9 @@ if not TYPE_CHECKING:  # otherwise a type checker would accept any name
     __getattr__ = moved_names(__name__)
 
 HOSTS_FILE = "hosts.json"
+
+MESSAGE_BYTES = 2**20
+"""Longest message that an agent takes. With asyncio's default, ``used_ports`` could not name all ports of a host."""
 
 
 class ConnectionLost(Exception):
@@ -160,7 +163,7 @@ class ControllerEndpoint:
     async def connect(self) -> AgentConnection:
         """Connect to the controller, which must prove that it knows the token before we do. Raises OSError."""
         async with asyncio.timeout(CONNECT_SECONDS):
-            connection = AgentConnection(*await asyncio.open_connection(self.address, self.port))
+            connection = AgentConnection(*await asyncio.open_connection(self.address, self.port, limit=MESSAGE_BYTES))
         with contextlib.ExitStack() as unless_proved:
             unless_proved.callback(connection.close)
             connection.send(challenge=(ours := secrets.token_hex(16)))

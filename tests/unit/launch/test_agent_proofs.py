@@ -91,6 +91,21 @@ def test_released_agent_is_unfit_whatever_is_installed_on_its_host(tmp_path, mon
     assert asyncio.run(run()) == f"host n1: it has monarch-titan 0.1.0, but the controller has {VERSION}"
 
 
+def test_agent_takes_a_message_that_names_every_port():
+    async def run():
+        async def handle(reader, writer):
+            with contextlib.closing(AgentConnection(reader, writer)) as connection:
+                await endpoint.admit(connection)
+                connection.send(used_ports=list(range(1 << 16)))
+
+        async with listening(handle) as endpoint:
+            with contextlib.closing(await endpoint.connect()) as connection:
+                connection.send(job="replica0")
+                return await connection.receive()
+
+    assert len(asyncio.run(run())["used_ports"]) == 1 << 16
+
+
 def test_agent_refuses_a_controller_with_another_secret():
     async def run():
         async with controller("another") as (endpoint, admitted):

@@ -48,12 +48,12 @@ def test_repeat_says_one_line_and_returns_the_summary_of_the_run(run, capfd):
     assert files(run) == before
 
 
-@pytest.mark.parametrize("status", ["succeeded", "failed"])
-def test_another_rate_is_refused_by_name(run, status):
-    finish(run, status=status)
+@pytest.mark.parametrize(("status", "model"), [("succeeded", ()), ("failed", ()), ("failed", (WITH_MODEL,))])
+def test_another_rate_is_refused_by_name(run, status, model):
+    finish(run, *model, status=status)
     before = files(run)
     with pytest.raises(ConfigError, match=r"with optimizer.lr = 0.02, so 0.5 would train nothing: set another dump_f"):
-        run.train(CHECKPOINTS, "optimizer.lr=0.5")
+        run.train(CHECKPOINTS, *model, "optimizer.lr=0.5")
     assert files(run) == before
     run.train(CHECKPOINTS, "optimizer.lr=0.5", "training.steps=12")
 
@@ -74,6 +74,14 @@ def test_export_takes_other_options_and_can_be_repeated(run, option):
         finish(run, option, WITH_MODEL)
     with pytest.raises(ConfigError, match="would train nothing"):
         finish(run, option, WITH_MODEL, "optimizer.lr=0.5")
+
+
+def test_interrupted_export_can_be_repeated_also_with_further_options(run):
+    finish(run)
+    finish(run, WITH_MODEL, "optimizer.lr=0.5", status="interrupted")
+    finish(run, WITH_MODEL, "optimizer.lr=0.5", status="failed")
+    finish(run, WITH_MODEL, "optimizer.lr=0.6")
+    assert "not trained with the changed optimizer.lr" in run.events(Resumed, "notes")[0][-1]
 
 
 def test_new_export_names_a_changed_rate_but_a_missing_model_does_not_excuse_it(run):
