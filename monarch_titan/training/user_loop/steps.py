@@ -114,15 +114,13 @@ class Steps:
         if self._is_released:
             rank.checks.refuse("train", code_checks.ONE_LOOP)
         rank.set_up_callbacks()
-        result = None
         self._has_finished = False
         self._step_follows = None
         with contextlib.ExitStack() as stack:
             if self._thread is None:
                 self._watch(stack)
             try:
-                with contextlib.suppress(_Ended):
-                    result = loop(*arguments, **keywords)
+                result = self._run_loop(functools.partial(loop, *arguments, **keywords))
                 if not self._has_finished:
                     self._finish()
             except Exception:
@@ -133,6 +131,18 @@ class Steps:
                     rank.wait_for_checkpoint(FAILING_SAVE_SECONDS)
                 raise
         return result
+
+    def _run_loop(self, loop: Callable[[], Any]) -> Any:
+        """Return the loop's result, or None if it was left before its end."""
+        try:
+            return loop()
+        except _Ended:
+            return None
+        except SystemExit as exit_:
+            # sys.exit(0) is a return, as in the loops of TorchTitan 0.3 and 0.4. Under torchrun, it ends the process.
+            if exit_.code or self._rank.context is None:
+                raise
+            return None
 
     def _watch(self, stack: contextlib.ExitStack) -> None:
         """Install the hooks that only a user's code needs, until ``stack`` closes."""

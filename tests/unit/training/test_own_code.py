@@ -750,6 +750,35 @@ def test_exit_after_a_step_saves_that_step_under_its_number(run, subclass, optio
     assert set(run.events(ReplicaFinished, "step")) == {last} and run.checkpoint(last).is_dir()
 
 
+class ExitsInOwnLoop(MonarchTrainer):
+    code = None
+
+    def train(self):
+        batches = self.batch_generator(self.dataloader)
+        while self.should_continue_training():
+            count_step(self)
+            self.train_step(batches)
+            if self.step == 3 and self.context.replica == 0:
+                raise SystemExit(self.code)
+
+
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS])
+def test_exit_in_one_own_loop_ends_the_run_with_a_checkpoint(run, subclass, options):
+    subclass(ExitsInOwnLoop)
+    run.train(CHECKPOINTS, *options)
+    ends = dict(run.events(ReplicaFinished, "replica", "step"))
+    assert ends.keys() == run.replicas.keys()
+    assert all(step in (3, 4) and run.checkpoint(step, replica).is_dir() for replica, step in ends.items())
+
+
+def test_exit_with_an_error_code_is_a_failure(run, subclass, monkeypatch):
+    monkeypatch.setattr(ExitsInOwnLoop, "code", 3)
+    subclass(ExitsInOwnLoop)
+    with pytest.raises(SystemExit, match="3"):
+        run.train(CHECKPOINTS)
+    assert not run.events(ReplicaFinished)
+
+
 def test_exit_in_the_first_step_after_a_restart_saves_the_restored_step(run, subclass):
     class ExitsBefore(MonarchTrainer):
         def train_step(self, batches):
