@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 import torch
@@ -45,6 +45,16 @@ class _TakenInside(BaseException):
         super().__init__()
         self.result = result
         self.error = error
+
+
+@contextlib.contextmanager
+def _until_exit() -> Generator[None]:
+    """Take ``sys.exit(0)`` for the end of the block. TorchTitan's loop did that itself before TorchTitan 0.5."""
+    try:
+        yield
+    except SystemExit as exit_:
+        if exit_.code != 0:
+            raise
 
 
 class Steps:
@@ -114,13 +124,16 @@ class Steps:
         if self._is_released:
             rank.checks.refuse("train", code_checks.ONE_LOOP)
         rank.set_up_callbacks()
+        is_titans_loop = getattr(loop, "__func__", None) is titan.Trainer.train
+        result = None
         self._has_finished = False
         self._step_follows = None
         with contextlib.ExitStack() as stack:
             if self._thread is None:
                 self._watch(stack)
             try:
-                result = self._run_loop(functools.partial(loop, *arguments, **keywords))
+                with contextlib.suppress(_Ended), _until_exit() if is_titans_loop else contextlib.nullcontext():
+                    result = loop(*arguments, **keywords)
                 if not self._has_finished:
                     self._finish()
             except Exception:
@@ -131,18 +144,6 @@ class Steps:
                     rank.wait_for_checkpoint(FAILING_SAVE_SECONDS)
                 raise
         return result
-
-    def _run_loop(self, loop: Callable[[], Any]) -> Any:
-        """Return the loop's result, or None if it was left before its end."""
-        try:
-            return loop()
-        except _Ended:
-            return None
-        except SystemExit as exit_:
-            # sys.exit(0) is a return, as in the loops of TorchTitan 0.3 and 0.4. Under torchrun, it ends the process.
-            if exit_.code or self._rank.context is None:
-                raise
-            return None
 
     def _watch(self, stack: contextlib.ExitStack) -> None:
         """Install the hooks that only a user's code needs, until ``stack`` closes."""
@@ -230,6 +231,8 @@ class Steps:
         if rank.context is not None and self._prepare_next_step():
             if rank.stepped:
                 self._end_early()
+            elif rank.has_peers and rank.context.attempt:  # it may not have healed, so on_end would get a wrong model
+                raise RuntimeError("the training loop has ended before its first step after a restart")
             elif not self._steps_begun:  # it has never called train_step, so any training was not averaged
                 rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
             else:  # it has left within its first step
@@ -264,10 +267,7 @@ class Steps:
             rank.checks.warn("train", code_checks.EARLY_RETURN)
         clock.request(ends=True)
         if self._is_synchronous:  # the outer step needs gradients
-            self._count = None
-            clock.move_to(self._last_finished_step + rank.loop_step_increment)
-            with contextlib.suppress(titan.Trainer.DataExhausted):
-                rank.trainer.train_step(self.feed.generator(rank.dataloader))
+            self._take_further_step()
         clock.move_to(self._last_finished_step)
         while not clock.at_end:
             # Usually we pretend that the data has ended, which leads to a last outer step. But if the loop has returned
@@ -278,6 +278,20 @@ class Steps:
             with rank.counting_step():
                 loop.step(count_idle_step if needs_step else end_the_data, self.feed.own, must_save_now=lambda: True)
         rank.save_checkpoint()
+
+    def _take_further_step(self) -> None:
+        """Take a step after the loop has ended."""
+        rank = self._rank
+        last = self._last_finished_step
+        self._count = None
+        rank.clock.move_to(last + rank.loop_step_increment)
+        try:
+            rank.trainer.train_step(self.feed.generator(rank.dataloader))
+        except titan.Trainer.DataExhausted:
+            return
+        except SystemExit as exit_:  # as in: if self.step >= 1000: sys.exit(0)
+            if exit_.code != 0 or self._last_finished_step == last:  # without the step, no peer has heard of the end
+                raise
 
     # A step ----------------------------------------------------------------------------------------------------------
 

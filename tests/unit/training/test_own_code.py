@@ -9,7 +9,7 @@ import torch
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.trainer import Trainer
 
-from monarch_titan.control.events import CodeWarning, ReplicaFinished, SourceUsed
+from monarch_titan.control.events import CodeWarning, ReplicaFailed, ReplicaFinished, SourceUsed
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.titan.compat import owner
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
@@ -739,7 +739,7 @@ def test_own_loop_that_draws_first_ends_with_its_shard_and_trains_no_padding(run
 class ExitsAfter(MonarchTrainer):
     def train_step(self, batches):
         super().train_step(batches)
-        if self.step == 3:
+        if self.step >= 3:
             raise SystemExit(0)
 
 
@@ -750,30 +750,40 @@ def test_exit_after_a_step_saves_that_step_under_its_number(run, subclass, optio
     assert set(run.events(ReplicaFinished, "step")) == {last} and run.checkpoint(last).is_dir()
 
 
-class ExitsInOwnLoop(MonarchTrainer):
-    code = None
+def test_exit_that_keeps_the_end_from_synchronous_peers_is_a_failure(run, subclass):
+    class ExitsBefore(MonarchTrainer):
+        def train_step(self, batches):
+            if self.step >= 3 and self.context.replica == 0:
+                raise SystemExit(0)
+            super().train_step(batches)
 
-    def train(self):
-        batches = self.batch_generator(self.dataloader)
-        while self.should_continue_training():
-            count_step(self)
-            self.train_step(batches)
-            if self.step == 3 and self.context.replica == 0:
-                raise SystemExit(self.code)
-
-
-@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS])
-def test_exit_in_one_own_loop_ends_the_run_with_a_checkpoint(run, subclass, options):
-    subclass(ExitsInOwnLoop)
-    run.train(CHECKPOINTS, *options)
-    ends = dict(run.events(ReplicaFinished, "replica", "step"))
-    assert ends.keys() == run.replicas.keys()
-    assert all(step in (3, 4) and run.checkpoint(step, replica).is_dir() for replica, step in ends.items())
+    subclass(ExitsBefore)
+    with pytest.raises(SystemExit):
+        run.train(CHECKPOINTS, SYNCHRONOUS)
 
 
-def test_exit_with_an_error_code_is_a_failure(run, subclass, monkeypatch):
-    monkeypatch.setattr(ExitsInOwnLoop, "code", 3)
-    subclass(ExitsInOwnLoop)
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,)])
+def test_exit_before_a_restarted_replica_has_healed_is_a_failure(run, subclass, options):
+    class ExitsOnce(MonarchTrainer):
+        def train_step(self, batches):
+            if self.context.attempt == 1:
+                raise SystemExit(0)
+            super().train_step(batches)
+
+    subclass(ExitsOnce)
+    run.before(step=4, replica=0, do=kill)
+    run.train(CHECKPOINTS, *options, survives=RuntimeError)
+    assert "before its first step after a restart" in run.events(ReplicaFailed, "cause")[1]
+    assert run.events(ReplicaFinished, "step") == [8, 8]
+
+
+def test_exit_with_an_error_code_is_a_failure(run, subclass):
+    class Fails(MonarchTrainer):
+        def train_step(self, batches):
+            super().train_step(batches)
+            raise SystemExit(3)
+
+    subclass(Fails)
     with pytest.raises(SystemExit, match="3"):
         run.train(CHECKPOINTS)
     assert not run.events(ReplicaFinished)
