@@ -493,7 +493,7 @@ class Controller:
         if isinstance(report, OuterStepCommitted) and self._agreement.note_commit(report):
             for peer in self._records:
                 if peer is not record:
-                    peer.note_peer_commit(report.outer_step)
+                    peer.note_peer_commit()
         if isinstance(report, OuterStepCommitted | StateAdopted):
             self._agreement.take(report)
         if isinstance(report, WindowTimed):

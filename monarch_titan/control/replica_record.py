@@ -88,8 +88,6 @@ class Attempt:
     """Ranks that wait for a quorum."""
     behind: bool = False
     """Whether it has no state yet and has requested a quorum to heal in."""
-    missed_commit: int | None = None
-    """The newest outer step of its peers, if this attempt may lack that."""
     with_state: set[int] = field(default_factory=set)
     """Ranks that left a quorum with a state that peers can heal from."""
     addresses: dict[int, str] = field(default_factory=dict)
@@ -152,7 +150,7 @@ class ReplicaRecord:
     in_final_quorum: bool = False
     """Whether it is held at the end and currently in a quorum to help its peers."""
     outer_step: int = 0
-    """The last outer step that any of its ranks committed."""
+    """The last outer step that any of its ranks has committed, loaded or healed to."""
     committed: set[int] = field(default_factory=set)
     """Ranks that have taken an outer step since it was last asked to leave."""
     handed_over: bool = False
@@ -399,8 +397,8 @@ class ReplicaRecord:
                 attempt.behind = attempt.behind or (attempt.number > 0 and not attempt.has_state)
             case QuorumFormed():
                 attempt.asking.discard(report.rank)
-                if not report.is_behind:
-                    attempt.missed_commit = None
+                if report.outer_step is not None:  # it may have healed, also from a peer that is behind
+                    self.outer_step = report.outer_step
                 # Two replicas without a state can form a quorum. They then request another.
                 if report.has_state:
                     attempt.with_state.add(report.rank)
@@ -412,9 +410,6 @@ class ReplicaRecord:
                 self.outer_step = report.outer_step
             case OuterStepCommitted():
                 attempt.has_state = True
-                # A replica that loads its checkpoint late reports that outer step, although its peers are further.
-                if report.outer_step >= (attempt.missed_commit or 0):
-                    attempt.missed_commit = None
                 self.committed.add(report.rank)
                 self.outer_step = report.outer_step
             case CopyKept():
@@ -431,9 +426,8 @@ class ReplicaRecord:
         self.joined = self.joined or (self.wanted and attempt.has_state)
         self.changes.notify()
 
-    def note_peer_commit(self, outer_step: int) -> None:
+    def note_peer_commit(self) -> None:
         """Record another replica's outer step. A queued replica's saved state is now out of date, so it will heal."""
-        self.attempt.missed_commit = max(outer_step, self.attempt.missed_commit or 0)
         if self.queued:
             self._begin_with(None)
         self.changes.notify()

@@ -63,8 +63,8 @@ class QuorumFormed(Report):
 
     has_state: bool
     """Whether peers can heal from the rank: it had a state already or has just healed."""
-    is_behind: bool = False
-    """Whether the rank had to heal, but its peer failed before the healing was complete."""
+    outer_step: int | None = None
+    """The outer step of that state, if the rank has one."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

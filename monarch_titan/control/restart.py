@@ -213,7 +213,7 @@ class Restart:
         Returns the survivors' newest outer step and the run's newest outer step in that case, otherwise None.
         """
         live = [record for record in self._records if record.has_state]
-        if not (live and all(record.attempt.missed_commit is not None for record in live)):
+        if not live:
             return None
         kept, reached = (max(record.outer_step for record in each) for each in (live, self._records))
         return (kept, reached) if kept < reached else None
@@ -255,6 +255,7 @@ class Restart:
             if record not in chosen or not origin.from_copy:
                 record.copies.forget("not the state that the run restarted from")  # its outer steps may now be repeated
         for record in chosen:
+            record.outer_step = outer_step  # it may have been behind, and load the checkpoint in another's place
             record.restart_from(origin)
         replicas = [record.replica_id for record in chosen]
         self._log(Restarted(source=source, step=step, outer_step=outer_step, replicas=replicas, stopped=stopped))

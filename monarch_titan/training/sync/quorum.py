@@ -290,8 +290,9 @@ class ReplicaManager(torchft.Manager):
     def _report_quorum(self, seconds: float) -> None:
         ids = self.context.ids()
         if not self.held:
-            is_behind = self.client.heal and not self.healed
-            self.context.report(QuorumFormed(**ids, has_state=self.healed or not self.must_heal, is_behind=is_behind))
+            has_state = self.healed or not self.must_heal
+            outer_step = self.current_step() if has_state else None
+            self.context.report(QuorumFormed(**ids, has_state=has_state, outer_step=outer_step))
         if self.context.rank == 0:
             self.context.report(
                 Quorum(

@@ -89,7 +89,7 @@ def test_times_of_ranks_are_dropped_when_their_replica_has_arrived():
 
 def test_peers_note_each_commit_once_also_if_it_repeats_an_outer_step(monkeypatch):
     noted = []
-    monkeypatch.setattr(ReplicaRecord, "note_peer_commit", lambda record, _: noted.append(record.replica_id))
+    monkeypatch.setattr(ReplicaRecord, "note_peer_commit", lambda record: noted.append(record.replica_id))
 
     async def scenario(run):
         run[0].commit(1)

@@ -77,13 +77,28 @@ def test_replica_that_missed_an_outer_step_does_not_take_the_run_behind_a_checkp
         for replica in range(2):
             run[replica].commit(2)
         if healing:
-            run[2].report(QuorumFormed, 0, has_state=True, is_behind=healing == "failed")
+            run[2].report(QuorumFormed, 0, has_state=True, outer_step=2 if healing == "done" else 1)
         await fail(run, 0)
         await fail(run, 1)
 
     run = train(scenario, checkpoints=SavedSteps(saved, replicas=(0, 1)), **MAJORITY)
     assert [each.step for each in run.events(Restarted)] == [40] * restarts
     assert not restarts or (run.reason is None and sources(run) == [40, 40, "heals"])
+
+
+def test_replica_that_heals_from_one_that_is_behind_does_not_take_the_run_behind_a_checkpoint():
+    async def scenario(run):
+        for replica in range(3):
+            run[replica].commit(1)
+        for replica in range(2):
+            run[replica].commit(2)
+        await fail(run, 0)
+        for replica in (0, 2):  # replica 1 misses this quorum, because it saves
+            run[replica].report(QuorumFormed, 0, has_state=True, outer_step=1)
+        await fail(run, 1)
+
+    run = train(scenario, checkpoints=SavedSteps(40, replicas=(1,)), **MAJORITY)
+    assert [each.step for each in run.events(Restarted)] == [40]
 
 
 def test_replica_that_loads_after_its_peers_have_gone_on_does_not_take_the_run_behind_their_checkpoint():

@@ -101,6 +101,25 @@ FOUND = {
             Fault("lose_host", 50, "quorum", hits=(0, 2), seconds=500),
         ]
     ),
+    "majority behind a checkpoint whose last holder fails": FaultHistory(
+        options={
+            "fault_tolerance.semi_sync_method": "none",
+            "training.steps": 18,
+            "monarch.lighthouse.max_join_wait_ms": 3000,
+        },
+        faults=[
+            Fault("cut_link", 12, at="OuterStep", seconds=40),
+            Fault("cut_link", 12, at="OuterStep", of=2, seconds=7.4),
+            Fault("fill_disk", 12, skip=1, seconds=30),
+            Fault("kill", 4, at="CopyKept", of=2, skip=1, after=0.1996),
+            Fault("kill", 4, at="built", after=0.1782),
+            Fault("kill", 15, at="disk", hits=(0,)),
+            Fault("kill_lighthouse", 3, at="sum"),
+            Fault("cut_link", 3, at="heal", skip=1, seconds=40),
+            Fault("kill", 5, after=0.0127),
+            Fault("cut_link", 5, seconds=40),
+        ],
+    ),
     "power cut while the resumed step is saved again": FaultHistory(
         options=PAIR | {"training.steps": 84},
         faults=[
