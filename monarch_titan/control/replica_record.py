@@ -422,6 +422,7 @@ class ReplicaRecord:
             case TrainerFinished():
                 attempt.has_state = True
                 attempt.finished[report.rank] = report
+                self.outer_step = report.outer_step  # it may have healed while it was held
                 self.has_been_held |= len(attempt.finished) == self.ranks
         self.joined = self.joined or (self.wanted and attempt.has_state)
         self.changes.notify()

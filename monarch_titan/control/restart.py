@@ -201,9 +201,7 @@ class Restart:
                 saved = Checkpoint()
                 with contextlib.suppress(OSError):  # the survivors train on
                     saved = await self._checkpoints.newest_unread()
-                owners = self._holders_of(saved)
-                newer = saved.outer_step > checked[0] and not any(record.has_state for record in owners)
-                if owners and newer and self._setback() == checked:
+                if self._holders_of(saved) and saved.outer_step > checked[0] and self._setback() == checked:
                     self._use_disk = True  # this return gets the run further, whatever has failed
                     return
 

@@ -231,8 +231,8 @@ class Steps:
         if rank.context is not None and self._prepare_next_step():
             if rank.stepped:
                 self._end_early()
-            elif rank.has_peers and rank.context.attempt:  # it may not have healed, so on_end would get a wrong model
-                raise RuntimeError("the training loop has ended before its first step after a restart")
+            elif rank.has_peers and rank.context.sources.heals:  # on_end might get the model of step 0
+                raise RuntimeError("the training loop has ended before this replica had rejoined its peers")
             elif not self._steps_begun:  # it has never called train_step, so any training was not averaged
                 rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
             else:  # it has left within its first step

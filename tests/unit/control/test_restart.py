@@ -40,14 +40,14 @@ def sources(run, replicas=3):
 
 
 @pytest.mark.parametrize(
-    ("copies", "saved", "expected", "step"),
+    ("copies", "saved", "expected", "step", "stopped"),
     [
-        ((45, 43, 39), 20, ["copy", "copy", "heals"], 45),
-        ((45, 21, 21), 40, ["copy", "heals", "heals"], 45),
-        ((21, 35, 21), 40, [40, 40, "heals"], 40),
+        ((45, 43, 39), 20, ["copy", "copy", "heals"], 45, [0, 1]),
+        ((45, 21, 21), 40, ["copy", "heals", "heals"], 45, [1, 2]),  # already after the first failure
+        ((21, 35, 21), 40, [40, 40, "heals"], 40, [0, 1]),
     ],
 )
-def test_all_restart_from_the_newest_state_whichever_failed_last(copies, saved, expected, step):
+def test_all_restart_from_the_newest_state_whichever_failed_last(copies, saved, expected, step, stopped):
     async def scenario(run):
         for replica, copied in enumerate(copies):
             copy(run[replica], copied)
@@ -56,7 +56,7 @@ def test_all_restart_from_the_newest_state_whichever_failed_last(copies, saved, 
     checkpoints = SavedSteps(saved, replicas=(0, 1))
     run = train(scenario, checkpoints=checkpoints)
     assert run.reason is None and sources(run) == expected
-    assert [(each.step, each.stopped) for each in run.events(Restarted)] == [(step, [0, 1])]
+    assert [(each.step, each.stopped) for each in run.events(Restarted)] == [(step, stopped)]
     assert len(run.events(ReplicaFailed)) == 3, "a replica that waited to heal has not failed again"
     assert checkpoints.verified == (step == saved), "a checkpoint is read only if it is needed"
     assert own_copy(run[2].launch) is None
@@ -86,7 +86,8 @@ def test_replica_that_missed_an_outer_step_does_not_take_the_run_behind_a_checkp
     assert not restarts or (run.reason is None and sources(run) == [40, 40, "heals"])
 
 
-def test_replica_that_heals_from_one_that_is_behind_does_not_take_the_run_behind_a_checkpoint():
+@pytest.mark.parametrize("owners", [(0,), (1,), (0, 1)])
+def test_replica_that_heals_from_one_that_is_behind_does_not_take_the_run_behind_a_checkpoint(owners):
     async def scenario(run):
         for replica in range(3):
             run[replica].commit(1)
@@ -97,8 +98,23 @@ def test_replica_that_heals_from_one_that_is_behind_does_not_take_the_run_behind
             run[replica].report(QuorumFormed, 0, has_state=True, outer_step=1)
         await fail(run, 1)
 
-    run = train(scenario, checkpoints=SavedSteps(40, replicas=(1,)), **MAJORITY)
+    run = train(scenario, checkpoints=SavedSteps(40, replicas=owners), **MAJORITY)
     assert [each.step for each in run.events(Restarted)] == [40]
+
+
+def test_replica_that_has_healed_at_the_end_is_not_behind():
+    async def scenario(run):
+        for replica in range(3):
+            run[replica].commit(2)
+        for replica in range(2):
+            run[replica].commit(3)
+        for outer_step in (2, 3):
+            run[2].finish(outer_step)
+            await settle()
+        await fail(run, 0)
+        await fail(run, 1)
+
+    assert not train(scenario, checkpoints=SavedSteps(60, replicas=(0, 1)), **MAJORITY).events(Restarted)
 
 
 def test_replica_that_loads_after_its_peers_have_gone_on_does_not_take_the_run_behind_their_checkpoint():

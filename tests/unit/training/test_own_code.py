@@ -773,8 +773,20 @@ def test_exit_before_a_restarted_replica_has_healed_is_a_failure(run, subclass, 
     subclass(ExitsOnce)
     run.before(step=4, replica=0, do=kill)
     run.train(CHECKPOINTS, *options, survives=RuntimeError)
-    assert "before its first step after a restart" in run.events(ReplicaFailed, "cause")[1]
+    assert "before this replica had rejoined" in run.events(ReplicaFailed, "cause")[1]
     assert run.events(ReplicaFinished, "step") == [8, 8]
+
+
+def test_exit_right_after_a_restart_of_all_replicas_ends_the_run(run, subclass):
+    class ExitsBefore(MonarchTrainer):
+        def train_step(self, batches):
+            if self.step >= 5:
+                raise SystemExit(0) if self.context.attempt else RuntimeError("the host has a fault")
+            super().train_step(batches)
+
+    subclass(ExitsBefore)
+    run.train(CHECKPOINTS, "checkpoint.interval=4", survives=RuntimeError)
+    assert run.events(ReplicaFinished, "step") == [4, 4]
 
 
 def test_exit_with_an_error_code_is_a_failure(run, subclass):
