@@ -474,9 +474,12 @@ class ReplicaRecord:
         self.attempt.recalled = True
         self.changes.notify()
 
-    def roll_back(self, outer_step: int, *, replay_from: int | None) -> None:
-        """Record that the run returns to an outer step. Steps after ``replay_from`` count as progress again."""
-        self.outer_step = min(self.outer_step, outer_step)
+    def roll_back(self, outer_step: int, *, replay_from: int | None, loads: bool = False) -> None:
+        """Record that the run returns to an outer step. Steps after ``replay_from`` count as progress again.
+
+        A replica that ``loads`` that state has it even if it was behind, as when it stands in for a queued one.
+        """
+        self.outer_step = outer_step if loads else min(self.outer_step, outer_step)
         if replay_from is not None:
             self.furthest = min(self.furthest, replay_from)
         self.changes.notify()

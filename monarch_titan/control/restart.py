@@ -249,11 +249,10 @@ class Restart:
         # Retraining lost steps counts as progress. Otherwise all failures in a long replay would count as consecutive.
         replay_from = None if self.single or origin.from_copy else step
         for record in self._records:
-            record.roll_back(outer_step, replay_from=replay_from)
+            record.roll_back(outer_step, replay_from=replay_from, loads=record in chosen)
             if record not in chosen or not origin.from_copy:
                 record.copies.forget("not the state that the run restarted from")  # its outer steps may now be repeated
         for record in chosen:
-            record.outer_step = outer_step  # it may have been behind, and load the checkpoint in another's place
             record.restart_from(origin)
         replicas = [record.replica_id for record in chosen]
         self._log(Restarted(source=source, step=step, outer_step=outer_step, replicas=replicas, stopped=stopped))
