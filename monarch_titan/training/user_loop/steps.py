@@ -48,7 +48,7 @@ class _TakenInside(BaseException):
 
 
 @contextlib.contextmanager
-def _until_exit() -> Generator[None]:
+def _suppress_successful_exit() -> Generator[None]:
     """Take ``sys.exit(0)`` for the end of the block. TorchTitan's loop did that itself before TorchTitan 0.5."""
     try:
         yield
@@ -125,6 +125,7 @@ class Steps:
             rank.checks.refuse("train", code_checks.ONE_LOOP)
         rank.set_up_callbacks()
         is_titans_loop = getattr(loop, "__func__", None) is titan.Trainer.train
+        exit_rule = _suppress_successful_exit() if is_titans_loop else contextlib.nullcontext()
         result = None
         self._has_finished = False
         self._step_follows = None
@@ -132,7 +133,7 @@ class Steps:
             if self._thread is None:
                 self._watch(stack)
             try:
-                with contextlib.suppress(_Ended), _until_exit() if is_titans_loop else contextlib.nullcontext():
+                with contextlib.suppress(_Ended), exit_rule:
                     result = loop(*arguments, **keywords)
                 if not self._has_finished:
                     self._finish()
@@ -280,7 +281,7 @@ class Steps:
         rank.save_checkpoint()
 
     def _take_further_step(self) -> None:
-        """Take a step after the loop has ended."""
+        """Take one more synchronous step after the loop has ended, whose exchange tells the peers of the end."""
         rank = self._rank
         last = self._last_finished_step
         self._count = None
