@@ -64,7 +64,7 @@ IN_PAIRS := --numprocesses 2 $(FILES)
 # The real run of test.
 MAIN_PATH := tests/integration/test_faults.py
 # A stored run's upgrade.
-UPGRADE := "tests/integration/test_released.py::test_chats_are_reported_and_keep_their_losses[267767a0]"
+UPGRADE := "tests/integration/test_released.py::test_chats_are_reported_and_keep_their_losses[67ffcbf3]"
 READY := $(TITAN_VENV)/.ready
 # With those of the earlier releases, whose runs and numbers some tests continue or compare. CI leaves that to test-others.
 WITH_EARLIER := $(foreach each,$(call release,*(each for each in BY_MINOR if each <= $(call minor,$(TITAN)))), \

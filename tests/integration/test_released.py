@@ -12,6 +12,7 @@ import pytest
 from monarch_titan.cli import main
 from monarch_titan.control.events import (
     CheckpointUploaded,
+    DataEnded,
     OuterStep,
     ReplicaFailed,
     Resumed,
@@ -19,7 +20,7 @@ from monarch_titan.control.events import (
     RunStarted,
     Step,
 )
-from monarch_titan.titan import installed
+from monarch_titan.titan import installed, moves
 from tests.support import RELEASED_RUNS, python_with, s3
 from tests.support.runs.harness import NO_COPIES, TrainingRun
 from tests.support.runs.released import assert_continues_with_its_losses, assert_has_its_losses, unpack
@@ -36,8 +37,9 @@ JOBS = {
     "11c887a7": ARCHIVES / "released_format_4_jobs.tar.xz",
     "5b9aeb1b": ARCHIVES / "released_0.5.0_jobs.tar.xz",
     "267767a0": ARCHIVES / "released_0.6.0_jobs.tar.xz",
+    "67ffcbf3": RELEASED_RUNS[moves.release().minor] / "released_0.7.0_jobs.tar.xz",
 }
-"""Commit -> the jobs that it wrote on TorchTitan 0.3, or else on 0.4. The files' times keep their order."""
+"""Commit -> the jobs that it wrote on this TorchTitan, or else on 0.4. The files' times keep their order."""
 
 
 @pytest.mark.parametrize(
@@ -90,7 +92,7 @@ def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
 
 
 @pytest.mark.parametrize("commit", JOBS)
-@pytest.mark.ci(case="267767a0")  # format 4
+@pytest.mark.ci(case="67ffcbf3")  # format 4
 def test_chats_are_reported_and_keep_their_losses(
     commit: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -141,10 +143,17 @@ def test_bucket_keeps_its_losses_and_its_step(
     assert server.files.cat(list(released)) == released != {}
 
 
-def test_stream_whose_readers_do_not_divide_its_files_keeps_its_losses(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("commit", ["267767a0", "67ffcbf3"])
+def test_stream_whose_readers_do_not_divide_its_files_keeps_its_losses(commit: str, tmp_path: Path, monkeypatch):
     """Two replicas read three files of C4's layout. datasets 4 has saved their positions."""
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    assert_continues_with_its_losses(unpack(JOBS["267767a0"], tmp_path) / "streamed", 16, 24)
+    assert_continues_with_its_losses(unpack(JOBS[commit], tmp_path) / "streamed", 16, 24)
+
+
+def test_one_pass_keeps_its_losses_until_its_data_ends(tmp_path: Path) -> None:
+    """Two replicas of two ranks read one file. The ranks' shares end between the steps 13 and 21."""
+    run = assert_continues_with_its_losses(unpack(JOBS["67ffcbf3"], tmp_path) / "one_pass", 24)
+    assert {event.replica for event in run.events(DataEnded)} == {0, 1}
 
 
 @pytest.mark.since(5, "it moves a run to 0.5")

@@ -12,7 +12,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 """The repository."""
 
-RELEASED_RUNS = {version: ROOT / "tests/support/released" / f"titan{version}" for version in (3, 4)}
+RELEASED_RUNS = {version: ROOT / "tests/support/released" / f"titan{version}" for version in (3, 4, 5)}
 """Version of TorchTitan -> the folder with archives of runs that released commits have written."""
 
 
