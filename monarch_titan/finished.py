@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import tomllib
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint, config_text, read_config
-from monarch_titan.checkpoints.folder.files import CONFIG
+import tomli
+
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.toml_text import inline
 from monarch_titan.control.events import RunFinished
@@ -17,6 +17,8 @@ from monarch_titan.monitor.run_state import RunState
 from monarch_titan.options.given import lookup
 from monarch_titan.resume.checks import OF_ONE_START, changed_values
 from monarch_titan.resume.data import has_same_files
+from monarch_titan.stored.changes import earlier_release
+from monarch_titan.stored.config import read_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import everyday_name
 from monarch_titan.titan.configuration.stored_options import final_outputs
@@ -64,14 +66,13 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
     else:
         return []
     last_config = read_config(folder.config)
-    outputs = final_outputs(tomllib.loads(text))
-    assert point.step_dir is not None
+    outputs = final_outputs(tomli.loads(text))
     # An export that was interrupted has already written its options into the run's config.toml.
-    earlier_config = read_config(point.step_dir / CONFIG) if last is None else last_config
+    earlier_config = read_config(point.config_file) if last is None else last_config
     has_same_outputs = outputs == final_outputs(earlier_config)
     wants_model = bool(outputs["last_save_model_only"] or outputs["last_save_in_hf"])
     if wants_model and not has_same_outputs:  # a new export may need other options
-        names = ", ".join(map(everyday_name, _unused(changed, point, text)))
+        names = ", ".join(map(everyday_name, _unused(changed, point)))
         return [f"the run {end}, so the exported model is not trained with the changed {names}"] if names else []
     lacks_model = wants_model and not any(folder.model(each, point.step).is_dir() for each in folder.replicas())
     is_finished = last is not None and last.missed_on_end is None and has_same_outputs and not lacks_model
@@ -79,7 +80,7 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
         changed = changed_values(point, text, also=OF_A_SWEEP)
     if last is not None and last.resumed == point.step:  # the last start only exported, and may be repeated
         changed = {name: values for name, values in changed.items() if lookup(last_config, name, ...) != values[1]}
-    if unused := _unused(changed, point, text):
+    if unused := _unused(changed, point):
         option = everyday_name(unused[0])
         before, now = changed[unused[0]]
         trained = f"without {option}" if before is ... else f"with {option} = {inline(before)}"
@@ -96,10 +97,9 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
     return []
 
 
-def _unused(changed: dict[str, tuple[Any, Any]], point: ResumePoint, text: str) -> list[str]:
+def _unused(changed: dict[str, tuple[Any, Any]], point: ResumePoint) -> list[str]:
     """Return those of the changed options that only a further step would use."""
-    assert point.step_dir is not None
-    has_same_version = config_text(point.step_dir / CONFIG).partition("\n")[0] == text.partition("\n")[0]
+    has_same_version = not earlier_release(point)
     # An option that another version has not stored may have had today's value.
     known = (name for name, values in changed.items() if has_same_version or ... not in values)
     return [name for name in known if not name.endswith(OF_ONE_START + OF_READING)]

@@ -1,4 +1,4 @@
-"""Turns a configuration into a ``RunPlan``: old defaults, checks, data, downloads, the checkpoint and observers.
+"""Turns a configuration into a ``RunPlan``: defaults, checks, data, downloads, the checkpoint and observers.
 
 Everything that can refuse a run is here. The optional parts of the package reach ``run.py`` only through the plan.
 """
@@ -51,15 +51,16 @@ from monarch_titan.resume.checks import (
     upgrade_notes,
 )
 from monarch_titan.resume.data import RunData, list_data
-from monarch_titan.resume.earlier_starts import keep_checkpoints
+from monarch_titan.resume.earlier_starts import kept_checkpoint_notes
 from monarch_titan.resume.previous import choose, saved_run
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.run_checkpoints import resumed_event
 from monarch_titan.resume.way_in import remove_borrowed
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import LOCK_SECONDS, REPEAT_SECONDS
+from monarch_titan.stored.config import config_text, with_version
+from monarch_titan.stored.step import needs_shared_config
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.changed_defaults import with_version
 from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.export import is_exportable
 from monarch_titan.titan.text.tokenizer import is_stock
@@ -144,7 +145,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             data = _check_and_download(config, checkpoint)
             exportable = is_exportable(config, notes=start_notes, previous=checkpoint)
             shard_notes = keep_shards(config, checkpoint)
-            resume_notes = resolved.kept + shard_notes + export_notes + upgrade_notes(config, checkpoint, text)
+            resume_notes = resolved.kept + shard_notes + export_notes + upgrade_notes(checkpoint, text)
             checkpoint, data = _adapt_to_checkpoint(config, saved, checkpoint, data)
             require_same_code(checkpoint, text, folder.config if saved.has_matching_config() else None)
             copy_assets_to_run(config, folder)
@@ -163,8 +164,10 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         checkpoint = saved.begin(
             checkpoint, range(monarch.num_replicas), options.checkpoints_kept, changed=bool(changed)
         )
-        resume_notes += keep_checkpoints(config, folder, checkpoint)
+        resume_notes += kept_checkpoint_notes(config, checkpoint)
         checkpoint = replace(checkpoint, notes=[*checkpoint.notes, *resume_notes])
+        if needs_shared_config(folder) and saved.has_matching_config():
+            _write_config(config_text(folder.config), folder.config_of_older_steps)
         _write_config(text, folder.started_config)
         _write_config(text, folder.config)
         folder.last_failure.unlink(missing_ok=True)

@@ -10,13 +10,13 @@ import shutil
 import sys
 from pathlib import Path
 
-from monarch_titan.checkpoints.folder.choice import read_config
 from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
 from monarch_titan.checkpoints.folder.history import new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.commands.arguments import PROGRAM, source_options
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
+from monarch_titan.stored.config import read_config
 
 
 def branch(options: argparse.Namespace) -> int:

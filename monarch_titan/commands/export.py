@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.files import (
     CONFIG,
+    EOS_OF_MODEL,
     MODELS,
     PARTIAL,
     STEP,
@@ -230,10 +231,13 @@ def _exportable(file: Path, checkpoint: Path | None) -> Any:
 @inspecting(FAILED)
 def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: argparse.Namespace) -> Export:
     """Describe the export of a checkpoint from its small files. Raises ConfigError if it is impossible."""
-    from monarch_titan.titan.configuration.changed_defaults import tokenization_of
+    from monarch_titan.stored.options import step_options
     from monarch_titan.titan.hf.export import INSTEAD, Export
 
-    config.torchtitan.tokenization = tokenization_of(read_options(checkpoint))
+    trained = step_options(checkpoint)
+    start = dataclasses.replace(config.torchtitan.start, eos_of_model=trained[EOS_OF_MODEL])
+    config.torchtitan = config.torchtitan.with_start(start)
+    config.torchtitan.tokenization = trained["torchtitan"]["tokenization"]
     model = Export.of(installed.meta_model(config).config, checkpoint, folder, dtype=options.dtype)
     if options.weights_only:
         model.require_readable()

@@ -107,6 +107,8 @@ def validate_options(given: SourcedValue) -> Validation:
         none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
         return Validation(dialect=dialect, rows=rows, errors=errors, **none)
     from monarch_titan.config.resolve import resolving
+    from monarch_titan.config.writer import to_toml
+    from monarch_titan.resume.checks import upgrade_notes
 
     rows = loaded.rows + loaded.settings
     data: list[str] = []
@@ -115,6 +117,8 @@ def validate_options(given: SourcedValue) -> Validation:
         previous = resolved.previous
         lost = titan.replace_lost_files(config, previous.step_dir)
         notes = [*loaded.notes, *lost, *previous.notes, *resolved.kept]
+        if previous.step:
+            notes += upgrade_notes(previous, to_toml(config))
         estimate, failure = _check_and_measure(config, previous, rows, given.source, data, notes)
         host_error = "" if errors or failure else _host_error(config, previous)
     for each in [failure, *_further_errors([failure], given, rows)] if failure else ():

@@ -273,7 +273,7 @@ def _check_recovery(recovery: RecoveryPolicy) -> None:
     positive(recovery, path, "hang_timeout_seconds", "stall_timeout_seconds")
     positive(recovery, path, "max_outage_seconds", "max_host_wait_seconds")
     at_least(1, recovery, path, "hang_timeout_factor", "straggler_factor")
-    factor = recovery.window_factor
+    factor = recovery.max_window_factor
     require(factor == 0 or factor >= 1, f"{path}.max_window_factor", "be at least 1, or 0 for no limit", factor)
     try:
         action = recovery.load_policy().next(1, "its process died")

@@ -12,9 +12,9 @@ from monarch_titan.config.origins import (
     CHECKPOINTS,
     EXCHANGE_TIMEOUT,
     FUNCTION,
+    MOMENTUM,
     NESTEROV,
     RANKS,
-    REPEATED,
     SYNC_STEPS,
     VALIDATION,
 )
@@ -24,7 +24,6 @@ from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import DAY, SECTIONS, FaultTolerance, Monarch
 from monarch_titan.runtime import timeouts
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.changed_defaults import MOMENTUM
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -51,15 +50,15 @@ def derive_defaults(config: MonarchTrainer.Config, sources: Mapping[str, str]) -
     if is_default and takes_long:
         config.fault_tolerance.process_group_timeout_ms = 1000 * timeouts.LARGE_EXCHANGE_SECONDS
     extend_collective_timeouts(config, lambda option: option in sources)
-    if sources.get(RANKS) in (None, REPEATED) and config.monarch.procs_per_host == 1:
-        _derive_ranks(config, is_repeated=RANKS in sources)
+    if RANKS not in sources and config.monarch.procs_per_host == 1:
+        _derive_ranks(config)
 
 
-def _derive_ranks(config: MonarchTrainer.Config, *, is_repeated: bool) -> None:
-    """Choose ``procs_per_host``. ``is_repeated``: a program has asked for 1, which stays unless it is impossible."""
+def _derive_ranks(config: MonarchTrainer.Config) -> None:
+    """Choose ``procs_per_host``."""
     monarch = config.monarch
     if monarch.scheduler == "allocation":
-        monarch.procs_per_host = 1 if is_repeated else requested_gpus(monarch) or 1
+        monarch.procs_per_host = requested_gpus(monarch) or 1
         if not ranks_fit(config):
             monarch.procs_per_host = max(1, needed_ranks(config) // max(1, monarch.hosts_per_replica))
     elif monarch.hosts_per_replica == 1:

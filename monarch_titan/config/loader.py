@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan, upstream
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config import legacy, published, references
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options, needs_checkpoints
@@ -38,15 +37,12 @@ from monarch_titan.options.given import (
     merge,
     require,
     with_source,
-    without,
 )
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.records import Origins
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance
 from monarch_titan.resume.look import find_run
-from monarch_titan.resume.previous import previous_in
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.changed_defaults import COMPILE, RAMP, run_defaults
 from monarch_titan.titan.configuration.one_optimizer import suggesting_short_names, without_overridden
 from monarch_titan.titan.configuration.registry import expect_replica
 
@@ -57,13 +53,6 @@ Source = str | os.PathLike[str] | Mapping[Any, Any]
 """A file, a recipe's name, or a ``DictConfig``."""
 
 YAML = (".yaml", ".yml")
-
-OUTER_STATE = "fault_tolerance.outer_state"
-
-STAYS_UNCOMPILED = (
-    "the model stays uncompiled, as when the run began; new runs of this recipe use compile.enable=true "
-    "compile.components=[model,loss]"
-)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -112,48 +101,12 @@ def _recipe(name: str, overrides: Iterable[str]) -> SourcedValue:
     from monarch_titan.config import recipes
 
     choices, rest = recipes.split(overrides, name)
-    recipe = recipes.read(name, choices)
-    given = _with_arguments(recipe, rest)
-    # A recipe of ours has come to force the GPU. A run that began without that may have filled the GPU by other means.
-    is_forced = lookup(recipe, OUTER_STATE) is not None
-    is_ours = is_forced and recipes.origins(name, choices)[OUTER_STATE].file.is_relative_to(recipes.PUBLISHED.resolve())
-    if is_ours and _resumes_with_automatic_place(given):
-        recipe = without(recipe, OUTER_STATE)
-        given = _with_arguments(recipe, rest)
-    if "compile" not in recipe.value or not _resumes_uncompiled(given):
-        return given
-    origins = recipes.origins(name, choices)
-    if any(
-        origin.file != recipes.COMPILED.resolve() for path, origin in origins.items() if path.startswith("compile.")
-    ):
-        return given
-    given = _with_arguments(without(recipe, "compile"), rest)
-    if "compile" not in given.value:
-        given.value["dump_folder"] = dataclasses.replace(given.value["dump_folder"], note=STAYS_UNCOMPILED)
-    return given
+    return _with_arguments(recipes.read(name, choices), rest)
 
 
 def _with_arguments(recipe: SourcedValue, overrides: Iterable[str]) -> SourcedValue:
     """Apply the arguments, resolve the references, and expand the environment variables."""
     return with_overrides(references.with_arguments(recipe, overrides), ())
-
-
-def _resumes_uncompiled(given: SourcedValue) -> bool:
-    """Return whether the options resume a run whose model was not compiled, on any version of TorchTitan."""
-    with _previous_of(given) as previous:
-        run = run_defaults(previous)
-    return run is not None and not run.value(COMPILE)
-
-
-def _resumes_with_automatic_place(given: SourcedValue) -> bool:
-    with _previous_of(given) as previous:
-        return bool(previous.step) and lookup(previous.config(), OUTER_STATE) == "auto"
-
-
-def _previous_of(given: SourcedValue) -> contextlib.AbstractContextManager[ResumePoint]:
-    if (folder := lookup(_expand_home(given), "dump_folder")) is None:
-        return contextlib.nullcontext(NEW_RUN)
-    return previous_in(folder.text or str(folder.value), given)
 
 
 @installed.explaining_forks()
@@ -248,7 +201,8 @@ def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> Mon
         return build(merge(with_source({"checkpoint": {"enable": True}}, given.source), given), base)
     config = copy_config(config, installed.titan_options(config).model)  # the base configuration may be used again
     installed.options().complete_components(config)  # TorchTitan 0.4 may have called the function again
-    if (ramp := lookup(given, RAMP.option)) is not None and isinstance(ramp.value, bool):
+    ramp = lookup(given, "fault_tolerance.outer_optimizer.ramp_momentum")
+    if ramp is not None and isinstance(ramp.value, bool):
         config.fault_tolerance.outer_optimizer.ramp_momentum = ramp.value  # it is set, even if it equals the default
     underived = values_of(config)
     derive_defaults(config, sources)

@@ -11,6 +11,8 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import psutil
+
 from monarch_titan import stock, titan, upstream
 from monarch_titan.config.paid_gpus import idle_gpu_notes
 from monarch_titan.config.timeouts import contradictions
@@ -18,7 +20,6 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.launch.schedulers import kubernetes, skypilot
 from monarch_titan.options.given import lookup
 from monarch_titan.options.schedulers import Slurm
-from monarch_titan.runtime import shared_files
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import torchft_trainer
 
@@ -141,9 +142,19 @@ def edited_trainer_notes(config: MonarchTrainer.Config) -> list[str]:
     ]
 
 
+def _file_system_of(path: Path) -> str:
+    """Return the type of the file system that holds a path, as in ``/proc/mounts``; empty if that is unknown."""
+    with contextlib.suppress(OSError):
+        # A later mount hides an earlier one at the same point.
+        kinds = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
+        resolved = path.resolve()
+        return next((kinds[each] for each in (resolved, *resolved.parents) if each in kinds), "")
+    return ""
+
+
 def mount_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if the checkpoints go to a mounted bucket."""
-    kind = shared_files.file_system_of(Path(config.dump_folder))
+    kind = _file_system_of(Path(config.dump_folder))
     if kind not in MOUNTED_BUCKETS or not installed.titan_options(config).checkpoints:
         return []
     return [

@@ -14,7 +14,6 @@ from monarch_titan.options.records import WATCHED, Origins
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.runtime.assignments import assigned, watch
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.changed_defaults import CHANGED, COMPILE, MOMENTUM, RAMP
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -23,6 +22,7 @@ ASSETS = "hf_assets_path"
 CHECKPOINTS = "checkpoint.enable"
 ENABLE = "fault_tolerance.enable"
 EXCHANGE_TIMEOUT = "fault_tolerance.process_group_timeout_ms"
+MOMENTUM = "fault_tolerance.outer_optimizer.momentum"
 NESTEROV = "fault_tolerance.outer_optimizer.nesterov"
 RANKS = "monarch.procs_per_host"
 SYNC_STEPS = "fault_tolerance.sync_steps"
@@ -46,35 +46,17 @@ FUNCTION = "the configuration function"
 PYTHON = "Python"
 """The source of the values that a program has set after ``load``, and of TorchTitan's flags."""
 
-REPEATED = "Python, as loaded"
-"""The source of an option of ``CORRECTED`` to which a program has assigned the value that it had."""
-
-CORRECTED = (ENABLE, NESTEROV, RANKS, SYNC_STEPS)
-"""Options that are adjusted to fit other options even if their source is ``REPEATED``.
-
-Version 0.3.0 ran programs with such a contradiction, so they must keep working.
-"""
-
 
 def options_set(config: MonarchTrainer.Config) -> dict[str, str]:
     """Return the source of each option that is set. An option that is missing takes its default.
 
-    This is complete for the options whose default follows other options or the run, and for those that they follow.
-    The values of a configuration function count as defaults, unless the option has a value for "not set".
+    This is complete for the options whose default follows other options, and for those that they follow.
+    The values of a configuration function count as defaults.
     """
     origins = config.torchtitan.origins
     sources = origins.sources | _set_after_loading(config) | dict.fromkeys(titan_flags.options(), PYTHON)
     if not (origins.loaded or config.fault_tolerance.enable):
         sources.setdefault(ENABLE, FUNCTION)
-    for change in CHANGED:
-        if change is RAMP:  # it always shows a value, which follows the momentum
-            is_set = not config.fault_tolerance.outer_optimizer.ramp_is_default
-        else:
-            is_set = change is COMPILE or lookup(config, change.option) != change.unset  # the loader decides COMPILE
-        if is_set:
-            sources.setdefault(change.option, FUNCTION)
-        else:
-            sources.pop(change.option, None)
     return sources
 
 
@@ -93,7 +75,7 @@ def _set_after_loading(config: MonarchTrainer.Config) -> dict[str, str]:
         changed.discard(NESTEROV)
     if section.outer_optimizer.momentum_is_default:  # it has followed orthogonalize
         changed.discard(MOMENTUM)
-    return {option: REPEATED if option in CORRECTED else PYTHON for option in written} | dict.fromkeys(changed, PYTHON)
+    return dict.fromkeys(written | changed, PYTHON)
 
 
 def sources_in(given: SourcedValue) -> dict[str, str]:

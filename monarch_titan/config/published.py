@@ -21,7 +21,6 @@ from monarch_titan.options.given import (
     SourcedValue,
     is_within,
     leaves,
-    lookup,
     merge,
     nested,
     stack,
@@ -30,6 +29,7 @@ from monarch_titan.options.given import (
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base, Monarch
 from monarch_titan.resume.previous import given_url, previous_in
+from monarch_titan.stored.config import read_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
 from monarch_titan.titan.hf import hub
@@ -87,7 +87,7 @@ def _follow_run(base: Base, given: SourcedValue) -> None:
     folder = given.value["dump_folder"].plain() if "dump_folder" in given.value else _dump_folder(base)
     path = str(Path(base.model).resolve())
     with previous_in(str(folder), given) as point:
-        previous = point.config().get("torchtitan", {})
+        previous = read_config(point.config_file).get("torchtitan", {})
         if previous.get("model") == path and (saved := saved_assets(point.step_dir, MODEL)) is not None:
             base.model = path
             hub.add_stand_in(path, saved)
@@ -196,16 +196,10 @@ def outer_settings(config: MonarchTrainer.Config) -> Iterator[Setting]:
 
 
 def _copies(config: MonarchTrainer.Config, given: SourcedValue) -> Iterator[Setting]:
-    """Turn off the copies of a new local CPU run with peers, whose memory they would more than double."""
+    """Turn off the copies of a local CPU run with peers, whose memory they would more than double."""
     if config.monarch.num_replicas == 1 or config.monarch.recovery.copies or _is_set(given, COPIES):
         return
-    folder = config.dump_folder if _is_set(given, "dump_folder") else _dump_folder(config.torchtitan)
-    with previous_in(folder, given) as previous:
-        interval = lookup(previous.config(), COPIES)
-    if not previous.step:
-        yield COPIES, 0, "in-memory checkpoints would more than double the memory; a replica heals from a peer"
-    elif interval is not None:
-        yield COPIES, interval, "as at the run's last start"
+    yield COPIES, 0, "in-memory checkpoints would more than double the memory; a replica heals from a peer"
 
 
 def _gpus_per_host(monarch: Monarch) -> tuple[int, str]:

@@ -32,9 +32,6 @@ VARIABLE = "MONARCH_TITAN_RECIPES"
 PUBLISHED = Path(__file__).parents[1] / "recipes"
 """The recipes that come with the package."""
 
-COMPILED = PUBLISHED / "common" / "compiled.yaml"
-"""The file that some recipes include to compile the model. Version 0.1.0 did not have it."""
-
 NO_CHOICES: Mapping[str, str] = {}
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import needs_checkpoints
-from monarch_titan.config.kept_defaults import keep_defaults
+from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.origins import PYTHON, options_set
 from monarch_titan.config.program import complete
 from monarch_titan.options.overlay import check_types
@@ -33,7 +33,7 @@ class Resolved:
     notes: list[str]
     """Notes on defaults that a program may not expect."""
     kept: list[str]
-    """Notes on old defaults that the run keeps."""
+    """Notes on options that the run keeps as it was trained."""
 
 
 def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *, torchrun: bool = False) -> Resolved:
@@ -58,7 +58,7 @@ def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *,
         fit_to_replica(config)
     if options.seed is None and not torchrun:
         options.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
-    kept = keep_defaults(config, previous, routing=not torchrun)
+    kept = keep_options(config, previous, routing=not torchrun)
     return Resolved(config=config, previous=previous, notes=notes, kept=kept)
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import hashlib
-import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,6 +15,7 @@ from monarch_titan.config.writer import named_tokenizer
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.earlier_starts import recorded_model
 from monarch_titan.resume.previous import run_folder
+from monarch_titan.stored.step import vocabulary_checksum
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.hf import hub
@@ -40,7 +39,7 @@ class _Trained:
     remedy: str = ""
     """The advice in the error for another vocabulary. If empty, a change may be intended, and gets only a note."""
     checksum: str | None = None
-    """The checksum of the vocabulary, which a checkpoint of format 3 with ``torchtitan.model`` has instead of files."""
+    """The checksum of the vocabulary, if the checkpoint has that instead of the tokenizer's files."""
 
 
 def use_trained_tokenizer(config: MonarchTrainer.Config, previous: ResumePoint) -> list[str]:
@@ -72,7 +71,7 @@ def require_same_vocabulary(config: MonarchTrainer.Config, previous: ResumePoint
     trained = _of_checkpoint(config, previous) if is_own_step else _of_initial_weights(config)
     if trained is None or not (source := vocabulary_source(config)):
         return []
-    if trained.checksum and (checksum := _checksum(source)):
+    if trained.checksum and (checksum := vocabulary_checksum(source)):
         if checksum != trained.checksum:
             raise _refusal(config, trained, "the tokens or their ids differ")
         return []
@@ -102,7 +101,7 @@ def _of_checkpoint(config: MonarchTrainer.Config, previous: ResumePoint) -> _Tra
         # A start fetches these files from the bucket, and takes them for any folder that is missing.
         folder = run.step_dir(previous.replicas[0], previous.step) / ASSETS / TOKENIZER
         return _Trained(weights=weights, source=str(saved), remedy=f"set it to '{folder}', or {new_run}")
-    file = checkpoint / CONFIG if checkpoint is not None and (checkpoint / CONFIG).is_file() else previous.config_file
+    file = previous.config_file
     source = named_tokenizer(file) if file else previous.options.get("torchtitan", {}).get("model", "")
     restore = f'set it to "{source}"' if source == BYTE_TOKENIZER else f"use the tokenizer that was in {source!r}"
     checksum = recorded_model(run, previous).get("tokens")
@@ -146,11 +145,3 @@ def _same_files(one: str, other: str) -> bool:
 
 def _contents(folder: str) -> dict[Path, bytes]:
     return {name: path.read_bytes() for name, path in tokenizer_files(Path(folder)).items()}
-
-
-def _checksum(folder: str) -> str | None:
-    """Return the ``tokens`` that version 0.3.0 wrote to ``first_model.json`` for a folder."""
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        vocabulary = json.loads(Path(folder, "tokenizer.json").read_bytes())["model"]["vocab"]
-        return hashlib.sha256(json.dumps(vocabulary, sort_keys=True).encode()).hexdigest()[:16]
-    return None

@@ -5,22 +5,23 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import re
-import tomllib
 import typing
 from pathlib import Path
 from typing import Any
 
+import tomli
+
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, saved_assets
-from monarch_titan.checkpoints.folder.choice import ResumePoint, config_text, read_config
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG
 from monarch_titan.config.loader import base_config, find, load_given
-from monarch_titan.config.published import COPIES
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import merge, nested, with_source
 from monarch_titan.options.overlay import expressible, field_types, is_plain
 from monarch_titan.runtime.import_path import path_of
+from monarch_titan.stored.config import config_text, read_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
@@ -38,7 +39,7 @@ def _replaced(text: str) -> set[str]:
 
 def replaced_in(previous: ResumePoint) -> set[str]:
     """Return the sections that a program had replaced when a checkpoint was saved."""
-    return _replaced(previous.config_text())
+    return _replaced(config_text(previous.config_file))
 
 
 def require_same_code(previous: ResumePoint, resolved: str, run_config: Path | None = None) -> None:
@@ -48,7 +49,7 @@ def require_same_code(previous: ResumePoint, resolved: str, run_config: Path | N
         resolved: the new text of its ``config.toml``.
         run_config: the run's ``config.toml``, in which a user consents by deleting the comment.
     """
-    before, now = (each.get("torchtitan", {}) for each in (previous.config(), tomllib.loads(resolved)))
+    before, now = (each.get("torchtitan", {}) for each in (read_config(previous.config_file), tomli.loads(resolved)))
     if any(before.get(name) != now.get(name) for name in ("module", "config")):  # the code may have moved there
         return
     lost = {"trainer", "loss"} & replaced_in(previous) - _replaced(resolved)
@@ -64,7 +65,7 @@ def require_same_code(previous: ResumePoint, resolved: str, run_config: Path | N
 def named_tokenizer(path: Path) -> str:
     """Return the ``hf_assets_path`` of a stored ``config.toml``; empty without it, or if a program chose the class."""
     tables = read_config(path)
-    if not tables or "tokenizer" in _replaced(path.read_text(encoding="utf-8-sig")):
+    if not tables or "tokenizer" in _replaced(config_text(path)):
         return ""
     return tables.get("hf_assets_path") or tables.get("torchtitan", {}).get("model", "")
 
@@ -76,7 +77,7 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
         part: the folder of a step, whose small files replace those that the options name.
     """
     given = find(path)
-    comments = _replaced(path.read_text(encoding="utf-8-sig"))
+    comments = _replaced(config_text(path))
     if "tokenizer" in comments:
         remedy = "resume the run with its program and checkpoint.last_save_in_hf = true"
         raise ConfigError(f"tokenizer must be one that {path} names, got one that was replaced in Python: {remedy}.")
@@ -104,7 +105,6 @@ def _options_of_step(part: Path | None) -> dict[str, Any]:
     if (model := saved_assets(part, MODEL)) is not None:
         options["torchtitan.model"] = str(model)
         options["torchtitan.revision"] = ""
-        options[COPIES] = 0  # its default would be looked up in the run's bucket
     if (tokenizer := saved_assets(part, TOKENIZER)) is not None:
         options["hf_assets_path"] = str(tokenizer)
         options["torchtitan.chat_template"] = ""

@@ -219,8 +219,6 @@ def parse_json_line(content: bytes, where: str, options: ReadOptions) -> str | C
     """Return the text or the chat in one line of JSON."""
     if len(content) > LONGEST_DOCUMENT:
         return too_long(where)
-    if content[:64].lstrip(b"\xef\xbb\xbf \t").startswith(b"[") and (len(content) > 2**20 or content.strip() == b"["):
-        return Unusable(where, "begins a JSON array: convert the file with jq -c '.[]'")
     line = decode(content, "utf-8", where)
     field = options.text_field
     if isinstance(line, Unusable):
@@ -232,7 +230,4 @@ def parse_json_line(content: bytes, where: str, options: ReadOptions) -> str | C
     if isinstance(document, dict) and (row := read_row(document, where, options)) is not None:
         return row
     remedy = f" ({options.field_remedy})" if isinstance(document, dict) else ""
-    if isinstance(document, list) and document and all(isinstance(each, dict) for each in document):
-        is_chat = is_message_list(document)
-        remedy = " (convert it with jq -c '{messages: .}')" if is_chat else " (convert a JSON array with jq -c '.[]')"
     return Unusable(where, f'is not a JSON object with a field "{field}": {line.strip()[:80]!r}{remedy}')

@@ -317,9 +317,9 @@ def render(estimate: Estimate) -> RenderableType:
 
     worst = estimate.worst
     lightest = estimate.lightest
-    size = f"{_count_text(estimate.parameters)} parameters"
+    size = f"{parameter_count(estimate.parameters)} parameters"
     if estimate.active != estimate.parameters:
-        size += f", {_count_text(estimate.active)} of them active"
+        size += f", {parameter_count(estimate.active)} of them active"
     table = Table(box=None, pad_edge=False)
     table.add_column("memory of a rank")
     table.add_column(f"rank {worst.rank}, pp {worst.coordinates['pp']}", justify="right")
@@ -356,8 +356,9 @@ def _plural(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-def _count_text(number: int) -> str:
+def parameter_count(number: float) -> str:
+    """Format a number of parameters, such as ``8.03B``."""
     for unit, scale in (("B", 10**9), ("M", 10**6)):
         if number >= scale:
             return f"{number / scale:,.2f}{unit}"
-    return f"{number:,}"
+    return f"{number:,.0f}"

@@ -236,7 +236,7 @@ def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torc
 
 def _is_exchanged(config: MonarchTrainer.Config, parameter: torch.Tensor) -> bool:
     section = config.fault_tolerance
-    return parameter.requires_grad or (bool(section.sync_frozen_parameters) and section.semi_sync_method != "none")
+    return parameter.requires_grad or (section.sync_frozen_parameters and section.semi_sync_method != "none")
 
 
 def exchanged_numel(config: MonarchTrainer.Config, parameters: Iterable[tuple[str, torch.Tensor]]) -> int:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from rich.filesize import decimal
+
 from monarch_titan.estimate import diloco_cost, repairs
-from monarch_titan.estimate.job import host_lines
+from monarch_titan.estimate.job import host_lines, parameter_count
 from monarch_titan.estimate.plan import DAY, Plan
 from monarch_titan.estimate.throughput import ROCM
 from monarch_titan.titan import installed
@@ -114,7 +116,7 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
     yield f"{job.efficiency:.2%} of the speed of a single replica that saves nothing:"
     if replicas > 1:
         averaged = "gradients at every step" if job.sync_steps == 1 else f"models every {job.sync_steps} steps"
-        sent = f"{_size(job.exchange.sent)} per GPU over {job.exchange.backend}"
+        sent = f"{decimal(int(job.exchange.sent))} per GPU over {job.exchange.backend}"
         yield (
             f"- {replicas} replicas average their {averaged}, and wait {job.waiting:.2f} s for that ({sent}): "
             f"{shares['outer steps']:.2%} of the time"
@@ -125,17 +127,18 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
         yield f"- the GPUs orthogonalize each update in {job.orthogonalizing:.2f} s{of_wait}: {share:.2%} of the time"
     if streamed := job.exchange.streamed:
         seconds = f"{job.exchange.streaming_seconds(job.assumed.rates):.2f} s{of_wait}"
-        yield f"- the outer state is in host memory: each GPU moves {_size(streamed)} per window, in {seconds}"
+        yield f"- the outer state is in host memory: each GPU moves {decimal(int(streamed))} per window, in {seconds}"
     if job.exchange.saved:
-        yield f"- the GPUs are full, so {_size(job.exchange.saved)} of gradients go to the host during that sum"
+        yield f"- the GPUs are full, so {decimal(int(job.exchange.saved))} of gradients go to the host during that sum"
     if interval := job.copies.interval:
         cost = "" if job.assumed.speed else f": {shares['copies']:.2%} of the time"
         steps = "step" if interval == 1 else f"{round(interval, 1):g} steps"
         yield f"- an in-memory checkpoint every {steps}{cost}"
     if interval := job.checkpoints.interval:
         yield (
-            f"- a checkpoint of {_size(job.checkpoint_bytes)} every {interval} steps takes {job.writing:,.0f} s, "
-            f"and training waits {job.checkpoints.seconds:.1f} s for it: {shares['checkpoints']:.2%} of the time"
+            f"- a checkpoint of {decimal(int(job.checkpoint_bytes))} every {interval} steps "
+            f"takes {job.writing:,.0f} s, and training waits {job.checkpoints.seconds:.1f} s for it: "
+            f"{shares['checkpoints']:.2%} of the time"
         )
 
 
@@ -143,8 +146,9 @@ def _storage_lines(job: Plan) -> Iterator[str]:
     yield f"a start from a checkpoint waits {job.loading:,.0f} s while the ranks verify and load it"
     if job.loading:
         yield (
-            f"all hosts then read {_size(job.loading_bytes)}, at {job.loading_bytes / job.loading / 1e9:,.0f} GB/s "
-            f"together; twice that if a host's page cache cannot hold its {_size(job.loading_bytes / job.hosts)}"
+            f"all hosts then read {decimal(int(job.loading_bytes))}, "
+            f"at {job.loading_bytes / job.loading / 1e9:,.0f} GB/s together; "
+            f"twice that if a host's page cache cannot hold its {decimal(int(job.loading_bytes / job.hosts))}"
         )
     hosts = job.hosts
     rate = job.checkpoint_bytes / hosts / job.transfer
@@ -158,11 +162,6 @@ def _storage_lines(job: Plan) -> Iterator[str]:
         yield f"if the hosts cannot reach the bucket, the controller needs {hosts * job.transfer:,.0f} s for either"
     if job.transfer > (between := job.checkpoints.interval * job.step):
         yield f"a checkpoint is saved every {between:,.0f} s, so the bucket does not get all of them"
-
-
-def _size(size: float) -> str:
-    unit, scale = next((each for each in (("TB", 1e12), ("GB", 1e9)) if size >= each[1]), ("MB", 1e6))
-    return f"{size / scale:,.1f} {unit}"
 
 
 def _failure_lines(job: Plan) -> Iterator[str]:
@@ -224,16 +223,17 @@ def _diloco_lines(job: Plan) -> Iterator[str]:
     run = diloco_cost.nearest(active, replicas)
     fit = diloco_cost.fit(active, replicas)
     yield "DiLoCo also changes the loss. Its token efficiency against synchronous training is (arXiv 2503.09799):"
-    yield f"- {run.worth:.0%} in the nearest measurement: {run.replicas} replicas, {_count(run.parameters)} parameters"
+    nearest = f"{run.replicas} replicas, {parameter_count(run.parameters)} parameters"
+    yield f"- {run.worth:.0%} in the nearest measurement: {nearest}"
     yield (
         f"- {fit.low:.0%} to {fit.high:.0%}, around {fit.worth:.0%}, by the paper's fit for {replicas} replicas and "
-        f"{_count(active)} active parameters"
+        f"{parameter_count(active)} active parameters"
     )
     if replicas > run.replicas >= diloco_cost.MOST_REPLICAS:
         yield f"- {job.worth:.0%} for this plan: that measurement, falling with the replicas as the fit does"
     if replicas >= diloco_cost.CHEAP_REPLICAS:
         other = diloco_cost.in_muloco(replicas)
-        size = f"{other.replicas} replicas, {_count(other.parameters)} parameters"
+        size = f"{other.replicas} replicas, {parameter_count(other.parameters)} parameters"
         yield f"- {other.worth:.0%} in a second study, MuLoCo (arXiv 2505.23725): {size}"
     if job.orthogonalizing:
         yield "- the published runs are without orthogonalize, which lowers this cost in small models"
@@ -262,10 +262,6 @@ def _method_advice(methods: Sequence[Plan]) -> str:
     if not best.uses_diloco and any(each.orthogonalizing for each in methods):
         return f"{advice} without orthogonalize, unless that closes the gap in loss on your model"
     return advice
-
-
-def _count(parameters: float) -> str:
-    return f"{parameters / 1e9:,.1f}B" if parameters >= 1e9 else f"{parameters / 1e6:,.1f}M"
 
 
 def _sync_steps_table(job: Plan) -> RenderableType:

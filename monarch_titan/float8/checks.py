@@ -61,38 +61,38 @@ def dtype_name(dtype: torch.dtype) -> str:
 # One check per operation, for real and fake tensors. Each returns the format or layout that the arguments imply.
 
 
-def quantize_pack(x: torch.Tensor, segments: int, element: str, scale: str) -> Format:
+def quantize_pack(x: torch.Tensor, segments: int, element: str) -> Format:
     check_dtype("x", x, FLOATS)
     check_segments(segments)
-    return Format(element=element, scale=scale)
+    return Format(element=element)
 
 
-def quantize_pack_ef(x: torch.Tensor, residual: torch.Tensor, segments: int, element: str, scale: str) -> Format:
+def quantize_pack_ef(x: torch.Tensor, residual: torch.Tensor, segments: int, element: str) -> Format:
     check_dtype("residual", residual, FLOATS[:1])
     if residual.shape != x.shape:
         raise ValueError(f"residual must have the shape of x, {tuple(x.shape)}, got {tuple(residual.shape)}.")
-    return quantize_pack(x, segments, element, scale)
+    return quantize_pack(x, segments, element)
 
 
-def reduce_segments(wire: torch.Tensor, numel: int, element: str, scale: str) -> Layout:
-    layout = Layout(format=Format(element=element, scale=scale), numel=numel)
+def reduce_segments(wire: torch.Tensor, numel: int, element: str) -> Layout:
+    layout = Layout(format=Format(element=element), numel=numel)
     check_wire(wire, layout, "ranks")
     return layout
 
 
-def reduce_requant(wire: torch.Tensor, element: str, scale: str) -> Format:
-    format = Format(element=element, scale=scale)
+def reduce_requant(wire: torch.Tensor, element: str) -> Format:
+    format = Format(element=element)
     check_dtype("wire", wire, (torch.uint8,))
     if wire.ndim != 2 or format.blocks(wire.shape[1]) is None:
-        wanted = f"(ranks, stride), where a stride of whole blocks of {format.block_bytes} bytes is padded to 16"
+        wanted = f"(ranks, stride), where a stride of whole blocks of {BLOCK_BYTES} bytes is padded to 16"
         raise ValueError(f"wire must have the shape {wanted}, got {tuple(wire.shape)}.")
     return format
 
 
-def unpack(wire: torch.Tensor, numel: int, dtype: torch.dtype, element: str, scale: str) -> Layout:
+def unpack(wire: torch.Tensor, numel: int, dtype: torch.dtype, element: str) -> Layout:
     check_output(dtype)
     segments = wire.shape[0] if wire.ndim else 0
-    layout = Layout(format=Format(element=element, scale=scale), numel=numel, segments=max(segments, 1))
+    layout = Layout(format=Format(element=element), numel=numel, segments=max(segments, 1))
     check_wire(wire, layout, "segments")
     return layout
 

@@ -15,8 +15,6 @@ half of each value therefore gives the OCP byte. int8 needs no conversion instru
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 BLOCK = 128
@@ -27,12 +25,6 @@ ALIGNMENT = 16
 
 ELEMENTS = {"e4m3": 448.0, "int8": 127.0}
 """Largest value of each element type."""
-
-REFERENCE_ELEMENTS = {"e5m2": 57344.0}
-"""The same for an element that only the reference has."""
-
-SCALES = {"fp32": 4, "ue8m0": 1}
-"""Bytes of each type of scale."""
 
 BLOCK_BYTES = BLOCK + 4
 """Size of a block on the wire: its codes and its fp32 scale."""
@@ -48,35 +40,23 @@ class Format:
     element: str = "e4m3"
     """``e4m3`` has 3 mantissa bits. ``int8`` has uniform steps: it is more accurate for values of similar magnitude,
     but flushes values below 1/254 of the block's maximum to zero, and values within a rounding step of the fp32 limit
-    may decode as infinity. ``e5m2`` has 2 mantissa bits."""
-    scale: str = "fp32"
-    """``fp32``, or ``ue8m0``: a power of two in one byte."""
+    may decode as infinity."""
 
     def __post_init__(self) -> None:
-        for name, known in (("element", ELEMENTS | REFERENCE_ELEMENTS), ("scale", SCALES)):
-            if getattr(self, name) not in known:
-                raise ValueError(f"{name} must be one of {', '.join(sorted(known))}, got {getattr(self, name)!r}.")
-
-    @property
-    def has_kernels(self) -> bool:
-        """Whether kernels implement it. Training uses no other format."""
-        return self.element in ELEMENTS and self.scale == "fp32"
-
-    @property
-    def block_bytes(self) -> int:
-        return BLOCK + SCALES[self.scale]
+        if self.element not in ELEMENTS:
+            raise ValueError(f"element must be one of {', '.join(ELEMENTS)}, got {self.element!r}.")
 
     @property
     def max(self) -> float:
-        return (ELEMENTS | REFERENCE_ELEMENTS)[self.element]
+        return ELEMENTS[self.element]
 
     def stride(self, blocks: int) -> int:
         """Return the size in bytes of a segment with ``blocks`` blocks."""
-        return round_up(blocks * self.block_bytes, ALIGNMENT)
+        return round_up(blocks * BLOCK_BYTES, ALIGNMENT)
 
     def blocks(self, stride: int) -> int | None:
         """Return the number of blocks in a segment of ``stride`` bytes, or None if no segment has that size."""
-        blocks = stride // self.block_bytes
+        blocks = stride // BLOCK_BYTES
         return blocks if self.stride(blocks) == stride else None
 
 
@@ -118,16 +98,6 @@ class Layout:
     def shape(self) -> tuple[int, int]:
         """Shape of the uint8 wire buffer."""
         return self.segments, self.stride
-
-
-def offsets(numels: Sequence[int]) -> list[int]:
-    """Return where tensors of these sizes begin in a flat buffer in which each begins a block."""
-    return [0, *itertools.accumulate(round_up(numel, BLOCK) for numel in numels)][:-1]
-
-
-def flat_numel(numels: Sequence[int], segments: int) -> int:
-    """Return the elements of that buffer, padded so that all segments have as many whole blocks."""
-    return round_up(offsets([*numels, 0])[-1], BLOCK * segments)
 
 
 def round_up(number: int, multiple: int) -> int:

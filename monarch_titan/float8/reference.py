@@ -9,9 +9,9 @@ from __future__ import annotations
 import torch
 import torch.nn.functional as F
 
-from monarch_titan.float8.format import BLOCK, SMALLEST_SCALE, Format, Layout
+from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, SMALLEST_SCALE, Format, Layout
 
-DTYPES = {"e4m3": torch.float8_e4m3fn, "e5m2": torch.float8_e5m2, "int8": torch.int8}
+DTYPES = {"e4m3": torch.float8_e4m3fn, "int8": torch.int8}
 
 NEGATIVE_ZERO = 0x80
 """OCP's negative zero. The same byte is NaN in FNUZ and -128 in int8; it never appears on the wire."""
@@ -36,9 +36,6 @@ def quantize_blocks(values: torch.Tensor, format: Format) -> tuple[torch.Tensor,
     finite = amax.isfinite()
     # Divide by a tensor: torch may turn division by a scalar into a multiplication, which rounds differently.
     scales = (amax / torch.full_like(amax, format.max)).clamp(min=SMALLEST_SCALE)
-    if format.scale == "ue8m0":
-        mantissa, exponent = torch.frexp(scales)
-        scales = torch.where(mantissa == 0.5, scales, torch.ldexp(torch.ones_like(scales), exponent))
     scales = scales.where(amax > 0, 1.0).where(finite, torch.nan)
     scaled = (values * (torch.ones_like(scales) / scales).unsqueeze(1)).clamp(-format.max, format.max)
     return encode(scaled.where(finite.unsqueeze(1), 0.0), format), scales
@@ -50,27 +47,24 @@ def dequantize_blocks(codes: torch.Tensor, scales: torch.Tensor, format: Format)
 
 
 def bytes_to_scales(raw: torch.Tensor) -> torch.Tensor:
-    """Reinterpret uint8 (blocks, 4), or the exponents in uint8 (blocks, 1), as fp32 (blocks,)."""
-    if raw.shape[1] == 1:
-        return raw.contiguous().view(torch.float8_e8m0fnu).float().flatten()
+    """Reinterpret uint8 (blocks, 4) as fp32 (blocks,)."""
     return raw.clone().view(torch.float32).flatten()  # copied because raw may be unaligned
 
 
 def write_segments(codes: torch.Tensor, scales: torch.Tensor, segments: int, format: Format) -> torch.Tensor:
     """Lay out the blocks of all segments as a wire buffer, uint8 (segments, stride)."""
     blocks = len(codes) // segments
-    stored = scales.to(torch.float8_e8m0fnu) if format.scale == "ue8m0" else scales
-    sections = [codes.view(segments, -1), stored.view(torch.uint8).reshape(segments, -1)]
-    used = blocks * format.block_bytes
+    sections = [codes.view(segments, -1), scales.view(torch.uint8).reshape(segments, -1)]
+    used = blocks * BLOCK_BYTES
     return F.pad(torch.cat(sections, dim=1), (0, format.stride(blocks) - used))
 
 
 def read_segments(wire: torch.Tensor, format: Format) -> tuple[torch.Tensor, torch.Tensor]:
     """Invert :func:`write_segments`."""
-    blocks = wire.shape[1] // format.block_bytes
-    scales = wire[:, blocks * BLOCK : blocks * format.block_bytes]
+    blocks = wire.shape[1] // BLOCK_BYTES
+    scales = wire[:, blocks * BLOCK : blocks * BLOCK_BYTES]
     codes = wire[:, : blocks * BLOCK].reshape(-1, BLOCK)
-    return codes, bytes_to_scales(scales.reshape(len(codes), format.block_bytes - BLOCK))
+    return codes, bytes_to_scales(scales.reshape(len(codes), BLOCK_BYTES - BLOCK))
 
 
 def split(flat: torch.Tensor, layout: Layout) -> torch.Tensor:
@@ -117,7 +111,7 @@ def reduce_requant(wire: torch.Tensor, format: Format) -> torch.Tensor:
 
 def reduce_blocks(wire: torch.Tensor, format: Format) -> torch.Tensor:
     """Sum one segment per rank into fp32 (blocks, 128)."""
-    total = torch.zeros(wire.shape[1] // format.block_bytes, BLOCK, device=wire.device)
+    total = torch.zeros(wire.shape[1] // BLOCK_BYTES, BLOCK, device=wire.device)
     for segment in wire:
         total = total + dequantize_blocks(*read_segments(segment.unsqueeze(0), format), format)
     return total

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from monarch_titan import upstream
 from monarch_titan.launch.contracts import host_name
-from monarch_titan.runtime.files import COLOURS
+from monarch_titan.runtime.files import COLOURS, read_tail
 from monarch_titan.runtime.timeouts import FROZEN_SECONDS
 
 PR_SET_PDEATHSIG = 1
@@ -87,9 +87,7 @@ def watched(pid: int) -> Generator[asyncio.Event]:
 def last_lines(log: Path) -> list[str]:
     """Return the last non-empty lines of a log without colours; none if it cannot be read."""
     try:
-        with log.open("rb") as file:
-            file.seek(max(0, log.stat().st_size - LAST_BYTES))
-            text = file.read().decode(errors="replace")
+        text = read_tail(log, LAST_BYTES).decode(errors="replace")
     except OSError:
         return []
     plain = COLOURS.sub("", text)

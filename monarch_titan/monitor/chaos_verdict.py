@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from monarch_titan.control import events
-from monarch_titan.monitor.formats import plural
+from monarch_titan.runtime.plurals import plural
 
 MIN_OUTER_STEPS = 2
 """Minimum number of outer steps for a verdict: lost batches show only between consecutive ones."""

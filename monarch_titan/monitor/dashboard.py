@@ -16,6 +16,7 @@ from socket import AF_INET, AF_INET6
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.history import PageData
+from monarch_titan.runtime.files import read_tail
 
 POLL_SECONDS = 0.25
 
@@ -152,9 +153,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _log(self, path: Path) -> None:
         try:
-            with path.open("rb") as file:
-                file.seek(max(0, path.stat().st_size - LOG_BYTES))
-                self._send(file.read(), "text/plain")
+            self._send(read_tail(path, LOG_BYTES), "text/plain")
         except FileNotFoundError:
             self.send_error(HTTPStatus.NOT_FOUND)
 

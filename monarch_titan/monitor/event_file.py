@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import dataclasses
-import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +12,7 @@ from monarch_titan.control import events
 from monarch_titan.control.folder.event_log import SeenBatches
 from monarch_titan.control.folder.healthy_steps import TOTALS
 from monarch_titan.runtime import shared_files
+from monarch_titan.runtime.files import read_tail
 
 BLOCK = 8 * 2**20
 """Bytes per read."""
@@ -75,15 +74,14 @@ class EventFile:
 
 def last_event(path: Path) -> events.Event | None:
     """Return the last event of a file, without reading the others. Raises OSError if the file is missing."""
-    with shared_files.require(path, lambda path: path.open("rb")) as file:
-        file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
-        return next(_parse(file.read().splitlines()[-1:]), None)
+    tail = shared_files.require(path, lambda path: read_tail(path, TAIL_BYTES))
+    return next(_parse(tail.splitlines()[-1:]), None)
 
 
 def _parse(lines: Iterable[bytes]) -> Iterator[events.Event]:
     for line in lines:
         with contextlib.suppress(ValueError):  # from a newer version, or truncated when a controller was killed
-            yield events.from_json(line.removeprefix(codecs.BOM_UTF8).decode(errors="replace"))
+            yield events.from_json(line.decode("utf-8-sig", errors="replace"))
 
 
 def _parse_merged(text: bytes) -> Iterator[events.Event]:

@@ -1,4 +1,4 @@
-"""Formats the losses, counts and causes that all views show."""
+"""Formats the losses, times and causes that all views show."""
 
 from __future__ import annotations
 
@@ -33,7 +33,3 @@ def duration(seconds: float) -> str:
         if seconds >= 2 * size:
             return f"{round(seconds / size, 1):g} {unit}"
     return f"{max(0.0, seconds):.0f} s"
-
-
-def plural(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}{'es' if noun.endswith('ch') else 's'}"

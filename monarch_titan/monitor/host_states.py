@@ -6,7 +6,8 @@ from collections import Counter
 from dataclasses import dataclass, replace
 
 from monarch_titan.control import events
-from monarch_titan.monitor.formats import first_line, plural, spaced
+from monarch_titan.monitor.formats import first_line, spaced
+from monarch_titan.runtime.plurals import plural
 
 STATES = ("lent", "free", "checking", "bad", "down")
 UNUSABLE = ("bad", "down")

@@ -13,13 +13,14 @@ from typing import Literal
 
 from monarch_titan.control import events
 from monarch_titan.monitor import repeats
-from monarch_titan.monitor.formats import duration, first_line, plural, spaced
+from monarch_titan.monitor.formats import duration, first_line, spaced
 from monarch_titan.monitor.host_states import UNUSABLE
 from monarch_titan.monitor.outliers import DISCARDING, is_refused
 from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, Failure, ReplicaSummary, State
 from monarch_titan.monitor.run_state import RunState
 from monarch_titan.monitor.trained_data import LONG_IDLE_STEPS
 from monarch_titan.runtime import stop_signals
+from monarch_titan.runtime.plurals import plural
 
 MAX_ROW_NOTES = 10
 """Number of skipped rows that get their own note. Further rows are only counted."""

@@ -7,7 +7,6 @@ import copy
 import re
 import shlex
 import sys
-import tomllib
 from pathlib import Path
 
 from rich.console import Console
@@ -19,7 +18,7 @@ from monarch_titan.checkpoints.folder.choice import newest as newest_checkpoint
 from monarch_titan.checkpoints.folder.files import read_manifests
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.folder import requests
-from monarch_titan.monitor.formats import first_line, loss_text, plural
+from monarch_titan.monitor.formats import first_line, loss_text
 from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, missed_on_end, paragraph, skip_option
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
@@ -27,8 +26,9 @@ from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, n
 from monarch_titan.monitor.trained_lines import data_line, tokens_line, trained_steps
 from monarch_titan.resume.look import find_run
 from monarch_titan.runtime import shared_files
+from monarch_titan.runtime.plurals import plural
 from monarch_titan.runtime.shared_files import Unreadable
-from monarch_titan.titan.configuration.changed_defaults import without_version
+from monarch_titan.stored.config import config_text, read_config, without_version
 from monarch_titan.titan.configuration.stored_options import overrides_to_resume
 
 FILES = {
@@ -72,7 +72,7 @@ def report(run_dir: Path, console: Console) -> int:
     except OSError as error:
         return _usage_error(f"RUN_DIR must be the dump folder of a run: {path}: {error.strerror}.")
     if summary.started is None:
-        return _usage_error(f"{path} holds no run: it has no run_started event.")
+        return _usage_error(f"{path} holds no run: it has no run_started event in UTF-8.")
     print_report(console, summary, run_dir, whole=True, is_alive=is_alive)
     return 0
 
@@ -357,9 +357,9 @@ def resume_command(run: RunFolder, saved: int, *, steps: int, resumed: int) -> s
         resumed: the step that the last start resumed from.
     """
     try:
-        text = run.config.read_text(encoding="utf-8")
-        config = tomllib.loads(text)
-    except (OSError, ValueError):
+        text = config_text(run.config)
+        config = read_config(run.config)
+    except OSError:
         text = ""
         config = {}
     if without_version(text).startswith("#"):  # a leading comment lists Python objects that the file cannot express

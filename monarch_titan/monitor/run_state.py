@@ -14,7 +14,7 @@ from typing import Self
 from monarch_titan.control import events
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.event_file import EventFile
-from monarch_titan.monitor.formats import loss_at, loss_text, plural
+from monarch_titan.monitor.formats import loss_at, loss_text
 from monarch_titan.monitor.gpu_hours import GpuHours
 from monarch_titan.monitor.host_states import HostStates
 from monarch_titan.monitor.hour_shares import Cause, HourShares
@@ -24,6 +24,7 @@ from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, SHARING,
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoints
 from monarch_titan.monitor.step_means import StepMeans
 from monarch_titan.monitor.trained_data import TrainedData
+from monarch_titan.runtime.plurals import plural
 
 SMOOTHING = 0.5
 """Weight of the newest step in a replica's moving average of tokens/s."""

@@ -22,13 +22,14 @@ from rich.table import Table
 from rich.text import Text
 
 from monarch_titan.control import events
-from monarch_titan.monitor.formats import duration, first_line, loss_at, loss_text, plural
+from monarch_titan.monitor.formats import duration, first_line, loss_at, loss_text
 from monarch_titan.monitor.notes import Note
 from monarch_titan.monitor.repeats import countdown
 from monarch_titan.monitor.replica_summary import ReplicaSummary, State
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoint
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.runtime.files import lossy
+from monarch_titan.runtime.plurals import plural
 
 # Only the terminal's own named colours, so that every line is readable on light and on dark.
 NOTE_STYLES = {"bad": "red", "warning": "yellow", "good": "green", "info": ""}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from monarch_titan.monitor.formats import plural
 from monarch_titan.monitor.run_state import RunState
+from monarch_titan.runtime.plurals import plural
 
 
 def _spans(run: RunState) -> list[tuple[RunState, int]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Literal
 
 from monarch_titan.errors import ConfigError
@@ -28,8 +28,7 @@ class Source:
     dtype: DType | None = None
     """Type of the ids in token files that have neither a header nor an index. Default: ``dataloader.dtype``."""
 
-    # Not in the repr, by which checkpoints of 0.1.0 tell whether the sources have changed.
-    text_field: str | None = field(default=None, repr=False)
+    text_field: str | None = None
     """Field or column with the text. Default: ``dataloader.text_field``."""
 
 

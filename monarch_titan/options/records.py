@@ -1,4 +1,4 @@
-"""The facts that travel with a configuration and are no options. No file, log or checkpoint has them."""
+"""The facts that travel with a configuration and are no options. No ``config.toml`` or log has them."""
 
 from __future__ import annotations
 
@@ -38,3 +38,9 @@ class StartFacts:
 
     special_inputs: list[int] | None = None
     """The special tokens that the model has read so far; None if they are unknown."""
+
+    eos_of_model: bool = True
+    """Whether a tokenizer without an EOS token takes that of ``config.json``.
+
+    A run keeps its value, because that token ends each document, and decides where token files are cut.
+    """

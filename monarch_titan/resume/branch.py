@@ -25,6 +25,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.resume.look import find_run, own_step
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
+from monarch_titan.stored.step import files_beside_steps
 from monarch_titan.titan.configuration import stored_options
 
 
@@ -137,9 +138,7 @@ def _copy(source: Path, target: Path) -> None:
 
 
 def _copy_run_files(run: RunFolder, new: RunFolder) -> None:
-    """Copy the files that a step before format 3 lacks."""
-    for path in (run.config, run.first_model, *run.data_manifests.glob("*")):
-        if shared_files.exists(path) and path.is_file():
-            copy = new.path / path.relative_to(run.path)
-            copy.parent.mkdir(exist_ok=True)
-            _copy(path, copy)
+    for path in files_beside_steps(run):
+        copy = new.path / path.relative_to(run.path)
+        copy.parent.mkdir(exist_ok=True)
+        _copy(path, copy)

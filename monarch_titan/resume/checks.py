@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import dataclasses
-import tomllib
+import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from packaging.version import Version
+import tomli
 
 from monarch_titan import titan
-from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config, replicas_to_load
-from monarch_titan.checkpoints.folder.files import CONFIG, SKIP_DATA, read_manifest
+from monarch_titan.checkpoints.folder.choice import ResumePoint, replicas_to_load
+from monarch_titan.checkpoints.folder.files import SKIP_DATA
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import is_within, with_source
 from monarch_titan.resume.data_layout import with_data_layout
 from monarch_titan.resume.earlier_starts import keep_first_model, keep_special_inputs
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.way_in import borrow
+from monarch_titan.stored.changes import BEFORE_THEIR_OPTION, NEW_DEFAULTS, earlier_release, new_behaviours
+from monarch_titan.stored.config import read_config
+from monarch_titan.stored.step import has_one_of_several_shards
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.changed_defaults import run_defaults
 from monarch_titan.titan.configuration.names import everyday_name
 from monarch_titan.titan.configuration.stored_options import shared_options, with_items
 from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release
@@ -70,18 +72,23 @@ def require_no_experiment(saved: SavedRun, changed: list[str]) -> None:
         raise saved.remote.bucket.refusal("be a URL that no other run is using", cause)
 
 
-def upgrade_notes(config: MonarchTrainer.Config, point: ResumePoint, resolved: str) -> list[str]:
-    """Name what trains differently after a checkpoint of monarch-titan 0.6.0 or older, even with the same file."""
-    defaults = run_defaults(point)
-    if defaults is None or Version(defaults.version) >= Version("0.7.0"):
+def upgrade_notes(point: ResumePoint, resolved: str) -> list[str]:
+    """Return one line with all that trains differently than in the earlier release that has saved a checkpoint.
+
+    Args:
+        resolved: the text of this start's ``config.toml``.
+    """
+    if not (version := earlier_release(point)):
         return []
-    notes = []
-    # Those releases ignored a dotted key in YAML. An option that they have not stored may have had today's value.
-    if changed := [name for name, values in changed_values(point, resolved).items() if ... not in values]:
-        notes.append(f"these options differ from those of the checkpoint: {', '.join(map(everyday_name, changed))}")
-    if config.fault_tolerance.outer_optimizer.orthogonalize:
-        notes.append("orthogonalize has a corrected rule, so the losses change from the next outer step on")
-    return [f"{note}; see docs/upgrading.md" for note in notes]
+    changes = []
+    for name, (before, now) in _differences(point, resolved, also=NEW_DEFAULTS).items():
+        # An option that only one release has stored may have had the same value in both.
+        if ... not in (before, now) and not name.endswith(OF_ONE_START):
+            changes.append(f"{everyday_name(name)} = {json.dumps(now)} (was {json.dumps(before)})")
+    changes += new_behaviours(point, tomli.loads(resolved))
+    if not changes:
+        return []
+    return [f"changed since monarch-titan {version} saved step {point.step}: {'; '.join(changes)}"]
 
 
 def changed_options(point: ResumePoint, resolved: str) -> list[str]:
@@ -90,7 +97,7 @@ def changed_options(point: ResumePoint, resolved: str) -> list[str]:
 
 
 def changed_values(point: ResumePoint, resolved: str, also: Sequence[str] = ()) -> dict[str, tuple[Any, Any]]:
-    """Return the options with which a start trains differently from the start that saved its checkpoint.
+    """Return the options with which the user lets a start train differently from the one that saved its checkpoint.
 
     Each has its value then and now, or ``...`` where it is not stored.
 
@@ -98,10 +105,18 @@ def changed_values(point: ResumePoint, resolved: str, also: Sequence[str] = ()) 
         resolved: the text of this start's ``config.toml``.
         also: options that count although they are among ``OF_THE_CLUSTER``.
     """
+    of_upgrade = NEW_DEFAULTS if earlier_release(point) else ()
+    differences = _differences(point, resolved, also).items()
+    return {name: values for name, values in differences if not any(is_within(name, each) for each in of_upgrade)}
+
+
+def _differences(point: ResumePoint, resolved: str, also: Sequence[str]) -> dict[str, tuple[Any, Any]]:
     if point.step_dir is None:
         return {}
-    before = _by_name(read_config(point.step_dir / CONFIG) or point.config())
-    now = _by_name(tomllib.loads(resolved))
+    before = _by_name(read_config(point.config_file))
+    if before and earlier_release(point):
+        before = BEFORE_THEIR_OPTION | before
+    now = _by_name(tomli.loads(resolved))
     if not is_of_installed_release(point.options):
         before, now = shared_options(before, now)
     changed = {}
@@ -141,13 +156,14 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
 
 def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:
     """Adapt a checkpoint to the options that have changed, and to the replicas that start. Raises as ``adapt``."""
-    previous = titan.checkpoint_options(saved.folder, point)
+    titan.keep_config_of_older_release(saved.folder)
+    previous = point.options
     titan.check_changes(previous, config)
     replicas = replicas_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
     if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
         del replicas[1:]  # averaging gradients requires equal optimizer states, so the other replicas heal
     notes = [*point.notes, *titan.change_notes(previous, config, point)]
-    return with_data_layout(dataclasses.replace(point, replicas=replicas, options=previous, notes=notes), config, saved)
+    return with_data_layout(dataclasses.replace(point, replicas=replicas, notes=notes), config, saved)
 
 
 def keep_shards(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
@@ -158,9 +174,7 @@ def keep_shards(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
     monarch = config.monarch
     shards = point.saved_replicas
     notes = []
-    if (
-        one_shard := shards > 1 and not read_manifest(point.step_dirs[point.replicas[0]], 0).state
-    ):  # written before 0.3.0
+    if one_shard := has_one_of_several_shards(point):
         notes.append(
             f"step {point.step} was saved without fault tolerance, and has the position of 1 of {shards} data shards: "
             "the others are not read without it, and from their beginning with it or on other ranks"

@@ -9,23 +9,22 @@ resharding adds about 40 bytes to the manifest for each source and reading proce
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import pickle
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config, writer
-from monarch_titan.checkpoints.folder.files import CONFIG, positions_path, read_manifest, read_positions
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.files import read_manifest
 from monarch_titan.checkpoints.folder.positions import ledger
+from monarch_titan.checkpoints.folder.reader_keys import RANK, named_part, readers_in, world_size_in
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.resume.data import local_sources
 from monarch_titan.resume.run import SavedRun
+from monarch_titan.stored.step import rank_degrees
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.stored_options import degree
 from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
-from monarch_titan.titan.saving.reader_keys import RANK, named_part, readers_in, world_size_in
 from monarch_titan.titan.text.local_text import DATA_RANKS
 from monarch_titan.training.checkpoints.rank_layout import RankLayout
 from monarch_titan.training.checkpoints.save import COMMITTED, LOADER, TRAINED
@@ -68,7 +67,9 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
     if not options.loads_data_position:
         return point
     layout = RankLayout.of(options)
-    saved_layout = RankLayout.recorded(point.options) or _earlier_layout(saved, point) or layout
+    if (saved_layout := RankLayout.recorded(point.options)) is None:
+        degrees = rank_degrees(point, saved.files.require_intact)
+        saved_layout = layout if degrees is None else RankLayout(**degrees)
     # Replicas with peers save data positions by rank. TorchTitan saves them by reader (data-parallel rank), no matter
     # which ranks share that reader.
     by_rank = config.fault_tolerance.enable and read_manifest(point.step_dirs[point.replicas[0]], 0).state
@@ -99,31 +100,6 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
         raise _refusal(point, before, now, "the checkpoint lacks the exact position of a shard", remedy) from error
     note = f"the data was divided among {before}, and now is among {now}; reading resumes where it was"
     return dataclasses.replace(point, readers=readers, notes=[*point.notes, note])
-
-
-def _earlier_layout(saved: SavedRun, point: ResumePoint) -> RankLayout | None:
-    """Return the readers and the pipeline stages of a step from before format 4, if its files tell them."""
-    checkpoint = point.step_dirs[point.replicas[0]]
-    ranks = point.saved_ranks
-    if ranks == 1:
-        return RankLayout()
-    if stored := read_config(checkpoint / CONFIG):  # since format 3
-        stages = degree(stored, "pipeline")
-        return RankLayout(pp=stages, dp=ranks // (stages * degree(stored, "context") * degree(stored, "tensor")))
-    if not read_manifest(checkpoint, 0).state:  # the replica had no peers
-        keys = Reader(checkpoint).read_metadata().state_dict_metadata
-        count = len(readers_in({key.removeprefix(LOADER): None for key in keys}))
-        return RankLayout(dp=count) if count else None
-    shard = writer(saved.folder.all_checkpoints(), point.replicas[0], point.step)
-    saved.files.require_intact(checkpoint, [positions_path(checkpoint, rank).name for rank in range(ranks)])
-    readers: list[int] = []
-    for rank in range(ranks):
-        if states := read_positions(checkpoint, rank).get(shard):
-            readers += readers_in(states[max(states)])
-    if len(readers) != ranks:
-        return None
-    restarts = sum(later < earlier for earlier, later in itertools.pairwise(readers))  # each stage has all readers
-    return RankLayout(pp=1 + restarts, dp=len(set(readers)))
 
 
 def _refusal(point: ResumePoint, before: _Processes, now: _Processes, reason: str, remedy: str) -> ConfigError:

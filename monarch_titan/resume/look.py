@@ -9,12 +9,13 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 
 from monarch_titan.checkpoints.bucket.objects import Bucket
-from monarch_titan.checkpoints.folder.choice import ResumePoint, read_config
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import is_borrowed
 from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime.timeouts import BUCKET_PROBE_SECONDS
+from monarch_titan.stored.config import read_config
 from monarch_titan.titan.configuration import stored_options
 
 

@@ -24,15 +24,16 @@ from monarch_titan.checkpoints.folder.choice import (
     move_aside,
     newest,
     newest_worth_keeping,
-    read_config,
     set_aside,
 )
-from monarch_titan.checkpoints.folder.files import CONFIG, CheckpointCorrupt, RankManifest, is_positions, step_of
+from monarch_titan.checkpoints.folder.files import CheckpointCorrupt, RankManifest, is_positions, step_of
 from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable, Start, new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.resume.files import SavedFiles
 from monarch_titan.runtime import shared_files
+from monarch_titan.stored.config import read_config
+from monarch_titan.stored.step import upgraded_point
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import stored_options
 
@@ -129,25 +130,11 @@ class SavedRun:
             return manifests
 
         point = newest(self.folder.all_checkpoints(), step, manifests_of)
-        return dataclasses.replace(point, config_file=self._config_file(point))
+        last_config = self.folder.config if point.step and self.has_matching_config() else None
+        return upgraded_point(point, self.folder, last_config)
 
     def _is_new(self, step: int) -> bool:
         return self._first_step is not None and step > self._first_step
-
-    def _config_file(self, point: ResumePoint) -> Path | None:
-        """Return the ``config.toml`` that describes a checkpoint, if any.
-
-        That is the step's own, because the file in the run's folder can be edited. Before format 4, the run's file is
-        preferred, unless the start that wrote it did not know this step.
-        """
-        if not point.step:
-            return None
-        own = point.step_dirs[point.replicas[0]]
-        files = [own / CONFIG]
-        if self.has_matching_config():
-            is_first = not point.start and (point.step, own) not in self._fetched
-            files.insert(0 if is_first else 1, self.folder.config)
-        return next(filter(shared_files.exists, files), None)
 
     def has_matching_config(self) -> bool:
         """Return whether the run's ``config.toml`` is that of a start which has used these checkpoints."""

@@ -29,6 +29,7 @@ from monarch_titan.checkpoints.folder.files import (
     step_folder,
     write_positions,
 )
+from monarch_titan.checkpoints.folder.reader_keys import named_part, of_reader, readers_in, world_size_in
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft
@@ -39,7 +40,6 @@ from monarch_titan.titan.checks.plain_checks import check_entries, check_version
 from monarch_titan.titan.configuration.names import MICROBATCH, STEP_BATCH
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.plain_step import StepEntries
-from monarch_titan.titan.saving.reader_keys import named_part, of_reader, readers_in, world_size_in
 from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.checkpoints.rank_layout import RankLayout
 from monarch_titan.training.checkpoints.rank_values import DATALOADER

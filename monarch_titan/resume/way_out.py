@@ -14,16 +14,15 @@ from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
+from monarch_titan.checkpoints.folder.reader_keys import RANK, named_part, readers_in, world_size_in
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data_layout import loader_states, merged
 from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft, note_handed_over
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime.files import link_or_copy, sync_paths
-from monarch_titan.titan.configuration.changed_defaults import ROUTING, TOKENIZATION, run_defaults
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release, written_by
 from monarch_titan.titan.saving.plain_step import StepEntries
-from monarch_titan.titan.saving.reader_keys import RANK, named_part, readers_in, world_size_in
 from monarch_titan.training.checkpoints.rank_values import DATALOADER, hash_of
 from monarch_titan.training.checkpoints.save import LOADER, is_of_torchtitan
 
@@ -100,12 +99,11 @@ def _disputed_key(states: list[dict[str, Any]]) -> str:
 
 def _model_notes(point: ResumePoint, keys: list[str]) -> Iterator[str]:
     """Name what this package has changed, and TorchTitan alone would do differently."""
-    defaults = run_defaults(point)
-    assert defaults is not None
-    if defaults.value(TOKENIZATION) != TOKENIZATION.old:
-        yield f"TorchTitan may add other special tokens to a text than {TOKENIZATION.option} = 'transformers' has"
+    base = point.options["torchtitan"]
+    if base["tokenization"] == "transformers":
+        yield "TorchTitan may add other special tokens to a text than torchtitan.tokenization = 'transformers' has"
     has_experts = any(".router." in key for key in keys)
-    if has_experts and defaults.value(ROUTING) == ROUTING.new and written_by(point.options) == 3:
-        yield f"TorchTitan 0.3 routes otherwise than {ROUTING.option} = 'transformers': give its model those routers"
+    if has_experts and base["routing"] == "transformers" and written_by(point.options) == 3:
+        yield "TorchTitan 0.3 routes otherwise than torchtitan.routing = 'transformers': give its model those routers"
     if not is_of_installed_release(point.options):
         yield f"the step is for TorchTitan 0.{written_by(point.options)}, which has written it"

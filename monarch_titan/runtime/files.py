@@ -12,7 +12,7 @@ import re
 import resource
 import shutil
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -59,6 +59,13 @@ def sync_paths(*paths: Path) -> None:
                 raise
 
 
+def read_tail(path: Path, size: int, start: int = 0) -> bytes:
+    """Return the last ``size`` bytes of a file, but none before the offset ``start``. Raises OSError."""
+    with path.open("rb") as file:
+        file.seek(max(start, file.seek(0, os.SEEK_END) - size))
+        return file.read()
+
+
 def link_or_copy(source: str | Path, target: str | Path) -> None:
     """Make a hard link or, where that is not possible, a durable duplicate with the same times. Raises OSError."""
     try:
@@ -68,12 +75,17 @@ def link_or_copy(source: str | Path, target: str | Path) -> None:
         sync_paths(Path(target))
 
 
-def link_folder(source: Path, target: Path) -> None:
-    """Replace ``target`` by a durable folder with the files of ``source``, never seen half made. Raises OSError."""
+def link_folder(source: Path, target: Path, finish: Callable[[Path], object] = lambda folder: None) -> None:
+    """Replace ``target`` by a durable folder with the files of ``source``, never seen half made. Raises OSError.
+
+    Args:
+        finish: gets the new folder before that has its name. It may replace files, but not write into them.
+    """
     partial = target.with_name(f".{target.name}.partial")
     try:
         shutil.rmtree(partial, ignore_errors=True)
         shutil.copytree(source, partial, copy_function=link_or_copy)
+        finish(partial)
         sync_paths(*(Path(folder) for folder, _, _ in os.walk(partial)))
         shutil.rmtree(target, ignore_errors=True)
         partial.rename(target)

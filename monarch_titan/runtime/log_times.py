@@ -7,7 +7,7 @@ import re
 import time
 from datetime import UTC, datetime
 
-STAMP = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3})(Z?)")
+STAMP = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3})Z")
 
 
 def stamp_in_utc() -> None:
@@ -23,17 +23,10 @@ class LogClock:
 
     def __init__(self) -> None:
         self.time = 0.0
-        self._has_utc = False
 
     def read(self, line: str) -> float:
         """Return the time of a line, or that of the last one with a time."""
-        if (stamp := STAMP.search(line)) is None:
-            return self.time
-        moment = datetime.strptime(stamp[1], "%Y-%m-%d %H:%M:%S,%f")
-        if stamp[2]:
-            earliest = self.time if self._has_utc else 0.0
-            self.time = max(earliest, moment.replace(tzinfo=UTC).timestamp())
-            self._has_utc = True
-        elif not self._has_utc:  # version 0.5.0 has written local times, and the reader's zone is the best guess
+        if stamp := STAMP.search(line):
+            moment = datetime.strptime(stamp[1], "%Y-%m-%d %H:%M:%S,%f").replace(tzinfo=UTC)
             self.time = max(self.time, moment.timestamp())
         return self.time

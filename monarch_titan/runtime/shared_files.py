@@ -25,8 +25,6 @@ ABSENT = (FileNotFoundError, NotADirectoryError)
 
 POLL_SECONDS = 0.25
 
-MOUNTS = Path("/proc/self/mounts")
-
 _retries = contextvars.ContextVar("retries", default=True)
 
 
@@ -133,21 +131,6 @@ def size_of(path: Path) -> int | None:
 def _size_when_opened(path: Path) -> int:
     with path.open("rb") as file:
         return os.fstat(file.fileno()).st_size
-
-
-def file_system_of(path: Path) -> str:
-    """Return the type of the file system that holds a path, as in ``/proc/mounts``; empty if that is unknown."""
-    kind = ""
-    longest = 0
-    with contextlib.suppress(OSError):
-        resolved = path.resolve()
-        for line in MOUNTS.read_text(encoding="utf-8", errors="replace").splitlines():
-            _, point, each, *_ = line.split(" ")
-            mount = Path(point.replace("\\040", " "))
-            if resolved.is_relative_to(mount) and len(mount.parts) >= longest:  # a later mount hides an earlier one
-                kind = each
-                longest = len(mount.parts)
-    return kind
 
 
 def wait_for(path: Path, since: float | None = None) -> bool:

@@ -104,7 +104,7 @@ def build_loop(
         from_step, skipped_steps = monarch.skip_data
         if from_step == context.sources.load_step:
             data.skip(skipped_steps * built.step_batches)
-    may_cut = bool(sync.window and monarch.recovery.window_factor and monarch.global_batch != "fixed")
+    may_cut = bool(sync.window and monarch.recovery.max_window_factor and monarch.global_batch != "fixed")
     may_cut = may_cut and not clock.passes_all_steps
     return Loop(
         context=context,
@@ -182,7 +182,7 @@ def _peer_sync(
         frozen=frozen,
         has_user_code=has_user_code,
         compares_exactly=compares_exactly,
-        saves_residuals=config.monarch.save_inner_optimizer != "once",
+        saves_residuals=config.monarch.save_inner_optimizer == "each",
         guard=guard,
         writer=manager.server.writer,
         saving_bytes=_saving_bytes(config, built),

@@ -178,7 +178,8 @@ def peers(
     folder: Path, count: int, ranks: int, options: Sequence[str], *, torchft: bool
 ) -> Generator[list[ComparedJob]]:
     """Run ``count`` torchruns until the context ends: replicas of TorchFT, or unrelated jobs."""
-    command = [*torchrun(ranks), "--max-restarts", "1", "--monitor-interval", "0.1", "-m", "monarch_titan.train"]
+    command = [*torchrun(ranks), "--max-restarts", "1", "--monitor-interval", "0.1"]
+    command += ["-m", "tests.support.programs.titan_main"]
     command += ["--module", "tests.bench.compare_peers", "--config", "with_torchft" if torchft else "plain"]
     shared = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "NUM_REPLICA_GROUPS": str(count)}
     with contextlib.ExitStack() as stack:

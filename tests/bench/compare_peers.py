@@ -10,7 +10,8 @@ import os
 from dataclasses import fields
 from typing import Any
 
-from monarch_titan import load, titan
+from monarch_titan import load
+from monarch_titan.titan import installed
 from monarch_titan.titan.stepping.cpu import use_sum_reductions
 
 
@@ -30,7 +31,7 @@ def _config_of(trainer_class: Any) -> Any:
             return trainer
 
     config = load(*json.loads(os.environ["OPTIONS"]))
-    titan.adapt_to_device(config)
+    installed.cpu().adapt_to_device(config)
     return OnGloo(**_values(config, trainer_class.Config))
 
 

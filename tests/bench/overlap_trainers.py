@@ -16,8 +16,9 @@ import torch
 import torchft
 from torch.distributed.fsdp import FSDPModule
 
-from monarch_titan import Callback, titan
+from monarch_titan import Callback
 from monarch_titan.config_registry import llama3_debug_diloco
+from monarch_titan.titan import installed
 from monarch_titan.titan.trainer import adapter_of
 from tests.bench.compare_peers import with_torchft
 from tests.support.in_trainers.networked import NetworkedTrainer, trained_by
@@ -126,7 +127,7 @@ class Timing(Callback):
 
 def train_with_torchft() -> None:
     """On a CPU, its hook blocks the backward pass. So odd steps wait for the sums after it, as a GPU's stream would."""
-    titan.start_logging()
+    installed.compat().start_logging()
     torchft.Manager = functools.partial(torchft.Manager, hostname=os.environ["MASTER_ADDR"], init_sync=False)
     config = with_torchft()
     config.fault_tolerance.semi_sync_method = None

@@ -92,7 +92,7 @@ def test_all_doors_lead_to_the_same_run(tmp_path: Path) -> None:
 def test_torchrun_trains_one_replica_plainly(tmp_path: Path) -> None:
     command = [
         *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"),
-        *("-m", "monarch_titan.train", *_titans_arguments(tmp_path)),
+        *("-m", "tests.support.programs.titan_main", *_titans_arguments(tmp_path)),
     ]
     with TrainingRun(tmp_path, command=command, warm=False) as run:
         assert run.finish() == 0, run.terminal()
@@ -129,11 +129,11 @@ KILL = '["SIGKILL replica 1 rank 0 at step 3"]'
 
 FUNCTION = f"""
 import monarch_titan as mt
-from monarch_titan import titan
+from monarch_titan.titan import installed
 
 def replicas():
-    config = mt.MonarchTrainer.Config.based_on(titan.debug_config("llama3"), dump_folder="run")
-    titan.facts(config).steps = 6
+    config = mt.MonarchTrainer.Config.based_on(installed.base_configs().debug_config("llama3"), dump_folder="run")
+    installed.titan_options(config).steps = 6
     config.fault_tolerance.sync_steps = 2
     config.monarch.num_replicas = config.monarch.min_replicas = 2
     config.monarch.compare_replicas, config.monarch.faults.schedule = "outer_step", {KILL}

@@ -1,6 +1,5 @@
 """A published model goes through a run and comes back."""
 
-import contextlib
 import json
 import sys
 
@@ -11,10 +10,9 @@ from safetensors.torch import load_file
 from monarch_titan import titan
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
-from monarch_titan.control.events import OuterStep, ReplicaFailed, RowsLeftOut, Step
+from monarch_titan.control.events import ReplicaFailed, RowsLeftOut, Step
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.configuration.names import RATE as LR
-from tests.support import ROOT
 from tests.support.published import reference_logits, save_model, titan_logits, titan_model, turns
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
@@ -72,30 +70,3 @@ def test_chats_with_lora_from_one_command(tmp_path):
     for other in ("rank=0", "rank=8", "targets=[wo]"):
         with pytest.raises(ConfigError, match="must be that of the checkpoint"):
             titan.check_resumed(load(run.folder / "config.toml", f"torchtitan.lora.{other}"), last)
-
-
-def test_released_program_for_chats_survives_a_kill_and_exports_the_trained_model(tmp_path):
-    """With a small model whose head is tied to its embedding."""
-    program = (ROOT / "tests/support/programs/released_chats.py").read_text(encoding="utf-8")
-    options = f'dump_folder = "run"\ntorchtitan.model = "source"\ntraining.steps = 30\n{LR} = 1e-3\n'
-    options += "monarch.num_replicas = 2\n"
-    more = f"{PEER_WAITS}\n"
-    more += 'fault_tolerance.sync_steps = 10\nmonarch.faults.schedule = ["SIGKILL replica 1 rank 0 at step 13"]\n'
-    (tmp_path / "chat.toml").write_text(f"{options}{more}training.seq_len = 48\ntraining.local_batch_size = 2\n")
-    (tmp_path / "chat.py").write_text(program)
-    chats = (
-        [{"role": "user", "content": f"{n}?"}, {"role": "assistant", "content": f"It is {n}."}] for n in range(999)
-    )
-    (tmp_path / "chat.jsonl").write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
-    source = save_model(tmp_path / "source", "llama_tied")
-    with TrainingRun(tmp_path, command=(sys.executable, "chat.py"), warm=False) as run:
-        assert run.finish() == 0, run.terminal()
-    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
-    assert [event.contributed for event in run.events(OuterStep) if event.step == 30] == [True, True]
-    with contextlib.chdir(tmp_path):
-        exec(program.replace("mt.train(config)", ""), names := {})
-        trained = titan_logits(titan_model(names["config"], run.folder / "replica_1/checkpoint/step-30"))
-        assert main(["export", "run", "-o", "again"]) == 0
-    for folder in (run.folder / "replica_0/model/step-30", tmp_path / "again"):
-        assert (reference_logits(folder) - trained).abs().max() < 1e-4
-    assert (reference_logits(source) - trained).abs().max() > 0.1

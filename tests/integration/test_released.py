@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 from collections.abc import Iterator
@@ -67,13 +68,15 @@ def test_released_run_is_reported_and_continues(
 
 
 @pytest.mark.parametrize("commit", ["3c8985f", "f89a996", "84bb2be"])
-def test_same_command_gives_the_losses_of_the_commit_that_began_the_run(commit: str, tmp_path: Path) -> None:
+def test_run_without_a_ramp_gives_the_losses_of_the_commit_that_began_it(commit: str, tmp_path: Path) -> None:
     """That commit has trained 8 steps of ``run.toml``, and then given ``losses.json`` in the next 16.
 
-    The file sets no momentum. The tokenizer has a truncation and a BOS token, and the data a card and a test split.
+    The tokenizer has a truncation and a BOS token, and the data a card and a test split. The file sets no momentum, so
+    today's default would ramp it, which only 84bb2be did.
     """
     job = unpack(RELEASED_RUNS[3] / "released_jobs.tar.xz", tmp_path) / commit
-    assert_continues_with_its_losses(job, 16, 24)  # the second start finds only files of this version
+    ramp = f"fault_tolerance.outer_optimizer.ramp_momentum={commit == '84bb2be'}".lower()
+    assert_continues_with_its_losses(job, 16, 24, options=[ramp])  # the second start finds only files of this version
 
 
 @pytest.mark.parametrize("name", ["between_replicas", "fsdp"])
@@ -98,6 +101,8 @@ def test_chats_are_reported_and_keep_their_losses(
 ) -> None:
     """Two replicas of two ranks train with LoRA. Some chats have a system message or two answers, or are too long."""
     job = unpack(JOBS[commit], tmp_path) / "chats"
+    with contextlib.chdir(job):
+        assert main(["export", "run", "-o", "exported"]) == 0
     assert main(["report", str(job / "run")]) == 0
     assert "step 8 of 8, loss " in capsys.readouterr().out
     assert_continues_with_its_losses(job, 24)

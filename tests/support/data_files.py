@@ -10,6 +10,7 @@ from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.selection.inventory import take_inventory
 from monarch_titan.data.selection.manifest import write_manifest
 from monarch_titan.data.sources import configured
+from monarch_titan.stored.data import upgraded_manifest
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from tests.support.text_loaders import build
@@ -20,7 +21,7 @@ SEQ_LEN = 6
 
 def check_files(path, encoding="utf-8", sources=(), before=(), fingerprints=(), **options):
     sources = configured(path and str(path), sources, ReadOptions(encoding=encoding, **options))
-    return take_inventory(sources, before, fingerprints)
+    return take_inventory(sources, upgraded_manifest(before, fingerprints, sources))
 
 
 def numbered(name, numbers):

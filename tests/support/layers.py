@@ -5,7 +5,7 @@ from __future__ import annotations
 # From the top down. control needs nothing from the others, so it lies below config, whose sections hold its policy.
 LAYERS = [
     ["__init__"],
-    ["__main__", "train", "config_registry"],
+    ["__main__", "config_registry"],
     ["cli"],
     ["commands"],
     ["api"],
@@ -22,6 +22,7 @@ LAYERS = [
     ["launch"],
     ["training"],
     ["titan"],
+    ["stored"],
     ["snapshots"],
     ["data"],
     ["float8"],
@@ -29,5 +30,5 @@ LAYERS = [
     ["checkpoints"],
     ["control"],
     ["runtime"],
-    ["upstream", "versions", "kernels", "errors", "released", "stock", "titan_flags", "titan_releases", "plugin"],
+    ["upstream", "versions", "kernels", "errors", "version", "stock", "titan_flags", "titan_releases", "plugin"],
 ]

@@ -11,6 +11,7 @@ import transformers
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from monarch_titan import titan
+from monarch_titan.titan import installed
 from tests.support.titan import by_release, logits
 
 SHAPE = {
@@ -101,8 +102,8 @@ def reference_logits(folder: Path, tokens: torch.Tensor = TOKENS) -> torch.Tenso
 @torch.no_grad()
 def titan_model(config, checkpoint: Path | None = None) -> torch.nn.Module:
     """Build TorchTitan's model in one process, with the published weights or those of a checkpoint."""
-    titan.prepare(config)
-    view = titan.CheckpointFormat(titan.MetaModel(config).config)
+    installed.trainer().prepare(config)
+    view = installed.checkpoint_format(installed.meta_model(config).config)
     model = view.model.build().eval()
     if checkpoint is not None:
         dcp.load(weights := model.state_dict(), checkpoint_id=checkpoint, no_dist=True)

@@ -1,6 +1,6 @@
 """Pages that say what docstrings say: ``python -m tests.tools.pages`` writes them, and a test compares them.
 
-They list all options, changed defaults, releases of TorchTitan, folders and failure messages.
+They list all options, releases of TorchTitan, folders and failure messages.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from typing import Any
 
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.titan.configuration.changed_defaults import CHANGED, THIRD
 from monarch_titan.titan_releases import RELEASES
 from tests.support import ROOT, messages
 from tests.support.layers import LAYERS
@@ -33,10 +32,7 @@ The options of this package's sections, with their defaults. Each is a key of a 
 command line of `monarch-titan`, and `--section.option value` on that of TorchTitan 0.3. TorchTitan's sections keep
 their options. [Configuration](configuration.md) has `extends` and `activation_checkpoint.mode`, and [Data](data.md) has
 the options of `[dataloader]`. `checkpoint.folder` may be the URL of a [bucket](buckets.md).
-
-A run that an older version has started may [keep an older default](../upgrading.md#defaults-that-a-run-keeps).
 """
-FOR_OLD_RUNS = [each.option for each in CHANGED if each.for_old_runs]
 
 
 def _sentences(text: str) -> str:
@@ -61,7 +57,7 @@ def _rows(path: str, section: Any) -> Iterator[str]:
         value = getattr(section, field.name)
         if dataclasses.is_dataclass(value):
             below.append((f"{path}.{field.name}", value))
-        elif f"{path}.{field.name}" not in FOR_OLD_RUNS:
+        else:
             default = "" if value is None else f"`{json.dumps(value)}`"
             yield f"| `{field.name}` | {default} | {documented.get(field.name, '')} |"
     for name, value in below:
@@ -108,26 +104,6 @@ def architecture() -> str:
     return _with_tables("contributing/architecture.md", folders())
 
 
-def upgrading() -> str:
-    """``docs/upgrading.md``, with the defaults that a run keeps."""
-    lines = ["| option | changed in monarch-titan | old value | new default | applies |", "|---|---|---|---|---|"]
-    for each in CHANGED:
-        version = "0.1.0, third release" if each.version == THIRD else each.version
-        values = f"`{json.dumps(each.old)}` | `{json.dumps(each.new)}`"
-        lines.append(f"| `{each.option}` | {version} | {values} | {each.scope or 'always'} |")
-    lines += [
-        "",
-        "These options exist only to keep the behaviour of such a run:",
-        "",
-        "| option | description |",
-        "|---|---|",
-    ]
-    for option in FOR_OLD_RUNS:
-        section, name = option.split(".")
-        lines.append(f"| `{option}` | {_documented(SECTIONS[section])[name]} |")
-    return _with_tables("upgrading.md", "\n".join(lines))
-
-
 def torchtitan() -> str:
     """``docs/reference/torchtitan.md``, with the table of releases."""
     lines = ["| TorchTitan | needs torch | tested with torch | extra | layout of weights |", "|---|---|---|---|---|"]
@@ -150,7 +126,6 @@ def errors() -> str:
 PAGES = {
     "reference/options.md": options,
     "contributing/architecture.md": architecture,
-    "upgrading.md": upgrading,
     "reference/torchtitan.md": torchtitan,
     "reference/troubleshooting.md": errors,
 }

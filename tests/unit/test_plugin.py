@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import subprocess
 import sys
@@ -47,7 +46,6 @@ def test_wrong_name_after_config_is_one_line(monkeypatch, capsys, module, name, 
 
 
 def test_train_takes_a_path_and_refuses_a_function(tmp_path):
-    importlib.import_module("monarch_titan.train")  # which must not hide the function
     (file := tmp_path / "a.toml").write_text(f'extends = "{ROOT}/configs/local.toml"\nmonarch.min_replicas = 9')
     with pytest.raises(mt.ConfigError, match="min_replicas must be between"):
         mt.train(file, quiet=True)

@@ -5,14 +5,12 @@ import os
 
 import pytest
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import RunStarted
 from monarch_titan.control.folder import requests
 from monarch_titan.errors import ConfigError
 from monarch_titan.prepare import prepare
-from monarch_titan.released import VERSION
-from monarch_titan.titan.configuration.changed_defaults import last_start
+from monarch_titan.version import VERSION
 
 
 def on_a_cluster(folder, *options):
@@ -25,7 +23,7 @@ def test_plan_is_frozen_and_its_folder_is_locked(tmp_path):
     with prepare(on_a_cluster(tmp_path), [print]) as plan:
         assert [type(event) for event in plan.first_events] == [RunStarted]
         assert (plan.checkpoint.step, plan.observers) == (0, (print,))
-        assert last_start(ResumePoint(config_file=tmp_path / "config.toml")).version == VERSION
+        assert (tmp_path / "config.toml").read_text().startswith(f"# Written by monarch-titan {VERSION}\n")
         with pytest.raises(dataclasses.FrozenInstanceError):
             plan.checkpoint = None
         in_use = rf"^dump_folder is in use by process {os.getpid()} on \S+: stop the run in {tmp_path},"

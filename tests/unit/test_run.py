@@ -35,7 +35,7 @@ def config(tmp_path, monkeypatch):
 
 def test_program_shows_the_lines_of_the_command_on_stderr(config, capfd, monkeypatch):
     monkeypatch.setattr(sys, "stderr", sys.__stderr__)  # as outside of pytest
-    assert run.train(config).status == "succeeded"
+    assert api.train(config).status == "succeeded"
     printed = capfd.readouterr()
     assert printed.out == "", "a program may print what others read"
     assert "replica 0 step 20/40, loss 7.0000" in printed.err
@@ -46,16 +46,16 @@ def test_notebook_shows_them_in_its_cell(config, capfd, monkeypatch):
     """Its ``sys.stderr`` has no file descriptor."""
     cell = io.StringIO()
     monkeypatch.setattr(sys, "stderr", cell)
-    run.train(config)
+    api.train(config)
     assert "replica 0 step 20/40, loss 7.0000" in cell.getvalue()
     assert capfd.readouterr() == ("", "")
 
 
 def test_program_with_observers_or_quiet_shows_nothing(config, capfd):
     seen = []
-    assert run.train(config, observers=(seen.append,)).outer_steps == 2
+    assert api.train(config, observers=(seen.append,)).outer_steps == 2
     assert len(seen) == len(list(run_with_a_fault()))
-    run.train(config, quiet=True)
+    api.train(config, quiet=True)
     assert capfd.readouterr() == ("", "")
 
 
@@ -67,7 +67,7 @@ def test_failure_reaches_the_program_after_the_report(config, capfd, monkeypatch
 
     monkeypatch.setattr(api, "_train", train)
     with pytest.raises(run.RunFailed, match="1 of 3 replicas left"):
-        run.train(config)
+        api.train(config)
     assert "Files in" in capfd.readouterr().err
 
 

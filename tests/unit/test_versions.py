@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import importlib.metadata
-import os
 import shutil
-import subprocess
-import sys
 from email.message import Message
 
 import pytest
 
-from monarch_titan import cli, released, stock, versions
+from monarch_titan import cli, stock, version, versions
 from monarch_titan.config import loader
 from monarch_titan.titan import moves
 from monarch_titan.titan_releases import RELEASES
@@ -89,14 +86,6 @@ def test_a_clone_on_the_path_has_no_ranges(monkeypatch):
     assert versions.packages() == []
 
 
-def test_command_switches_to_utf8_in_an_ascii_locale():
-    """torch opens some of its UTF-8 files in the default encoding."""
-    environment = {**os.environ, "LC_ALL": "C", "PYTHONUTF8": "0"}
-    code = "import os; from monarch_titan.cli import main; assert main() == 0; print(open(os.devnull).encoding)"
-    output = subprocess.check_output([sys.executable, "-c", code, "recipes"], env=environment, text=True, timeout=120)
-    assert output.splitlines()[-1] == "utf-8"
-
-
 @pytest.mark.parametrize(
     ("titan", "torch", "chosen", "is_tested"),
     [
@@ -170,8 +159,8 @@ def test_clone_of_another_version_in_the_working_directory_is_refused(tmp_path, 
     monkeypatch.syspath_prepend(tmp_path)
     versions.check_working_directory()  # the folder around a clone has no package
     (clone / "__init__.py").touch()
-    shutil.copy(released.__file__, clone)
+    shutil.copy(version.__file__, clone)
     versions.check_working_directory()
-    (clone / "released.py").write_text('VERSION = "0.2.0"')
+    (clone / "version.py").write_text('VERSION = "0.2.0"')
     assert cli.main(["demo"]) == 2
     assert "the trainers would import" in capsys.readouterr().err

@@ -20,7 +20,7 @@ MODEL = "model"
 
 
 def saved_assets(part: Path | None, kind: str) -> Path | None:
-    """Return a step's folder for ``TOKENIZER`` or ``MODEL``, if it has one. No step before format 4 does."""
+    """Return a step's folder for ``TOKENIZER`` or ``MODEL``, if it has one."""
     if part is None or not (part / ASSETS / kind).is_dir():
         return None
     return (part / ASSETS / kind).absolute()

@@ -76,6 +76,15 @@ SKIP_DATA = "monarch.skip_data"
 DATA_LAYOUT = "data_layout"
 """The key in a step's options that counts how often the run has resharded its data."""
 
+PACKAGE_VERSION = "monarch_titan_version"
+"""The key of the version that has saved the step."""
+
+FINGERPRINTS = "data_fingerprints"
+"""The key of the list with one fingerprint per source of ``local_text``."""
+
+EOS_OF_MODEL = "eos_of_model"
+"""The key of ``StartFacts.eos_of_model``."""
+
 STEP = re.compile(r"step-(\d+)")
 
 MISSING = "cannot be read (No such file or directory)"
@@ -127,7 +136,7 @@ class RankManifest:
     within_window: bool = False
     """Whether training ended before the outer step, so that the parameters are this replica's own."""
     replica: int | None = None
-    """The replica that wrote the checkpoint. None, before format 3, means the replica whose folder holds it."""
+    """The replica that wrote the checkpoint. None means the replica whose folder holds it."""
     start: str = ""
     """The id of the start that wrote it; empty before format 4."""
 

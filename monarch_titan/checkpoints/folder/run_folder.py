@@ -69,6 +69,11 @@ class RunFolder:
         return self.path / f".{CONFIG}"
 
     @property
+    def config_of_older_steps(self) -> Path:
+        """The ``config.toml`` of the steps that have none of their own."""
+        return self.path / f".older_steps.{CONFIG}"
+
+    @property
     def events(self) -> Path:
         return self.path / EVENTS
 
@@ -144,7 +149,8 @@ class RunFolder:
         if not path.is_relative_to(self.path) or path == self.path:
             return self.path.is_relative_to(path)
         name = path.relative_to(self.path).parts[0]
-        files = (self.config, self.started_config, self.starts, self.last_failure, self.handed_over)
+        configs = (self.config, self.started_config, self.config_of_older_steps)
+        files = (*configs, self.starts, self.last_failure, self.handed_over)
         logs = (self.events, self.controller_log, self.fork_server_log)
         folders = (self.first_model, self.assets, self.data_manifests, self.transfers)
         return self.path / name in (*files, *logs, *folders) or bool(OTHER_ENTRIES.fullmatch(name))

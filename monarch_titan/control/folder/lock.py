@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import json
 import os
 import re
 import socket
@@ -15,7 +14,8 @@ import struct
 from pathlib import Path
 from typing import BinaryIO
 
-from monarch_titan.control.folder.event_log import EVENTS
+import psutil
+
 from monarch_titan.runtime import shared_files
 
 LOCK = "run.lock"
@@ -23,7 +23,7 @@ LOCK = "run.lock"
 ENDED = ", ended"
 
 HOLDER = re.compile(r"(\d+) on (\S*)")
-"""The text while a controller runs. Before 0.5.0, it was only the process id, and stayed after the end."""
+"""The text while a controller runs."""
 
 F_OFD_GETLK = 36
 F_OFD_SETLK = 37
@@ -31,27 +31,18 @@ F_OFD_SETLK = 37
 
 WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 
-LAST_EVENT_BYTES = 2**16
-
 
 def acquire(lock: int) -> None:
     """Lock the open file. Raises BlockingIOError if another run has it, and OSError if there are no locks.
 
-    GPFS shares only record locks between hosts, and releases before 0.5.0 know only ``flock``, so a run holds both.
+    It takes a record lock where the file system has those, because GPFS shares no other kind between hosts.
     """
-    with contextlib.suppress(OSError):
-        fcntl.flock(lock, fcntl.LOCK_UN)
-    if _has_flock(lock):
-        raise BlockingIOError
     try:
         fcntl.fcntl(lock, F_OFD_SETLK, WHOLE_FILE)
     except (BlockingIOError, PermissionError):
         raise BlockingIOError from None
     except OSError:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    else:
-        with contextlib.suppress(OSError):  # where both kinds are one, the record lock may stand in its way
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def _has_flock(lock: int) -> bool:
@@ -108,24 +99,13 @@ def has_ended(folder: Path) -> bool:
     text = read_text(folder)
     if not text or text.endswith(ENDED):
         return True
-    if match := HOLDER.fullmatch(text):
-        return match[2] == socket.gethostname() and _has_exited(int(match[1]))
-    return shared_files.read(folder / EVENTS, _ends_with_run_finished) is not False
+    match = HOLDER.fullmatch(text)
+    return match is not None and match[2] == socket.gethostname() and _has_exited(int(match[1]))
 
 
 def _has_exited(pid: int) -> bool:
     """Return whether a process has exited. Its parent may not have waited for it yet."""
     try:
-        status = Path(f"/proc/{pid}/stat").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return True
-    return status.rpartition(b") ")[2].startswith(b"Z")
-
-
-def _ends_with_run_finished(events: Path) -> bool:
-    with events.open("rb") as file:
-        file.seek(max(0, os.fstat(file.fileno()).st_size - LAST_EVENT_BYTES))
-        last_line = file.read().rstrip().rpartition(b"\n")[2]
-    with contextlib.suppress(ValueError, KeyError, TypeError):
-        return json.loads(last_line)["event"] == "run_finished"
-    return False

@@ -91,10 +91,10 @@ class Stragglers:
         return [each for each in self._records if each.replica is not None and each.has_state]
 
     def _limits(self, times: WindowTimed) -> bool:
-        return times.may_cut and bool(self._policy.window_factor)
+        return times.may_cut and bool(self._policy.max_window_factor)
 
     def _grace(self, usual: float) -> float:
-        return max(((self._policy.window_factor or WINDOW_FACTOR) - 1) * usual, MIN_GRACE_SECONDS)
+        return max(((self._policy.max_window_factor or WINDOW_FACTOR) - 1) * usual, MIN_GRACE_SECONDS)
 
     def _judge(self, times: WindowTimed, usual: WindowTimed) -> None:
         record = self._records[times.replica]

@@ -6,6 +6,7 @@ import bz2
 import codecs
 import gzip
 import io
+import json
 import lzma
 import zlib
 from collections.abc import Iterator
@@ -15,22 +16,14 @@ from monarch_titan.data.files import File, suffixes
 
 UTF_8 = "utf-8"
 
-# Order matters: the UTF-32 mark begins with the UTF-16 mark.
-BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-    codecs.BOM_UTF8: "utf-8-sig",
-}
-
 PART = 2**16
 """Bytes per read of a stream. A fixed size makes a damaged stream end at the same byte in every process."""
 
 
 def bom_encoding(start: bytes) -> str | None:
     """Return the encoding that a byte order mark indicates, if any."""
-    return next((name for mark, name in BYTE_ORDER_MARKS.items() if start.startswith(mark)), None)
+    encoding = json.detect_encoding(start)
+    return encoding if encoding in ("utf-8-sig", "utf-16", "utf-32") else None  # its other answers are guesses
 
 
 def read_range(file: File, offset: int, size: int) -> bytes:

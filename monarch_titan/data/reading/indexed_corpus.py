@@ -17,7 +17,6 @@ from monarch_titan.data.files import File
 from monarch_titan.data.formats.table_formats import Parquet
 from monarch_titan.data.formats.text_formats import JsonLines, WholeText
 from monarch_titan.data.reading.text_files import Cursor, shard_rows, shuffled
-from monarch_titan.data.selection.released_listing import indexed_files
 
 BLOCK_LINES = 1024
 
@@ -39,10 +38,10 @@ class IndexedCorpus:
     ambiguity = None
     has_grown = False
 
-    def __init__(self, path: str | None, encoding: str, files: list[File] | None = None) -> None:
+    def __init__(self, path: str | None, encoding: str, files: list[File]) -> None:
         self.path = path
         self.options = ReadOptions(encoding=encoding, chats=False)
-        self._entries = [entry for file in files or indexed_files(path) for entry in self._index(file)]
+        self._entries = [entry for file in files for entry in self._index(file)]
         self._first = [0, *itertools.accumulate(entry.documents for entry in self._entries)]
         self.fingerprint = self._first[-1]
         """The number of documents, including unusable ones."""

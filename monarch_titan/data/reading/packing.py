@@ -145,8 +145,6 @@ class PackedSource:
             self.cursor = Cursor()
             self._samples = 0
             return
-        if "documents" in state and not isinstance(self.corpus, IndexedCorpus):
-            self.corpus = IndexedCorpus(self.corpus.path, self.corpus.options.encoding)
         self.corpus.resume_from(state.get("documents", state.get("files")))
         self.cursor = Cursor.of(state)
         self._samples = state["samples"]

@@ -97,6 +97,10 @@ class LocalTextDataset(IterableDataset):
         """The documents of each source; None if it is not read."""
         return [self._sources[n].corpus if n in self._sources else None for n in range(len(self._unread))]
 
+    def corpus_of_position(self, corpus: Corpus | IndexedCorpus, position: Mapping[str, Any]) -> Corpus | IndexedCorpus:
+        """Return the documents that a source's position counts. A subclass may know of others than ``corpus``."""
+        return corpus
+
     def pad_last_pieces(self) -> None:
         """Pad the trailing tokens of each source to a sample instead of dropping them. Call it before iterating."""
         for source in self._sources.values():
@@ -133,7 +137,9 @@ class LocalTextDataset(IterableDataset):
         require_sources(len(states), len(self._unread))
         self._unread = [*states, *[{}] * (len(self._unread) - len(states))]
         for number, source in self._sources.items():
-            source.load_state_dict(self._unread[number])
+            if position := self._unread[number]:
+                source.corpus = self.corpus_of_position(source.corpus, position)
+            source.load_state_dict(position)
         self._draws = state_dict.get("draws", 0)
         self._resumed = True
 

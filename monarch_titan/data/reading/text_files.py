@@ -31,7 +31,6 @@ from monarch_titan.data.formats.json_array import JsonArray, is_json_array
 from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import list_files
 from monarch_titan.data.selection.manifest import ListedSource, probe
-from monarch_titan.data.selection.released_listing import released_files
 from monarch_titan.errors import ConfigError
 
 ROW_FORMATS = ("jsonl", "parquet", "arrow")
@@ -116,7 +115,7 @@ class Corpus:
     ) -> None:
         self.path = path
         self.options = ReadOptions(encoding=encoding, **options)
-        self._listed = listed is not None
+        self.is_listed = listed is not None
         self._lost: dict[int, int] = {}
         """Index of a damaged file -> its lost bytes."""
         self.ambiguity: ConfigError | None = None
@@ -144,6 +143,12 @@ class Corpus:
     def of(cls, path: str | None, options: ReadOptions, listed: ListedSource | None = None) -> Self:
         return cls(path, listed=listed, **dataclasses.asdict(options))
 
+    def with_files(self, files: list[File]) -> Self:
+        """Return a corpus that reads other files with the same options."""
+        other = copy.copy(self)
+        other._use(files)
+        return other
+
     def _use(self, files: list[File], counts: Sequence[int] = ()) -> None:
         self.files = files
         self._counts = [*counts] or [len(files)]
@@ -165,9 +170,6 @@ class Corpus:
         if saved == self.fingerprint or (
             count in map(str, self._counts) and saved == fingerprint(self.files[: int(count)])
         ):
-            return
-        if not self._listed and saved == fingerprint(files := released_files(self.path, self.options.dtype)):
-            self._use(files)
             return
         rule = f"hold the data of the checkpoint ({saved})"
         raise self.options.error(rule, f"{self.fingerprint} ({TO_CHANGE_DATA})")

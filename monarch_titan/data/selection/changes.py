@@ -8,13 +8,12 @@ from collections import defaultdict
 from dataclasses import dataclass, replace
 
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
-from monarch_titan.data.files import File, fingerprint, first_bytes
+from monarch_titan.data.files import File, first_bytes
 from monarch_titan.data.formats.content import bom_encoding
 from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import Listing, Reason, list_files, without_compression
 from monarch_titan.data.selection.manifest import Entry, ListedSource, probe
-from monarch_titan.data.selection.released_listing import indexed_files, released_files, released_paths
 from monarch_titan.data.selection.search import absolute
 
 LAST_LINE = 2**20
@@ -38,7 +37,7 @@ def list_new(path: str | None, listing: Listing, options: ReadOptions) -> Listed
     """List a source that the run has not read yet. Raises ConfigError if it has no data or is ambiguous."""
     if (error := refusal(path, listing, options)) is not None:
         raise error
-    source = _source(path, listing, _finished(listing.files, listing), options)
+    source = listed_source(path, listing, _finished(listing.files, listing), options)
     source = replace(
         source, chats=True, skips_incomplete=options.skips_incomplete, reads_separator=options.reads_separator
     )
@@ -73,24 +72,8 @@ def _unfinished_bytes(file: File) -> int:
     return 0
 
 
-def list_released(path: str | None, listing: Listing, options: ReadOptions, saved: str | int) -> Listed | None:
-    """List a source of a checkpoint that has no manifest. Returns None unless its files match ``saved``.
-
-    ``saved`` is the checkpoint's fingerprint. If it is a number, it belongs to an ``IndexedCorpus``. Checking that
-    number takes a pass over the data, so it is left to the trainers.
-    """
-    indexed = isinstance(saved, int)
-    for found in [indexed_files(path)] if indexed else [released_files(path, options.dtype), listing.files]:
-        files = [File(absolute(file.path), file.size, file.format) for file in found]
-        if files and (indexed or fingerprint(files) == saved):
-            read = {file.path for file in files}
-            left_out = [listing.found.name(file.path) for file in listing.files if file.path not in read]
-            source = replace(_source(path, listing, files, options), left_out=left_out, indexed=indexed)
-            return _extended(source, path, listing, options)
-    return None
-
-
-def _source(path: str | None, listing: Listing, files: list[File], options: ReadOptions) -> ListedSource:
+def listed_source(path: str | None, listing: Listing, files: list[File], options: ReadOptions) -> ListedSource:
+    """Return the manifest's entry for a source with these files."""
     root = listing.found.root
     entries = [Entry.of(file, os.path.relpath(file.path, root)) for file in files]
     named = path and absolute(path)
@@ -120,11 +103,7 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     old_files = before.files()
     if old_files[0].format == "tokens" and before.dtype not in (None, options.dtype):
         raise replace(options, option=options.beside("dtype")).error(f"be {before.dtype} as before", options.dtype)
-    return _extended(before, path, list_files(path, options, tokens=old_files[0].has_tokens), options)
-
-
-def _extended(before: ListedSource, path: str | None, listing: Listing, options: ReadOptions) -> Listed:
-    listing = replace(listing, files=[*listing.files], ignored={**listing.ignored})
+    listing = list_files(path, options, tokens=old_files[0].has_tokens)
     paths, edited = _locate(before, path, listing, options)
     entries = [_as_found(entry, paths[entry.name], listing, edited=entry.name in edited) for entry in before.entries]
     new = _finished([*_appended(entries, listing, options), *_new_files(before, {*paths.values()}, listing)], listing)
@@ -144,10 +123,10 @@ def _locate(
     """Return name -> present path for the files of a source, and the names of the edited ones."""
     root = listing.found.root
     present = set(listing.found.paths)
-    if before.left_out is not None:
-        present |= {absolute(each) for each in released_paths(path)}
     last = {entry.name: entry for entry in before.entries}
     paths = {name: os.path.normpath(os.path.join(root, name)) for name in last}
+    if before.left_out is not None:  # it may read files that the search skips, such as those in __pycache__
+        present |= set(filter(os.path.isfile, paths.values()))
     present = {os.path.normpath(each): each for each in present}
     paths = {name: present[each] for name, each in paths.items() if each in present and _is_same(each, last[name])}
     unclaimed: dict[tuple[int, int], list[str]] = defaultdict(list)

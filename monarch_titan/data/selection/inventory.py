@@ -11,14 +11,15 @@ from rich.filesize import decimal
 
 from monarch_titan.data.chat.chat_rows import MESSAGES, PAIRS
 from monarch_titan.data.documents import TO_CHANGE_DATA
-from monarch_titan.data.files import fingerprint, suffixes
+from monarch_titan.data.files import suffixes
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.data.selection.changes import Listed, holds, list_again, list_new, list_released
+from monarch_titan.data.selection.changes import Listed, holds, list_again, list_new
 from monarch_titan.data.selection.listing import Listing, list_files
 from monarch_titan.data.selection.manifest import Entry, ListedSource
 from monarch_titan.data.selection.search import absolute
-from monarch_titan.data.sources import Configured, readable, require_sources
+from monarch_titan.data.sources import Configured, readable
 from monarch_titan.errors import ConfigError
+from monarch_titan.runtime.plurals import plural
 
 SHOWN_REASONS = 4
 SHOWN_FOLDERS = 6
@@ -45,17 +46,13 @@ class Inventory:
     """The first file of each source of flat token arrays -> how often each id occurs at its start."""
 
 
-def take_inventory(
-    sources: Sequence[Configured], before: Sequence[ListedSource] = (), fingerprints: Sequence[str | int] = ()
-) -> Inventory:
+def take_inventory(sources: Sequence[Configured], before: Sequence[ListedSource] = ()) -> Inventory:
     """List the files, check their permissions and headers, and sample their content. Raises ConfigError.
 
     Args:
         before: the manifest of the checkpoint to resume from.
-        fingerprints: one for each source of that checkpoint, if it has no manifest; empty for an unread source.
     """
     listings = _Listings(sources)
-    before = list(before) or _without_manifest(fingerprints, listings)
     numbers = _match(before, listings)
     pairs = [*zip(before, numbers, strict=True), *((None, n) for n in range(len(sources)) if n not in numbers)]
     inventory = Inventory(manifest=[], lines=[], owners={}, first_files=[])
@@ -68,7 +65,7 @@ def take_inventory(
             continue
         with readable(sources[number].options.option):
             listed = _list(sources[number], earlier, listings, number)
-            is_new = earlier is None or not (earlier.entries or earlier.unlisted is not None)
+            is_new = earlier is None or not earlier.entries
             known = 0 if is_new else len(listed.source.entries) - listed.added
             _refuse_known(sources[number], listed.source.entries[known:], (e for e in before if e is not earlier))
             _add(inventory, sources[number], replace(listed, source=replace(listed.source, number=number)), known)
@@ -92,33 +89,6 @@ class _Listings:
             with readable(source.options.option):
                 self._listings[number] = list_files(source.path, source.options)
         return self._listings[number]
-
-
-def _without_manifest(fingerprints: Sequence[str | int], listings: _Listings) -> list[ListedSource]:
-    """Find the sources of a checkpoint by their fingerprints, first at their own index."""
-    sources = listings.sources
-    found = []
-    require_sources(len(fingerprints), len(sources))
-    free = [number for number, source in enumerate(sources) if source.weight]
-    for index, saved in enumerate(fingerprints):
-        tried = [index] if isinstance(saved, int) else sorted(free, key=lambda number: number != index)
-        for number in tried if saved != "" and sources[index].weight else ():
-            with readable(sources[number].options.option):
-                listed = list_released(sources[number].path, listings[number], sources[number].options, saved)
-            if listed is not None:
-                found.append(listed.source)
-                free.remove(number)
-                break
-        else:
-            if saved != "" and sources[index].weight:
-                raise _other_data(sources[index], listings[index], saved)
-            found.append(ListedSource(path=listings.path(index), unlisted=None if saved == "" else saved))
-    return found
-
-
-def _other_data(source: Configured, listing: Listing, saved: str | int) -> Exception:
-    rule = f"hold the data of the checkpoint ({saved})"
-    return source.options.error(rule, f"{fingerprint(listing.files)} ({TO_CHANGE_DATA})")
 
 
 def _match(before: Sequence[ListedSource], listings: _Listings) -> list[int | None]:
@@ -165,10 +135,6 @@ def _refuse_known(source: Configured, new: list[Entry], others: Iterable[ListedS
 
 
 def _list(source: Configured, earlier: ListedSource | None, listings: _Listings, number: int) -> Listed:
-    if earlier is not None and earlier.unlisted is not None:
-        if (listed := list_released(source.path, listings[number], source.options, earlier.unlisted)) is None:
-            raise _other_data(source, listings[number], earlier.unlisted)
-        return listed
     if earlier is None or not earlier.entries:
         return list_new(source.path, listings[number], source.options)
     return list_again(earlier, source.path, source.options)
@@ -225,16 +191,12 @@ def _has_unread_chats(source: Configured, listed: ListedSource) -> bool:
         return False
 
 
-def _count(number: int, noun: str = "file") -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
 def _describe(source: Configured, listed: Listed) -> str:
     """Return a line such as ``data: web: reads 2 .jsonl files (3.1 MB); ignores 1 file (2.0 kB): README.md (card)``."""
     entries = listed.source.entries
     listing = listed.listing
     endings = Counter("".join(suffixes(name)) for name in {entry.name for entry in entries})
-    kinds = ", ".join(_count(count, f"{ending} file") for ending, count in sorted(endings.items()))
+    kinds = ", ".join(plural(count, f"{ending} file") for ending, count in sorted(endings.items()))
     title = "validation data" if source.options.held_out else "data"
     line = f"{title}: {source.path or 'the standard library'}: reads {kinds} ({decimal(sum(e.size for e in entries))})"
     if source.path and len(folders := sorted({e.name.split("/")[0] for e in entries if "/" in e.name})) > 1:
@@ -243,7 +205,8 @@ def _describe(source: Configured, listed: Listed) -> str:
     if source.path and (twins := [entry for entry in entries if first[entry.mark] != entry.name]):
         line += f", where {first[twins[0].mark]} looks like a duplicate of {twins[0].name}{_others(len(twins))}"
     if listed.added:
-        line += f", {_count(listed.added)} new or longer ({decimal(sum(e.size for e in entries[-listed.added :]))})"
+        added_bytes = sum(entry.size for entry in entries[-listed.added :])
+        line += f", {plural(listed.added, 'file')} new or longer ({decimal(added_bytes)})"
     if listed.edited:
         line += f", {listed.edited:,} edited"
     groups: dict[str, list[tuple[int, str]]] = defaultdict(list)
@@ -253,7 +216,7 @@ def _describe(source: Configured, listed: Listed) -> str:
         total = decimal(sum(size for _, size in listing.ignored.values()))
         ranked = sorted(groups.items(), key=lambda group: -sum(size for size, _ in group[1]))
         examples = [f"{max(files)[1]}{_others(len(files))} ({reason})" for reason, files in ranked[:SHOWN_REASONS]]
-        line += f"; ignores {_count(len(listing.ignored))} ({total}): {', '.join(examples)}"
+        line += f"; ignores {plural(len(listing.ignored), 'file')} ({total}): {', '.join(examples)}"
         if len(ranked) > SHOWN_REASONS:
             line += ", ..."
     if skipped := listing.found.skipped:

@@ -79,11 +79,11 @@ class ListedSource:
     counts: list[int] = field(default_factory=list)
     """The number of entries after each start that has added some."""
     left_out: list[str] | None = None
-    """In a source that version 0.1.0 began, the names of the files that it did not read. They stay unread."""
+    """In a source that began without a manifest, the names of the files that it did not read. They stay unread."""
     indexed: bool = False
     """Whether ``IndexedCorpus`` reads it, which takes no new files."""
     unlisted: str | int | None = None
-    """The fingerprint in the checkpoint, for a source of 0.1.0 that has had the weight 0 since."""
+    """The fingerprint of a source that began without a manifest, and has had the weight 0 since."""
     layouts: list[Layout] = field(default_factory=list)
     """What was read before each time that the run resharded its data: see ``data.reading.earlier_readers``."""
     chats: bool = False

@@ -263,7 +263,7 @@ def name_and_avoid_nodes(pod: dict[str, Any], exclude: Sequence[str]) -> None:
 
 def pod_template(options: Options) -> dict[str, Any]:
     """Build the template of all pods of a run: the user's template, overridden by the options."""
-    template = _user_template(options.template)
+    template = user_template(options.template)
     template.setdefault("metadata", {}).setdefault("labels", {})
     pod = template.setdefault("spec", {})
     (container, *_) = pod["containers"] = pod.get("containers") or [{}]
@@ -284,7 +284,7 @@ def pod_template(options: Options) -> dict[str, Any]:
     return template
 
 
-def _user_template(path: str) -> dict[str, Any]:
+def user_template(path: str) -> dict[str, Any]:
     """Return the template in the user's file, which may be a whole Pod or PodTemplate. Raises ConfigError."""
     option = "monarch.kubernetes.template"
     content = "a pod template"

@@ -17,6 +17,7 @@ from monarch_titan.launch.schedulers.kubernetes import (
     label,
     pod_template,
     quantities,
+    user_template,
 )
 from monarch_titan.options.schedulers import Kubernetes as Options
 
@@ -37,7 +38,7 @@ def render(toml: str, options: Options, folder: Path, metrics_port: int | None =
     run = f"{label(folder.name)}-{_digest([options.pvc, str(folder)])}"
     files = {"run.toml": toml}
     if options.template:
-        files["pod.yaml"] = Path(options.template).read_text(encoding="utf-8")
+        files["pod.yaml"] = yaml.safe_dump(user_template(options.template))
     job = f"{run}-{_digest(files)}"  # Kubernetes neither changes an existing Job nor runs it again
 
     def manifest(version: str, kind: str, name: str = run, **fields: Any) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import HostUnreachable, JobEnded, job_log
+from monarch_titan.runtime.files import read_tail
 from monarch_titan.runtime.timeouts import SSH_RECONNECT_SECONDS
 
 LAST_BYTES = 2000
@@ -100,11 +101,10 @@ class NamedHosts(abc.ABC):
     def _last_line(self, job: str) -> str:
         """Return the last line that a job's local process or its host has printed."""
         path, start = self._logs[job]
-        with contextlib.suppress(OSError), path.open("rb") as log:
-            size = path.stat().st_size
-            was_rotated = size < start
-            log.seek(max(0 if was_rotated else start, size - LAST_BYTES))
-            lines = [line.strip() for line in log.read().decode(errors="replace").splitlines()]
+        with contextlib.suppress(OSError):
+            was_rotated = path.stat().st_size < start
+            tail = read_tail(path, LAST_BYTES, 0 if was_rotated else start)
+            lines = [line.strip() for line in tail.decode(errors="replace").splitlines()]
             return next((line for line in reversed(lines) if line and not self._repeats_exit_code(line)), "")
         return ""
 

@@ -11,26 +11,23 @@ import contextlib
 import dataclasses
 import json
 import logging
-import tomllib
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan import titan
-from monarch_titan.checkpoints.folder.files import SKIP_DATA, write_options
+from monarch_titan.checkpoints.folder.files import EOS_OF_MODEL, PACKAGE_VERSION, SKIP_DATA
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup, with_source
-from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
+from monarch_titan.stored.config import config_text, read_config
 from monarch_titan.titan import installed, moves
-from monarch_titan.titan.configuration.changed_defaults import RunDefaults, last_start
 from monarch_titan.titan.configuration.names import oldest_release_for
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.checkpoint_reader import kept_config, require_version
-from monarch_titan.titan.text.local_text import keep_document_order
+from monarch_titan.version import VERSION
 
 if TYPE_CHECKING:
     from monarch_titan.checkpoints.folder.choice import ResumePoint
@@ -61,22 +58,15 @@ LR_JUMP = 0.05
 """The relative change of the learning rate above which a jump is reported."""
 
 
-def recorded(config: Any) -> dict[str, Any]:
-    """Return the options to record with a checkpoint, as JSON values by full name.
-
-    Args:
-        config: a ``MonarchTrainer.Config``, or the content of its ``config.toml``, whose version and changed
-            defaults are left to ``last_start``.
-    """
-    extra = {}
-    if not isinstance(config, Mapping):
-        view = installed.checkpoint_format(config)
-        skip = {SKIP_DATA: steps} if (steps := lookup(config, SKIP_DATA)) else {}
-        record = view.to_record()
-        extra = view.extra_records() | RunDefaults.of(config).record() | skip
-        config = record
-    sections = {name: _to_json(lookup(config, name)) or {} for name in SECTIONS}
-    return sections | {name: _to_json(lookup(config, name)) for name in RECORDED} | extra
+def recorded(config: TrainerConfig) -> dict[str, Any]:
+    """Return the options to record with a checkpoint, as JSON values by full name."""
+    view = installed.checkpoint_format(config)
+    record = view.to_record()
+    sections = {name: _to_json(lookup(record, name)) or {} for name in SECTIONS}
+    options = {name: _to_json(lookup(record, name)) for name in RECORDED}
+    facts = {PACKAGE_VERSION: VERSION, EOS_OF_MODEL: config.torchtitan.start.eos_of_model}
+    skip = {SKIP_DATA: steps} if (steps := lookup(config, SKIP_DATA)) else {}
+    return sections | options | view.extra_records() | facts | skip
 
 
 def _from_beginning() -> str:
@@ -98,38 +88,21 @@ def _to_json(value: Any) -> Any:
     return value if isinstance(value, str | int | float | bool) else repr(value)
 
 
-def checkpoint_options(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
-    """Return the options that a checkpoint was written with, or an empty dict if they are unknown.
-
-    Older checkpoints do not record them. They are then copied to the checkpoint from the run's ``config.toml``, which
-    this restart is about to replace.
-    """
-    _keep_older_config(run)
-    if previous.options or not (config := previous.config()):
-        return previous.options
-    options = recorded(config) | last_start(previous).record()
-    for step in previous.step_dirs.values():
-        with contextlib.suppress(OSError):  # only later restarts need this file
-            write_options(step, options)
-    return options
-
-
-def _keep_older_config(run: RunFolder) -> None:
+def keep_config_of_older_release(run: RunFolder) -> None:
     """Back up the ``config.toml`` of an older TorchTitan, which could not read the one that will replace it."""
-    text = shared_files.read_file(run.config) or b""
-    with contextlib.suppress(OSError, ValueError):
-        stored = tomllib.loads(text.decode("utf-8-sig"))
+    stored = read_config(run.config)
+    with contextlib.suppress(OSError):
         # On 0.3, a user's own class may have an option with a later name, such as dataloader.repeat.
         minor = 3 if "checkpoint" in stored else oldest_release_for(with_source(stored, "")).minor
         if stored and minor < moves.release().minor:
-            write_atomically(run.path / kept_config(minor), text)
+            write_atomically(run.path / kept_config(minor), config_text(run.config))
 
 
 def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
-    """Raise ConfigError for an option with which the checkpoint cannot be loaded, and adopt its order of the data.
+    """Raise ConfigError for an option with which the checkpoint cannot be loaded.
 
     Args:
-        previous: the options that the checkpoint was written with, from ``checkpoint_options``.
+        previous: the options that the checkpoint was written with.
         config: the current configuration.
     """
     if not previous:
@@ -142,8 +115,6 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
     if "dataloader" not in excluded:
         dataset = "dataloader.dataset"
         _require_same(dataset, previous.get(dataset), current[dataset], _from_beginning())
-        if isinstance(config.dataloader, titan.LocalTextDataLoader.Config):
-            keep_document_order(previous, config.dataloader)
     if "optimizer" not in excluded:
         remedy = f"to reset the optimizer's state, set {option_name(EXCLUDED)} = {list(view.OPTIMIZER_PARTS)}"
         before = previous.get("torchtitan", {}).get("optimizer", "adamw")
@@ -198,7 +169,7 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     ]
     if resume_point.saved_ranks != config.monarch.ranks_per_replica:
         notes = [note for note in notes if not note.startswith("debug.seed")]  # the seed does apply to new ranks
-    if current[DATA_PATH] != previous[DATA_PATH] and "dataloader" not in excluded:
+    if current[DATA_PATH] != previous.get(DATA_PATH, current[DATA_PATH]) and "dataloader" not in excluded:
         notes.append(f"{DATA_PATH} was changed: reading resumes at the saved position; {_from_beginning()}")
     if type(lookup(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
         notes += _lr_jump_notes(view.Schedule, previous, current, resume_point.step)

@@ -7,7 +7,7 @@ from typing import Any
 
 from monarch_titan.checkpoints.folder.run_folder import CHECKPOINTS
 from monarch_titan.options.given import lookup
-from monarch_titan.titan.configuration.names import IGNORED, REGIONS, name_in_0_4
+from monarch_titan.titan.configuration.names import IGNORED, name_in_0_4
 from monarch_titan.titan_releases import RELEASES
 
 
@@ -52,11 +52,6 @@ def keep_latest_k(stored: dict[str, Any], default: int) -> int:
     return _checkpoint(stored).get("keep_latest_k", default)
 
 
-def degree(stored: dict[str, Any], kind: str) -> int:
-    """Return the degree of "tensor", "context" or "pipeline" parallelism."""
-    return stored.get("parallelism", {}).get(f"{kind}_parallel_degree", 1)
-
-
 def checkpoint_location(stored: dict[str, Any]) -> str:
     """Return ``checkpoint.folder``, which is a folder or a URL."""
     return str(lookup(_checkpoint(stored), "folder", CHECKPOINTS))
@@ -85,17 +80,6 @@ def for_branch(text: str, dump_folder: str, checkpoints: str) -> str:
 def saved_checkpoints(stored: dict[str, Any]) -> bool:
     """Return whether checkpoints were enabled."""
     return bool(lookup(_checkpoint(stored), "enable", True))
-
-
-def compiled_its_model(stored: Any) -> bool:
-    """Return whether the run compiled more than its loss. ``stored`` may also be a configuration."""
-    path = REGIONS
-    regions = None
-    for release in RELEASES:  # any of them may have written the file
-        path = release.moved_options.get(path, path)
-        regions = regions or lookup(stored, path)
-    components = lookup(stored, "compile.components")
-    return bool(set(regions or ()) - {"loss"} or (lookup(stored, "compile.enable") and "model" in (components or ())))
 
 
 def shared_options(before: dict[str, Any], now: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

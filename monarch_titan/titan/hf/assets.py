@@ -7,11 +7,11 @@ import os
 from pathlib import Path
 
 from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, copy_assets, saved_assets
-from monarch_titan.checkpoints.folder.choice import read_config
 from monarch_titan.checkpoints.folder.files import CONFIG
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.data.documents import CHAT_TEMPLATE
 from monarch_titan.errors import ConfigError, reason_of
+from monarch_titan.stored.config import read_config
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.text.tokenizer import configured_template, is_stock, reads_bytes

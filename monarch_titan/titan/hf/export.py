@@ -35,7 +35,6 @@ from monarch_titan.runtime.files import sync_paths
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import transformers_unpatched
-from monarch_titan.titan.configuration.changed_defaults import ROUTING
 from monarch_titan.titan.contract import blocks_of
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS, is_backend
 from monarch_titan.titan.hf.hub import INDEX
@@ -481,11 +480,11 @@ def is_exportable(config: Any, notes: list[str] | None = None, previous: ResumeP
     try:
         with inspecting("this model may not be exportable for transformers"):
             export = Export.of(installed.meta_model(config).config, run, run, tokenizer=object(), record={})
-            routers = config.torchtitan.routing != ROUTING.new and routing_matters(options.model)
+            routers = config.torchtitan.routing != "transformers" and routing_matters(options.model)
     except InspectionFailed as failure:
         notes.append(str(failure))
         return False
-    remedy = f' (for a new run, set {ROUTING.option} = "{ROUTING.new}")' if routers else ""
+    remedy = ' (for a new run, set torchtitan.routing = "transformers")' if routers else ""
     lacks_config = options.is_language_model and not export.record["config"]
     if lacks_config and blocks_of(export.model) and not options.exports:
         obstacle = export.record["change"]  # converting all its layers would take seconds, to find a second reason

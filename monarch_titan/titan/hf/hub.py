@@ -125,7 +125,7 @@ def copy_files(source: Path, target: Path, patterns: Sequence[str]) -> None:
 def read_table(path: Path) -> dict[str, Any]:
     """Return the object in one of a model's JSON files. Raises ConfigError."""
     try:
-        table = json.loads(path.read_text(encoding="utf-8"))
+        table = json.loads(path.read_bytes())
     except (OSError, ValueError) as error:
         raise ConfigError.about(OPTION, f"{path} must be readable JSON: {one_line(error)}") from error
     require(isinstance(table, dict), f"{OPTION}: {path}", "hold an object", type(table).__name__)

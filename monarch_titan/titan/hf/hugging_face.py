@@ -201,7 +201,7 @@ def _stops(settings: dict[str, Any]) -> list[int]:
 
 def read_json(path: Path) -> dict[str, Any]:
     """Return the content of a JSON file, or an empty dict if the file does not exist."""
-    return json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
+    return json.loads(path.read_bytes()) if path.is_file() else {}
 
 
 def write_json(path: Path, content: dict[str, Any]) -> None:

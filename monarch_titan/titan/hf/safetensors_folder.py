@@ -59,7 +59,7 @@ def indexed_names(folder: Path) -> list[str]:
     if named.endswith(".safetensors"):
         return [named]
     index = folder / named
-    return sorted({*json.loads(index.read_text(encoding="utf-8"))["weight_map"].values()}) if index.is_file() else []
+    return sorted({*json.loads(index.read_bytes())["weight_map"].values()}) if index.is_file() else []
 
 
 def weight_files(folder: Path) -> list[Path]:

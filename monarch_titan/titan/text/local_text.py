@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.files import DATA_LAYOUT
+from monarch_titan.checkpoints.folder.files import DATA_LAYOUT, FINGERPRINTS
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
 from monarch_titan.data.reading.packing import Tokenizer
@@ -19,16 +19,13 @@ from monarch_titan.data.selection.manifest import ListedSource, read_manifest
 from monarch_titan.data.sources import Configured, configured
 from monarch_titan.errors import ConfigError
 from monarch_titan.stock import is_running
+from monarch_titan.stored.text_dataset import UpgradingTextDataset
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import special_ids
 
 # These keys are recorded with a checkpoint's options.
 MANIFEST = "data_manifest"
 """The key of the name of the data manifest."""
-FINGERPRINTS = "data_fingerprints"
-"""The key of the list with one fingerprint per source."""
-DOCUMENTS = "documents"
-"""The key of the document count, which the oldest checkpoints have instead of fingerprints."""
 
 DATA_RANKS = "data_ranks"
 """The key of the number of ranks that read different data, in all shards together."""
@@ -78,7 +75,7 @@ def open_texts(
                 f"{corpus.options.option} holds {documents} documents for {dp_world_size} ranks with "
                 f"{config.num_workers} workers: each tokenizes all of them and takes its share of the samples."
             )
-    texts = LocalTextDataset(
+    texts = UpgradingTextDataset(
         [corpus for corpus, _ in opened],
         tokenizer,
         seq_len=seq_len,
@@ -98,20 +95,16 @@ def _open(config: Any, tokenizer: Any) -> list[tuple[Corpus | IndexedCorpus | No
     size = tokenizer.get_vocab_size() if hasattr(tokenizer, "get_vocab_size") else None
     sources = sources_of(config, vocab_size=size, eos_id=getattr(tokenizer, "eos_id", None))
     if config.manifest is None:
-        return [_corpus(each, None, indexed=config.indexed and not number) for number, each in enumerate(sources)]
-    return [
-        (None, 0.0) if listed.number is None else _corpus(sources[listed.number], listed, indexed=listed.indexed)
-        for listed in read_manifest(config.manifest)
-    ]
+        return [_corpus(each, None) for each in sources]
+    manifest = read_manifest(config.manifest)
+    return [(None, 0.0) if listed.number is None else _corpus(sources[listed.number], listed) for listed in manifest]
 
 
-def _corpus(
-    source: Configured, listed: ListedSource | None, *, indexed: bool
-) -> tuple[Corpus | IndexedCorpus | None, float]:
+def _corpus(source: Configured, listed: ListedSource | None) -> tuple[Corpus | IndexedCorpus | None, float]:
     if not source.weight:
         return None, 0.0
-    if indexed:
-        return IndexedCorpus(source.path, source.options.encoding, listed.files() if listed else None), source.weight
+    if listed is not None and listed.indexed:
+        return IndexedCorpus(source.path, source.options.encoding, listed.files()), source.weight
     return Corpus.of(source.path, source.options, listed), source.weight
 
 
@@ -164,25 +157,3 @@ def data_layout(dataloader: Any) -> int:
     """Return how often a dataloader's data has been resharded. Only that of ``local_text`` can be."""
     texts = getattr(dataloader, "texts", None)
     return texts.layout if isinstance(texts, LocalTextDataset) else 0
-
-
-def saved_fingerprints(previous: Mapping[str, Any]) -> list[str | int]:
-    """Return the fingerprint of each source in a checkpoint's options. An unknown count of documents is 0."""
-    return previous.get(FINGERPRINTS, [previous.get(DOCUMENTS) or 0])
-
-
-def keep_document_order(previous: Mapping[str, Any], config: Any) -> None:
-    """Give a dataloader's configuration the document order of a checkpoint that has no data manifest.
-
-    Raises ConfigError if the checkpoint holds a count of documents, and another path has another count.
-
-    Args:
-        previous: the options that the checkpoint was written with.
-    """
-    saved = saved_fingerprints(previous)[0]
-    first = sources_of(config)[0]
-    config.indexed = isinstance(saved, int)
-    # Counting takes a pass over the data, and the trainers do it anyway.
-    moved = first.path != previous.get("dataloader.dataset_path")
-    if MANIFEST not in previous and config.indexed and saved and first.weight and moved:
-        IndexedCorpus(first.path, first.options.encoding).resume_from(saved)

@@ -10,10 +10,10 @@ from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from monarch_titan import upstream
+from monarch_titan.checkpoints.folder.reader_keys import require_readers
 from monarch_titan.data.formats.content import UTF_8
 from monarch_titan.data.reading.packing import Sample
 from monarch_titan.options.data import DType, Source
-from monarch_titan.titan.saving.reader_keys import require_readers
 from monarch_titan.titan.text.local_text import WithManifest, open_texts, reopened
 
 
@@ -34,9 +34,6 @@ class LocalTextDataLoader(ParallelAwareDataloader):
 
         sources: list[Source] = field(default_factory=list)
         """Several paths with weights, instead of ``dataset_path``. In a file: ``[[data.sources]]``."""
-
-        indexed: bool = False
-        """Use the document order of checkpoints without a fingerprint of the files. A resumed run sets it."""
 
         encoding: str = UTF_8
         """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""

@@ -49,8 +49,8 @@ from monarch_titan.titan.trainer import (
     sharded_loader,
 )
 from monarch_titan.titan.v3 import compat, cpu, padding
+from monarch_titan.titan.v3.flag_parser import keep_records_in_parser
 from monarch_titan.titan.v3.muon_config import use_muon
-from monarch_titan.titan.v3.old_flags import accept_old_flags
 from monarch_titan.titan.v3.quantization import convert_model
 from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v3.titan_options import titan_options
@@ -272,4 +272,4 @@ def prepare(config: Any) -> None:
     use_muon(config)
 
 
-accept_old_flags()  # at import: TorchTitan parses its command line right after it has imported --module
+keep_records_in_parser()  # at import: TorchTitan parses its command line right after it has imported --module

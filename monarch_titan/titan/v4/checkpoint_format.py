@@ -12,8 +12,8 @@ from torchtitan.components.data import GrainDataLoader
 from torchtitan.components.optim import LRSchedulersContainer
 
 from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import lookup
 from monarch_titan.titan import moves
-from monarch_titan.titan.configuration.changed_defaults import tokenization_of
 from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.saving.checkpoint_reader import VERSION, has_installed_layout, kept_config, written_by
 from monarch_titan.titan.text import tokenizer
@@ -97,7 +97,7 @@ class CheckpointFormat:
         return [*self._tokenizer_notes(previous), *self._move_notes(previous)]
 
     def _tokenizer_notes(self, previous: Mapping[str, Any]) -> list[str]:
-        is_titans = tokenizer.is_stock(self._config) and tokenization_of(previous) == "torchtitan"
+        is_titans = tokenizer.is_stock(self._config) and lookup(previous, "torchtitan.tokenization") == "torchtitan"
         if not is_titans or (written_by(previous) >= 5) == moves.since(5):
             return []
         return [

@@ -22,8 +22,8 @@ from typing import Any
 
 import torch
 
+from monarch_titan.checkpoints.folder.reader_keys import readers_in, require_readers
 from monarch_titan.control.data_positions import AWAY_OUTER_STEPS, AWAY_STEPS, KnownPositions
-from monarch_titan.titan.saving.reader_keys import readers_in, require_readers
 from monarch_titan.training.sync.global_request import GlobalRequest
 
 # A float32 holds integers up to 2 ** 24 exactly; two of them hold a count.

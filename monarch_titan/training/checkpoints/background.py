@@ -255,7 +255,7 @@ class BackgroundSaves:
         buffers = {identity(local(buffer)) for model in self._saved.model_parts for buffer in model.buffers()}
         equal_models = self._sync.peers_have_same_model(last=last)
         equal_optimizers = self._sync.averages_gradients
-        once = Sharing.ANY if self._saved.monarch.save_inner_optimizer == "once" else Sharing.OWN
+        once = Sharing.OWN if self._saved.monarch.save_inner_optimizer == "each" else Sharing.ANY
 
         def sharing(path: tuple[Any, ...], tensor: torch.Tensor) -> Sharing:
             if len(path) == 1:  # TorchTitan nests all but the model

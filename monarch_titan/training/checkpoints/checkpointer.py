@@ -31,9 +31,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import titan
-from monarch_titan.checkpoints.folder.choice import read_config
 from monarch_titan.checkpoints.folder.files import (
-    CONFIG,
     DATA_LAYOUT,
     read_manifest,
     read_options,
@@ -47,6 +45,8 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.stock import users_methods
+from monarch_titan.stored.config import read_config
+from monarch_titan.stored.step import config_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import forget_model_state, full_state, save_model
 from monarch_titan.titan.configuration import stored_options
@@ -384,7 +384,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if self.keeps(step):
             return 0
         if step not in self.__limits:
-            stored = read_config(step_folder(Path(self.folder), step) / CONFIG)
+            stored = read_config(config_of(step_folder(Path(self.folder), step), self.__context.run_folder))
             self.__limits[step] = stored_options.keep_latest_k(stored, self.keep_latest_k)
         return self.__limits[step]
 

@@ -9,7 +9,7 @@ from typing import Any
 from monarch_titan.titan.contract import TitanOptions
 
 RANK_LAYOUT = "rank_layout"
-"""The layout's key in the options that a checkpoint records, since checkpoint format 4."""
+"""The layout's key in the options that a checkpoint records."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import sys
 
 import pytest
@@ -20,7 +19,6 @@ def write_examples(folder):
     section = (ROOT / "docs/reference/your_code.md").read_text(encoding="utf-8").partition("## Your own trainer")[2]
     for file, language in (("my_job.py", "python"), ("my.toml", "toml")):
         (folder / file).write_text("\n".join(re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)))
-    shutil.copy(ROOT / "tests/support/programs/released_average.py", folder)
     rows = ({"question": f"What is {number} and {number}?", "answer": f"{2 * number}."} for number in range(300))
     (folder / "questions.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
@@ -50,12 +48,11 @@ def test_own_trainer_and_parts(tmp_path):
         "loss.loss_fn.z=1.0",
         "optim.lr_scheduler.every=1",
         "model.local_compile_regions=[]",
-        "monarch.callbacks=[released_average.Average]",
     )
     with TrainingRun(tmp_path, *options, config=tmp_path / "my.toml") as run:
         assert run.finish() == 0, run.terminal()
     logged = {(event.replica, name) for event in run.events(Metrics) for name in event.values}
-    assert logged == {(replica, name) for replica in (0, 1) for name in ("hours", "from_average")}
+    assert logged == {(0, "hours"), (1, "hours")}
     first, second = (event.lr for event in run.events(Step) if event.replica == 0)
     assert second == pytest.approx(first / 2)
     assert run.events(Step)[0].loss > 50, "the square of the logarithm of 2,048 tokens is added"

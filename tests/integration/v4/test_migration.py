@@ -14,7 +14,7 @@ from torchtitan.models.common.activation import Sigmoid
 
 from monarch_titan import titan
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import moves
+from monarch_titan.titan import installed, moves
 from monarch_titan.titan.hf.export import Export
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 from tests.support import ROOT, python_with
@@ -82,7 +82,7 @@ def test_keep_latest_k_deletes_only_checkpoints_of_0_4(new):
 
 
 def built(config):
-    titan.adapt_to_device(config)
+    installed.cpu().adapt_to_device(config)
     return config.model.build().eval()
 
 

@@ -4,6 +4,7 @@ import contextlib
 import functools
 
 from monarch_titan.control.folder.requests import Refused
+from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories.history import ALL
 
 MOMENTS = {
@@ -173,8 +174,8 @@ class Strikes:
 
         That takes one outer step, or two synchronous steps: before the first, all weights of the model are 0.
         """
-        victims = [each for each in victims if each.trainer and each.trainer.manager.current_step() > 0]
-        victims = [each for each in victims if each.sync.window or each.trainer.manager.current_step() > 1]
+        victims = [each for each in victims if each.trainer and rank_of(each.trainer).manager.current_step() > 0]
+        victims = [each for each in victims if each.sync.window or rank_of(each.trainer).manager.current_step() > 1]
         for each in victims:
             each.model.second.detach()[0] += DAMAGE
             self._cluster.watcher.on_damage(each)

@@ -25,7 +25,7 @@ import monarch_titan.host.preload  # noqa: F401 (before anything of TorchTitan)
 import torch
 
 from monarch_titan import titan
-from monarch_titan.config.kept_defaults import keep_defaults
+from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import FallbackUsed
 from monarch_titan.control.sources import NextQuorum, Sources
@@ -43,6 +43,7 @@ from monarch_titan.training.state.parts import Use
 from monarch_titan.training.state.server import MANAGER, StateServer
 from monarch_titan.training.sync.synchronous.overlap import Overlap
 from monarch_titan.training.tensors import local
+from monarch_titan.training.trainer import rank_of
 from tests.simulators.accelerator import device
 from tests.simulators.accelerator.group import HollowGroup
 from tests.simulators.rehearsal import stand_ins
@@ -138,7 +139,7 @@ def play(trainer, scene):
 
 
 def plain_trainer(config):
-    titan.prepare(config)
+    installed.trainer().prepare(config)
     if titan.version() == "v3":
         config.checkpoint.enable = False
     else:
@@ -152,7 +153,7 @@ def member(config, parts, events, returns):
     context = context_of(lighthouse="nowhere", dump_folder=folder, report=events.append, **history)
     (place := Assignment(context.progress)).give(context)
     trainer = config.build(place=place)
-    writer = trainer.manager.server.writer
+    writer = rank_of(trainer).manager.server.writer
     exchange = "after_backward" if config.fault_tolerance.semi_sync_method == "none" else "_outer_steps"
     count_kernels(Loop, exchange)
     count_kernels(Overlap, "_on_gradient")
@@ -164,14 +165,14 @@ def member(config, parts, events, returns):
 
 def serve(trainer):
     """Take the snapshot for a peer that heals in a quorum, and hold it."""
-    loop = trainer.membership
-    parts = loop.recovery._table.save(Use.QUORUM) | {MANAGER: trainer.manager.state_dict(), "held": False}
+    loop = rank_of(trainer).membership
+    parts = loop.recovery._table.save(Use.QUORUM) | {MANAGER: rank_of(trainer).manager.state_dict(), "held": False}
     snapshot = Snapshot(parts, loop.sync._stand_ins())
     return loop.writer.start(snapshot).result(), snapshot
 
 
 def heal(trainer, description):
-    loop = trainer.membership
+    loop = rank_of(trainer).membership
     loop.writer.finish()
     with received(loop.writer.slots, description) as state:
         loop.recovery._table.load(Use.QUORUM, state.parts)
@@ -189,7 +190,7 @@ def steps_and_healing(trainer, parts, host, steps):
     parts.watch("healing", calls, "heal")
     written, snapshot = calls.serve(trainer)
     description = described(written, snapshot)
-    trainer.membership.writer.slots.release(written.label)
+    rank_of(trainer).membership.writer.slots.release(written.label)
     calls.heal(trainer, description)
 
 
@@ -198,7 +199,7 @@ def slow_readers(trainer, parts, host, steps):
 
     Beside copies, the checkpoint lasts until the third too, and the one between is left out.
     """
-    slots, held = trainer.membership.writer.slots, []
+    slots, held = rank_of(trainer).membership.writer.slots, []
     release, start = Copies.release, BackgroundSaves.start
 
     def start_after_readers(saves, step, folder):
@@ -250,7 +251,7 @@ def main(recipe, options, plain, layers, steps, scene, host_bytes):
     config, parts, written, events = load(recipe, *OPTIONS, *options), Parts(), [], []
     model, monarch = installed.titan_options(config).model, config.monarch
     model.layers = model.layers[: layers or None]
-    keep_defaults(config)
+    keep_options(config)
     host_bytes = host_bytes or usual_free_bytes(config)
     returns = scene == "returning"
     counts = {} if plain or returns else {"estimate": estimated(config, host_bytes)}

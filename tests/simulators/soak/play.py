@@ -10,7 +10,6 @@ import random
 from collections import Counter, deque
 from dataclasses import dataclass, field
 
-from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import (
@@ -28,6 +27,7 @@ from monarch_titan.resume.data import list_data
 from monarch_titan.resume.previous import saved_run
 from monarch_titan.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.run import build_controller
+from monarch_titan.titan import installed
 from tests.simulators.soak import audit
 from tests.simulators.soak.cluster import Cluster
 from tests.simulators.soak.judge import Judge
@@ -101,7 +101,7 @@ class Player:
         options["monarch.callback_options.Audit.damage"] = self._schedule.damage
         config = self.story.config = load(TINY, *(f"{name}={json.dumps(value)}" for name, value in options.items()))
         resolved = to_toml(config)
-        titan.adapt_to_device(config)
+        installed.cpu().adapt_to_device(config)
         saved = saved_run(config)
         saved.open()
         first = saved.begin(resume_point(config, saved), range(config.monarch.num_replicas), keep=0)

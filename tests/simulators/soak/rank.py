@@ -21,12 +21,13 @@ import monarch_titan.host.preload  # noqa: F401 (the CPU device, before anything
 import torch
 import torchtitan.trainer
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.actors.rank_runner import RankRunner
 from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.control.contracts import Failure, Launch, Leave, WindowLimit
 from monarch_titan.control.events import SpareReady
 from monarch_titan.snapshots.memory import Memory
+from monarch_titan.titan import installed
 from monarch_titan.training.batches.finite_data import FiniteData
 from monarch_titan.training.batches.replica_data import SharedData
 from monarch_titan.training.callbacks import Callbacks
@@ -40,6 +41,7 @@ from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.sync.synchronous import buckets
 from monarch_titan.training.sync.synchronous.overlap import Overlap
+from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories.reading import read
 from tests.simulators.soak import mutations
 from tests.simulators.soak.audit import Audit
@@ -116,7 +118,7 @@ class Rank:
         self.send(cause and Failure(cause=cause.text, kind=cause.kind, rank=self._rank, state_fault=cause.state_fault))
 
     def _build(self):
-        titan.start_logging(self._config)
+        installed.compat().start_logging(self._config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
         self._trainer = self._config.build(place=self._place)
         self._audit.number_pass = lambda place: self._ask(Forward(read(self._trainer), place))
@@ -127,7 +129,7 @@ class Rank:
 
     @property
     def _audit(self):
-        return self._trainer.callbacks._callbacks[f"{Audit.__module__}.Audit"]
+        return rank_of(self._trainer).callbacks._callbacks[f"{Audit.__module__}.Audit"]
 
     def _ask(self, question):
         with self._asking:
@@ -180,11 +182,13 @@ class Rank:
         if int(os.environ[SLOW]) and loop.pace.may_cut:
             time.sleep(SLOW_SECONDS)
             loop.pace._warm = True
-            self._runner.context.window_limit = WindowLimit(self._trainer.manager.current_step(), 4 * SLOW_SECONDS)
+            self._runner.context.window_limit = WindowLimit(
+                rank_of(self._trainer).manager.current_step(), 4 * SLOW_SECONDS
+            )
 
     def _step(self):
         time.sleep(STEP_SECONDS)
-        loop, context = self._trainer.membership, self._runner.context
+        loop, context = rank_of(self._trainer).membership, self._runner.context
         # Weights that diverge in the last step before an exchange or a checkpoint are beyond any recovery.
         ordinary = loop.sync.window and not (loop.clock.committed or context.idle or context.save_now)
         ordinary = ordinary and loop.sync.steps_to_quorum > 1 and not isinstance(loop.data, FiniteData)
@@ -192,8 +196,8 @@ class Rank:
         self._at(Moment.STEP, (Kind.DIVERGE, Kind.CORRUPT) if ordinary else ())
 
     def _commit(self):
-        if self._trainer.membership is not None:  # a checkpoint that is loaded reports its position, too
-            sync = self._trainer.membership.sync
+        if rank_of(self._trainer).membership is not None:  # a checkpoint that is loaded reports its position, too
+            sync = rank_of(self._trainer).membership.sync
             largest = self._audit.global_embedding.abs().max().item()
             self._ask(Commit(read(self._trainer), sync.digest() + sync.optimizer_digest(), largest))
             self._at(Moment.COMMIT)

@@ -13,6 +13,7 @@ import torch
 
 import monarch_titan as mt
 from monarch_titan.training.sync.exchange import Exchange
+from monarch_titan.training.trainer import rank_of
 
 WAIT_SECONDS = 90
 
@@ -71,7 +72,7 @@ class Cues(mt.Callback):
                     for weight in self.trainer.model_parts[0].parameters():
                         weight.mul_(1e12)
             case "corrupt":
-                self.trainer.membership.sync.fragments[0].state.globals[0].view(-1)[0] += (
+                rank_of(self.trainer).membership.sync.fragments[0].state.globals[0].view(-1)[0] += (
                     1e-4  # too little for the guard
                 )
             case "say":

@@ -17,8 +17,8 @@ import traceback
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import titan
 from monarch_titan.launch.contracts import reserved_port
+from monarch_titan.titan import installed
 from tests.support import ROOT
 from tests.support.runs.warm import warmed
 
@@ -80,7 +80,7 @@ def _train(case: dict[str, Any]) -> dict[str, Any]:
     config = load(folder / "base.toml", *overrides)
     seed = option(config, "checkpoint.create_seed_checkpoint")
     if not seed:
-        titan.adapt_to_device(config)
+        installed.cpu().adapt_to_device(config)
         check(config)
     return {"steps": train_on_ranks(config, ranks, seed=seed)}
 
@@ -115,7 +115,7 @@ def _run_rank(config: Any, folder: Path, rank: int, seed: bool) -> None:
         import torch
 
         torch.set_num_threads(1)
-        titan.start_logging()
+        installed.compat().start_logging()
         trainer = config.build()
         if seed:
             trainer.checkpointer.save(0, last_step=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import tarfile
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -19,13 +20,13 @@ def unpack(archive: Path, folder: Path) -> Path:
     return folder
 
 
-def assert_continues_with_its_losses(job: Path, *starts: int) -> TrainingRun:
+def assert_continues_with_its_losses(job: Path, *starts: int, options: Sequence[str] = ()) -> TrainingRun:
     """Train up to each of these steps, and return the last start.
 
     Each replica loads its step 8, and has the losses that the commit itself gave in steps 9 to 24.
     """
     for steps in starts:
-        with TrainingRun(job, f"training.steps={steps}", config=job / "run.toml") as run:
+        with TrainingRun(job, f"training.steps={steps}", *options, config=job / "run.toml") as run:
             assert run.finish() == 0, run.terminal()
     assert_has_its_losses(run, job)
     return run

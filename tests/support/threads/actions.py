@@ -28,7 +28,7 @@ def kill_for(outer_steps):
 
     def act(replica):
         fall_behind(replica)
-        replica.cluster.watcher.keep_away(replica, replica.trainer.manager.current_step() + outer_steps)
+        replica.cluster.watcher.keep_away(replica, rank_of(replica.trainer).manager.current_step() + outer_steps)
         kill_at_once(replica)
 
     return act
@@ -57,7 +57,7 @@ def request(method, *arguments):
 
 def scale_weights(factor=-1000.0):
     def act(replica):
-        replica.trainer.membership.writer.wait()  # a snapshot of the step before may still read them
+        rank_of(replica.trainer).membership.writer.wait()  # a snapshot of the step before may still read them
         replica.model.head.detach().mul_(factor)
 
     return act
@@ -73,4 +73,4 @@ def scale_second_moments(factor=1e8):
 
 def wait_for_snapshot_order(replica):
     """Wait until a returning peer has ordered a snapshot from this replica."""
-    wait_until(lambda: replica.trainer.manager.server.board.status().snapshot is not None)(replica)
+    wait_until(lambda: rank_of(replica.trainer).manager.server.board.status().snapshot is not None)(replica)

@@ -5,7 +5,7 @@ from collections import Counter
 
 import torch
 
-from tests.support.threads.model import ADAMW, SEQ_LEN, Bigram, batch
+from tests.support.threads.model import ADAMW, Bigram, batch
 
 TRAINED = ("embedding", "head")
 
@@ -13,8 +13,7 @@ TRAINED = ("embedding", "head")
 class Reference:
     """Replicas with AdamW, joined by DiLoCo or by the mean of their gradients."""
 
-    def __init__(self, replicas=2, *, by_tokens=True):
-        self._by_tokens = by_tokens
+    def __init__(self, replicas=2):
         self.models = [Bigram(Bigram.Config()) for _ in range(replicas)]
         for model in self.models:
             model.init_weights()
@@ -82,7 +81,7 @@ class Reference:
         tokens, labels = batch(shard, self.next_batch[shard])
         self.next_batch[shard] += 1
         loss = torch.nn.functional.cross_entropy(self.models[replica](tokens, scale)[0], labels[0])
-        return loss, int((labels >= 0).sum()) if self._by_tokens else SEQ_LEN
+        return loss, int((labels >= 0).sum())
 
     def _update(self, replica, loss, step):
         optimizer = self.optimizers[replica]

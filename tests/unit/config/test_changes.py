@@ -8,14 +8,9 @@ import pytest
 
 from monarch_titan import ConfigError
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import read_options
-from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.loader import load
-from monarch_titan.config.writer import to_toml
-from monarch_titan.resume.run import SavedRun
-from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
-from monarch_titan.titan.configuration.changed_defaults import with_version
-from tests.support.checkpoints import resume_point, save, seal
+from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, recorded
+from tests.support.checkpoints import resume_point, save
 from tests.support.titan import MINOR, named, says
 
 ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
@@ -102,11 +97,11 @@ def test_place_in_other_data_is_named_unless_it_is_left_out():
             'optimizer_name must be "Adam", as when the checkpoint',
             marks=pytest.mark.until(3, "later releases have no amsgrad and no DistMuon in a file"),
         ),
-        ("dataloader.dataset_path=docs", "dataloader.dataset_path must hold the 1000000 documents of the checkpoint"),
+        ("torchtitan.optimizer=muon", 'torchtitan.optimizer must be "adamw", as when the checkpoint was written'),
     ],
 )
 def test_what_the_checkpoint_has_nothing_for_is_refused(option, rule):
-    then = recorded(config()) | {"documents": 1_000_000}
+    then = recorded(config())
     with pytest.raises(ConfigError) as error:
         check_changes(then, config(option))
     assert rule in str(error.value)
@@ -126,22 +121,6 @@ def test_another_dataset_is_refused():
         check_changes(then, config())
 
 
-@pytest.mark.until(3, "steps without their options were written on 0.3")
-def test_options_of_an_old_checkpoint_are_those_of_its_configuration(tmp_path):
-    """They stay when a start that saves nothing replaces config.toml."""
-    step, old = (
-        tmp_path / "replica_0/checkpoint/step-20",
-        config("training.steps=20", f"{ARGUMENTS}.betas=[0.8,0.9]", "checkpoint.enable=true"),
-    )
-    seal(step)
-    saved = SavedRun(RunFolder(tmp_path))
-    assert checkpoint_options(saved.folder, saved.choose()) == {}
-    (tmp_path / "config.toml").write_text(with_version(to_toml(old)))
-    assert checkpoint_options(saved.folder, saved.choose()) == read_options(step) == recorded(old)
-    (tmp_path / "config.toml").write_text(to_toml(config()))
-    assert checkpoint_options(saved.folder, saved.choose()) == recorded(old)
-
-
 def test_other_number_of_shards_is_named(tmp_path):
     given = config(
         "monarch.num_replicas=2",
@@ -150,7 +129,7 @@ def test_other_number_of_shards_is_named(tmp_path):
         "training.steps=40",
         f"dump_folder={tmp_path}",
     )
-    save(tmp_path / "replica_0" / "checkpoint", 20, ranks=1, replicas=4)
+    save(tmp_path / "replica_0" / "checkpoint", 20, ranks=1, replicas=4, options=recorded(given))
     found = resume_point(copy.deepcopy(given))
     assert found.notes == [
         "monarch.max_replicas = 3 is not applied: the data stays divided among 4, as when the run began"

@@ -824,10 +824,9 @@ def test_dump_folder_that_exists_must_be_writable(tmp_path, resolve, monkeypatch
         check_here(resolve())
 
 
-@pytest.mark.parametrize(("given", "expected"), [(None, 1_080_000), (60_000, 1_080_000), (90_000, 90_000)])
+@pytest.mark.parametrize(("given", "expected"), [(None, 1_080_000), (90_000, 90_000)])
 def test_quorum_waits_for_a_window_unless_it_is_told_otherwise(given, expected):
-    """Every config.toml of the first release has 60 s."""
-    monarch = Monarch(quorum_timeout_seconds=1200, lighthouse=Lighthouse(join_timeout_ms=given))
+    monarch = Monarch(max_quorum_wait_seconds=1200, lighthouse=Lighthouse(max_join_wait_ms=given))
     assert monarch.join_timeout_ms == expected
 
 

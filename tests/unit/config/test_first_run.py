@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from monarch_titan import cli, titan
+from monarch_titan import cli
 from monarch_titan.commands.arguments import GROUPS
 from monarch_titan.config.checks import check_here
 from monarch_titan.config.loader import load
@@ -34,7 +34,7 @@ def test_missing_tokenizer_names_the_download_command():
     with pytest.raises(
         ConfigError, match=r"hf download meta-llama/Llama-3.1-8B .* --local-dir ./assets/hf/Llama-3.1-8B$"
     ):
-        titan.check_tokenizer(load("llama3_8b_diloco"))
+        installed.rules().check_tokenizer(load("llama3_8b_diloco"))
 
 
 def test_cluster_recipe_on_a_laptop_names_a_recipe_that_works(monkeypatch, tmp_path):

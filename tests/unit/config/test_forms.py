@@ -2,7 +2,6 @@
 
 import json
 import random
-import shutil
 import tomllib
 from pathlib import Path
 
@@ -36,8 +35,8 @@ RIGHT = {
     "dataloader.infinite": [False],
     "validator.dataloader.dataset_path": ["texts"],
     "monarch.num_replicas": [5, "${oc.env:MT_NUMBER}"],
-    "monarch.gpu": ["MI325X", None],
-    "monarch.recovery.hang_seconds": [50],
+    "monarch.target_gpu": ["MI325X", None],
+    "monarch.recovery.hang_timeout_seconds": [50],
     "monarch.recovery.outliers": ["off"],
     "monarch.slurm.time": ["24:00:00"],
     "monarch.slurm.account": ["012345"],
@@ -201,17 +200,6 @@ def test_quotes_of_a_default_in_shell_code_are_the_shells_except_in_yaml():
     toml = written("mine.toml", """monarch.slurm.setup = 'export A=${oc.env:MT_UNSET,"-O2 -g"}'""")
     yaml_file = written("mine.yaml", """monarch.slurm.setup: export A="${oc.env:MT_UNSET,'-O2 -g'}" """)
     assert submitted(toml) == submitted(yaml_file) == 'export A="-O2 -g"'
-
-
-@pytest.mark.slow
-def test_run_stays_in_the_folder_that_omegaconf_has_named():
-    text = "dump_folder: lr_${oc.env:MT_UNSET,1e-4}"
-    assert on_debug(text).dump_folder == "lr_1e-4"
-    Path("lr_0.0001").mkdir()
-    Path("lr_0.0001/events.jsonl").touch()
-    assert on_debug(text).dump_folder == "lr_0.0001"
-    shutil.copytree("lr_0.0001", "lr_1e-4")
-    assert on_debug(text).dump_folder == "lr_1e-4"
 
 
 def test_variable_that_a_resolver_puts_into_shell_code_gets_a_note():

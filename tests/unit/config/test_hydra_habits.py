@@ -104,7 +104,9 @@ def test_dict_config_may_hold_a_path():
 
 
 def test_part_of_a_dict_config_may_refer_to_the_rest():
-    config = OmegaConf.create({"name": "x", "job": {"dump_folder": "outputs/${name}", "monarch": {"gpu": "MI325X"}}})
+    config = OmegaConf.create(
+        {"name": "x", "job": {"dump_folder": "outputs/${name}", "monarch": {"target_gpu": "MI325X"}}}
+    )
     assert find(config.job).plain() == {"dump_folder": "outputs/x", "monarch": {"target_gpu": "MI325X"}}
 
 
@@ -117,7 +119,7 @@ class TestReferences:
         assert found("a: {x: 1, y: 2}\nb: ${a}\n", "b.x=3") == {"a": {"x": 1, "y": 2}, "b": {"x": 3, "y": 2}}
 
     def test_option_may_be_referred_to_by_another_of_its_names(self):
-        text = f"optimizer: {{lr: 1}}\nmonarch: {{target_gpu: x}}\na: ${{{LONG}}}-${{monarch.gpu}}\n"
+        text = f"optimizer: {{lr: 1}}\nmonarch: {{target_gpu: x}}\na: ${{{LONG}}}-${{monarch.target_gpu}}\n"
         assert found(text, "optimizer.lr=2")["a"] == "2-x"
         assert found("training: {seq_len: 8}\na: ${training.seq_len}\n", "training.max_context_length=4")["a"] == 4
 

@@ -275,7 +275,7 @@ def test_replicas_are_joined_by_default_only_where_monarch_is_asked_for(write):
 
 def test_options_that_are_new_or_on_the_command_line_do_not_bring_the_legacy_defaults(write):
     ours = MODEL + "[monarch]\nnum_replicas = 4\n"
-    new = "[fault_tolerance]\nreplicas_per_region = 2\n[float8_comm]\nreplicas = true\n"
+    new = "[fault_tolerance]\nreplicas_per_region = 2\n[float8_comm]\nbetween_replicas = true\n"
     for config in (load(write(ours + new)), load(write(ours), "fault_tolerance.fragment_sync_delay=2")):
         assert (config.fault_tolerance.semi_sync_method, config.fault_tolerance.sync_steps) == ("diloco", 20)
 

@@ -16,13 +16,11 @@ from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
-from monarch_titan.config.program import complete
 from monarch_titan.config.writer import REPLACED, require_same_code, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Monarch
 from monarch_titan.titan import installed
 from monarch_titan.training.callbacks import build_callbacks
-from tests.support.checkpoints import seal
 from tests.support.programs import own_jobs
 
 STOCK = (f"torchtitan.module={own_jobs.__name__}", "torchtitan.config=stock", "fault_tolerance.enable=true")
@@ -123,17 +121,13 @@ def test_names_select_the_classes_that_they_do_in_a_file(started):
     assert to_toml(started(config)) == to_toml(started(of_file))
 
 
-def test_fault_tolerance_follows_the_replicas_unless_the_run_exists(started, tmp_path):
+def test_fault_tolerance_follows_the_replicas(started):
     plain = load_given(find(None, STOCK[:2])).config
     (windows := copy.deepcopy(plain)).fault_tolerance.sync_steps = 5
     assert started(windows).fault_tolerance.enable and not started(started(copy.deepcopy(plain))).fault_tolerance.enable
     assert not started(own_jobs.stock()).fault_tolerance.enable
     plain.monarch.num_replicas = 2
-    (step := tmp_path / "replica_0/checkpoint/step-1").mkdir(parents=True)
-    seal(step)
-    (continued := own_jobs.stock()).dump_folder = str(tmp_path)
-    installed.options().complete_components(continued, checkpoints=True)
-    assert started(plain).fault_tolerance.enable and started(continued).fault_tolerance.enable
+    assert started(plain).fault_tolerance.enable
 
 
 def test_url_without_a_run_changes_no_default(started, bucket):
@@ -184,12 +178,8 @@ def test_validate_lists_all_mistakes_but_none_that_follows_from_another(options,
     assert len(validate_options(find(None, (*STOCK, *options.split()))).errors) == count
 
 
-def test_callback_turns_fault_tolerance_on_only_for_a_run_that_has_had_it(started, monkeypatch):
+def test_callback_does_not_turn_fault_tolerance_on(started):
     in_file = load_given(find(None, [*STOCK[:2], f"monarch.callbacks=[{own_jobs.__name__}.Count]"])).config
     (assigned := load_given(find(None, STOCK[:2])).config).monarch.callbacks = [own_jobs.Count]
     for config in (in_file, assigned):
         assert not started(copy.deepcopy(config)).fault_tolerance.enable
-        with monkeypatch.context() as patch:
-            patch.setattr(ResumePoint, "config", lambda _: {"fault_tolerance": {"enable": True}})
-            assert complete(config, ResumePoint(step=4)) == []
-        assert config.fault_tolerance.enable

@@ -17,7 +17,6 @@ from monarch_titan.launch import local
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.configuration.names import RATE as LR
-from tests.support.checkpoints import seal
 from tests.support.published import edit_config, save_model
 
 pytestmark = pytest.mark.slow
@@ -94,15 +93,6 @@ def test_changing_the_outer_rate_does_not_turn_on_momentum(tiny):
 )
 def test_copies_are_off_by_default_only_with_peers_on_a_local_cpu(tiny, option, interval):
     assert loaded("monarch.num_replicas=2", option).config.monarch.recovery.copy_interval == interval
-
-
-@pytest.mark.parametrize("folder", [[], ["dump_folder=elsewhere"]])
-@pytest.mark.parametrize(("then", "interval"), [("null", None), ("0", 0), ("7", 7)])
-def test_run_that_continues_keeps_its_copies(tiny, folder, then, interval):
-    first = loaded("monarch.num_replicas=2", f"{COPIES}={then}", *folder).config
-    seal(Path(first.dump_folder, "replica_0/checkpoint/step-20"))
-    Path(first.dump_folder, "config.toml").write_text(to_toml(first), encoding="utf-8")
-    assert loaded("monarch.num_replicas=2", *folder).config.monarch.recovery.copy_interval == interval
 
 
 @pytest.mark.parametrize(("replicas", "purpose"), [(1, "for in-memory checkpoints"), (2, "to heal or to save")])

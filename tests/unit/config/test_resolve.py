@@ -13,10 +13,20 @@ import torchtitan.config
 import monarch_titan as mt
 from monarch_titan import api, plugin, titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.config.checks import check
 from monarch_titan.config.copies import copy_tree
 from monarch_titan.config.defaults import FOLLOWS
 from monarch_titan.config.loader import find, load_given
-from monarch_titan.config.origins import CHECKPOINTS, ENABLE, NESTEROV, RANKS, SYNC_STEPS, VALIDATION, values_of
+from monarch_titan.config.origins import (
+    CHECKPOINTS,
+    ENABLE,
+    MOMENTUM,
+    NESTEROV,
+    RANKS,
+    SYNC_STEPS,
+    VALIDATION,
+    values_of,
+)
 from monarch_titan.config.resolve import resolve
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.config.writer import to_toml
@@ -24,7 +34,6 @@ from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import Base, FaultTolerance
 from monarch_titan.prepare import prepare
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.changed_defaults import MOMENTUM, RAMP
 from tests.support.published import save_model
 
 RECOVERY = "monarch.recovery"
@@ -53,10 +62,9 @@ TABLE = [
     ({MOMENTUM: 0.0}, {MOMENTUM: 0.9}, NESTEROV, True),
     ({MOMENTUM: 0.0}, {MOMENTUM: 0.9, NESTEROV: False}, NESTEROV, False),
     ({}, {MOMENTUM: 0.0}, NESTEROV, False),
-    ({}, {MOMENTUM: 0.9}, RAMP.option, False),
+    ({}, {MOMENTUM: 0.9}, "fault_tolerance.outer_optimizer.ramp_momentum", False),
     ({FRAGMENTS: 3}, {FRAGMENTS: 2}, SYNC_STEPS, 20),
     (VALIDATES, {SYNC_STEPS: 15}, VALIDATION, 15),
-    ({f"{RECOVERY}.outliers": "off"}, {f"{RECOVERY}.outliers": None}, f"{RECOVERY}.outliers", "leave_out"),
 ]
 
 
@@ -113,20 +121,10 @@ def test_new_section_and_deep_copy_keep_fault_tolerance_off():
     assert not resolve(copied).config.fault_tolerance.enable
 
 
-def test_contradiction_that_version_0_3_0_corrected_gets_a_note():
-    resolved = resolve(changed(loaded({ENABLE: True}), {SYNC_STEPS: 20, FRAGMENTS: 3}))
-    assert [note.partition(",")[0] for note in resolved.notes] == [f"{SYNC_STEPS} = 21"]
-
-
-@pytest.mark.parametrize(
-    ("first", "later", "option"), [({MOMENTUM: 0.0}, {MOMENTUM: 0.9}, NESTEROV), ({}, {RANKS: 2}, ENABLE)]
-)
-def test_resumed_run_keeps_what_an_older_version_has_derived(tmp_path, first, later, option):
-    config = changed(loaded(first), later)
-    file = tmp_path / "config.toml"
-    file.write_text(to_toml(config), encoding="utf-8")
-    assert lookup(resolve(config).config, option) is True
-    assert lookup(resolve(config, ResumePoint(step=1, config_file=file)).config, option) is False
+def test_assignment_counts_as_set_even_if_it_repeats_the_loaded_value():
+    config = resolve(changed(loaded({ENABLE: True}), {SYNC_STEPS: 20, FRAGMENTS: 3})).config
+    with pytest.raises(mt.ConfigError, match=r"sync_steps must be divisible by .*got 20"):
+        check(config)
 
 
 def one_replica():
@@ -188,7 +186,7 @@ def test_copy_runs_no_constructor_and_keeps_objects_and_aliases():
 def test_torchrun_gets_the_defaults_but_keeps_checkpoints_seed_and_routers():
     config = plugin.resolve_for_torchrun(changed(loaded({"torchtitan.routing": "auto"}), {"monarch.scheduler": "ssh"}))
     options = installed.titan_options(config)
-    assert config.fault_tolerance.seed_per_replica is True
+    assert config.torchtitan.tokenization == "transformers"
     assert (options.checkpoints, options.seed, config.torchtitan.routing) == (False, None, "auto")
 
 
@@ -199,7 +197,7 @@ def test_train_takes_the_configuration_of_plain_torchtitan(monkeypatch):
     assert [(type(each), each.fault_tolerance.enable) for each in started] == [(mt.MonarchTrainer.Config, False)]
 
 
-def test_sum_on_gpus_has_ten_minutes_unless_the_user_or_the_run_has_another_limit(tmp_path):
+def test_sum_on_gpus_has_ten_minutes_unless_the_user_sets_another_limit(tmp_path):
     def limit(*options, previous=ResumePoint()):  # noqa: B008 (it is frozen)
         return resolve(mt.load("llama3_debug", *options), previous).config.fault_tolerance.process_group_timeout_ms
 
@@ -207,8 +205,6 @@ def test_sum_on_gpus_has_ten_minutes_unless_the_user_or_the_run_has_another_limi
     assert limit("cluster=slurm") == 600_000
     assert limit("cluster=slurm", "fault_tolerance.process_group_timeout_ms=30000") == 30_000
     (stored := tmp_path / "config.toml").write_text("fault_tolerance.process_group_timeout_ms = 30000\n")
-    assert limit("cluster=slurm", previous=ResumePoint(step=5, config_file=stored)) == 30_000
-    stored.write_text("fault_tolerance.process_group_timeout_ms = 1234\n")  # which the user has now removed
     assert limit("cluster=slurm", previous=ResumePoint(step=5, config_file=stored)) == 600_000
 
 

@@ -21,6 +21,7 @@ from monarch_titan.config.vocabulary import require_same_vocabulary, use_trained
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import Restarted, Resumed, RunStarted
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.hugging_face import byte_library
 from monarch_titan.titan.hf.vocabulary import Vocabulary
@@ -193,7 +194,7 @@ def test_run_of_a_published_model_is_exported_and_continued_without_its_folder(t
     config = configured(model)
     run = RunFolder(tmp_path / "model-run")
     part = seal(run.step_dir(0, 4))
-    dcp.save(titan.MetaModel(config).whole.to_empty(device="cpu").state_dict(), checkpoint_id=part, no_dist=True)
+    dcp.save(installed.meta_model(config).whole.to_empty(device="cpu").state_dict(), checkpoint_id=part, no_dist=True)
     (part / "config.toml").write_text(to_toml(config))
     copy_assets_to_run(config, run)
     shutil.copytree(run.assets, part / "assets")

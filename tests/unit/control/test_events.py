@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from monarch_titan.control import events, reports
+from monarch_titan.control import events
 from monarch_titan.control.events import (
     Event,
     ObserverFailed,
@@ -361,7 +361,3 @@ def test_half_a_line_that_a_full_disk_has_left_is_not_gone_on_with(tmp_path):
     _, half, *whole = path.read_text().splitlines()
     assert half == to_json(step())[:20]
     assert [from_json(line).step for line in whole] == [1, 2]
-
-
-def test_reports_keep_their_released_module():
-    assert events.TrainerFinished is reports.TrainerFinished and events.Report is reports.Report

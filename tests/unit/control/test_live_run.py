@@ -1,20 +1,15 @@
 """A live run is recognised from every host, whatever the file system does with locks."""
 
 import asyncio
-import contextlib
 import errno
-import fcntl
-import json
 import os
 import socket
 import subprocess
 import sys
-import threading
 
 import pytest
 
 from monarch_titan.cli import main
-from monarch_titan.control.events import RunFinished, to_json
 from monarch_titan.control.folder import requests
 from monarch_titan.runtime.shared_files import Unreadable
 from tests.simulators.nfs.imitation import Imitation
@@ -66,43 +61,10 @@ def test_run_that_is_still_starting_says_so(hosts, capsys):
     assert "is starting or ending: repeat the command later; to stop the run, send SIGTERM" in capsys.readouterr().err
 
 
-@contextlib.contextmanager
-def released_controller(folder, prefix):
-    """Do what the releases do: hold flock, store the process id, and delete the requests that have their name."""
-    ended = threading.Event()
-
-    def serve():
-        while not ended.wait(0.01):
-            for request in folder.glob(f"{prefix}-*.request"):
-                if json.loads(request.read_text()) == ({"replicas": 0} if prefix == "scale" else {}):
-                    request.unlink(missing_ok=True)
-
-    with (folder / "run.lock").open("wb", buffering=0) as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        lock.write(b"4711")
-        (thread := threading.Thread(target=serve)).start()
-        try:
-            yield
-        finally:
-            ended.set()
-            thread.join()
-
-
-@pytest.mark.parametrize("prefix", ["ask", "scale"], ids=["since f89a996", "3c8985f"])
-def test_live_run_of_a_release_is_recognised_and_its_end_costs_no_wait(hosts, prefix, capsys):
-    controller, login = hosts
-    with released_controller(controller, prefix):
-        assert is_refused(login) and requests.is_running(login)
-        with (controller / "events.jsonl").open("a") as file:
-            print(to_json(RunFinished(status="succeeded", seconds=1.0, reason="")), file=file)
-    capsys.readouterr()
-    assert not is_refused(login)
-    assert capsys.readouterr().err == ""
-
-
-def test_release_on_the_same_host_sees_our_lock(hosts):
-    with requests.lock_folder(hosts[0]), pytest.raises(BlockingIOError), released_controller(hosts[0], "ask"):
-        pass
+def test_lock_file_with_only_a_process_id_is_taken_over(hosts):
+    """The folders of releases before 0.5.0 have it."""
+    (hosts[0] / "run.lock").write_text("4711")
+    assert not is_refused(hosts[1])
 
 
 @pytest.mark.parametrize("where", ["here", "elsewhere", "a release"])

@@ -267,8 +267,8 @@ def test_file_that_needs_an_option_is_refused_with_its_name(tmp_path, name, cont
         ("a.bin", llm_c(TRAIN)[:-2], None, "must hold .bin files of the size in their header"),
         ("a.txt", pointer(99), None, "only files such as a.txt (Git LFS pointer, run git lfs pull)"),
         ("a.csv", "text\na", None, "only files such as a.csv (unknown format)"),
-        ("a.jsonl", json.dumps([{"text": "a"}]), None, "convert a JSON array"),
-        ("a.jsonl", json.dumps([{"text": "a"}], indent=1), None, "begins a JSON array"),
+        ("a.jsonl", json.dumps([{"text": "a"}]), None, "line 1 is not a JSON object"),
+        ("a.jsonl", json.dumps([{"text": "a"}], indent=1), None, "one per line"),
         ("a.jsonl", json.dumps({"conversations": []}), None, "has no answer"),
         ("a.arrow", "no table", None, "must hold Arrow data in every .arrow file"),
     ],
@@ -318,7 +318,7 @@ def test_reading_fails_if_more_than_a_tenth_of_the_compressed_files_is_unreadabl
 
 
 def test_line_above_the_limit_is_named_as_such(tmp_path, monkeypatch):
-    for module in ("documents", "text_formats"):
+    for module in ("documents", "formats.text_formats"):
         monkeypatch.setattr(f"monarch_titan.data.{module}.LONGEST_DOCUMENT", 2**21)
     write(tmp_path, {"a.jsonl": jsonl(["one", "x" * 2**23, "two"])})
     assert texts(tmp_path) == ["one", "two"]

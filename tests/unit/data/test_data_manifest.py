@@ -7,10 +7,10 @@ import pytest
 
 from monarch_titan.config.loader import load
 from monarch_titan.data.files import fingerprint
-from monarch_titan.data.selection.released_listing import released_files
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.resume.data import list_data
+from monarch_titan.stored.data_files import released_files
 from tests.support.data_files import Start, jsonl, numbered, write
 
 A, B, C = (numbered(name, range(12)) for name in "abc")

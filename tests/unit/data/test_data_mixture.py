@@ -7,14 +7,12 @@ from itertools import islice
 
 import pytest
 
-from monarch_titan import titan
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.titan import installed
-from monarch_titan.titan.checks.checkpoint_checks import check_changes, recorded
 from tests.support.text_files import write_jsonl, write_parquet
 from tests.support.text_loaders import TOKENIZER, lists, loader
 
@@ -122,16 +120,9 @@ def test_sources_select_local_text_and_can_be_changed_in_a_written_config(file):
 def test_wrong_source_is_refused(file, options, message):
     with pytest.raises(ConfigError) as refused:
         config = load(file, *options.format(file.parent).split())
-        titan.adapt_to_device(config)
+        installed.cpu().adapt_to_device(config)
         check(config)
     assert message in str(refused.value)
-
-
-@pytest.mark.parametrize("record", [{}, {"documents": 7}])
-def test_run_without_fingerprints_keeps_its_order_in_all_shards(record):
-    config = load("llama3_debug")
-    check_changes(recorded(config) | record, config)
-    assert config.dataloader.indexed
 
 
 def write_released_corpus(folder):
@@ -147,7 +138,7 @@ def test_position_of_the_released_reader_continues_with_its_samples(tmp_path):
     data = loader(str(tmp_path), seq_len=64, dp_rank=1, dp_world_size=3).texts
     data.load_state_dict({"epoch": 0, "document": 1600, "token": 2, "samples": 50, "documents": 2552})
     samples = lists(islice(data, 100))
-    again = loader(str(tmp_path), seq_len=64, dp_rank=1, dp_world_size=3, indexed=True).texts
+    again = loader(str(tmp_path), seq_len=64, dp_rank=1, dp_world_size=3).texts
     again.load_state_dict(data.state_dict())
     samples += lists(islice(again, 100))
     assert hashlib.sha256(str(samples).encode()).hexdigest()[:16] == "57e3d09459f7f5bf"

@@ -10,6 +10,7 @@ from monarch_titan.data.reading.earlier_readers import layout_of
 from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
+from monarch_titan.stored.data_files import indexed_files
 from tests.support.text_files import write_jsonl
 
 pytestmark = pytest.mark.slow
@@ -54,7 +55,8 @@ class Data:
 
     def readers(self, count):
         def corpus(source):
-            return (IndexedCorpus if self._indexed else Corpus)(str(self._folder / str(source)), "utf-8")
+            path = str(self._folder / str(source))
+            return IndexedCorpus(path, "utf-8", indexed_files(path)) if self._indexed else Corpus(path)
 
         corpora = ([corpus(source) for source in range(len(self.layouts))] for _ in range(count))
         return [Reader(each, n, count, self.layouts, infinite=self._infinite) for n, each in enumerate(corpora)]

@@ -50,7 +50,7 @@ def test_plan_gives_the_cost_of_diloco_and_warns_if_it_is_used(capsys, method, r
     job = ["llama3_8b_diloco", f"fault_tolerance.semi_sync_method={method}"]
     assert main(["plan", *job, "--hosts", str(replicas), "--speed", "1000"]) == 0
     told = capsys.readouterr().out
-    assert (f"fit for {replicas} replicas and 8.0B active" in told) == has_cost
+    assert (f"fit for {replicas} replicas and 8.03B active" in told) == has_cost
     assert ("More than 4 replicas" in told) == warns
 
 

@@ -25,7 +25,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import memory, throughput
 from monarch_titan.estimate.job import measure, render
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
-from monarch_titan.titan import MetaModel
+from monarch_titan.titan import installed
 from monarch_titan.titan.model import model_size
 from monarch_titan.titan.model.model_parts import local
 from monarch_titan.training.sync import sum_check
@@ -96,7 +96,7 @@ def test_deepseek_v3_671b_on_1024_ranks_is_measured_with_little_time_and_memory(
 
 @pytest.mark.parametrize(("flavor", "billions"), [("debugmodel", 0.0330), ("16B", 15.706), ("236B", 235.74)])
 def test_all_parameters_of_deepseek_v3_are_there(flavor, billions):
-    whole = MetaModel(configure(MOE, torchtitan__flavor=flavor)).whole
+    whole = installed.meta_model(configure(MOE, torchtitan__flavor=flavor)).whole
     assert sum(p.numel() for p in whole.parameters()) == pytest.approx(billions * 1e9, rel=1e-3)
     assert all(p.is_meta for p in whole.parameters())
 
@@ -106,11 +106,11 @@ def test_all_parameters_of_deepseek_v3_are_there(flavor, billions):
 
 @pytest.mark.parametrize("ranks", [7, 8])
 def test_first_and_last_rank_hold_what_fully_shard_gives_them(ranks):
-    model = MetaModel(configure(ranks=ranks, layers=2))
+    model = installed.meta_model(configure(ranks=ranks, layers=2))
     for rank in (0, ranks - 1):
         with model.on_rank(rank) as part:
             ours = {name: local(p).shape for name, p in part.modules[0].named_parameters()}
-        by_hand = MetaModel(configure(ranks=ranks, layers=2)).whole
+        by_hand = installed.meta_model(configure(ranks=ranks, layers=2)).whole
         dist.init_process_group("fake", rank=rank, world_size=ranks)
         try:
             mesh = init_device_mesh("cpu", (ranks,))
@@ -124,7 +124,9 @@ def test_first_and_last_rank_hold_what_fully_shard_gives_them(ranks):
 
 def test_the_worst_rank_is_the_first_of_its_pipeline_rank():
     """As said in first_ranks: no other rank holds more."""
-    model = MetaModel(configure(ranks=6, layers=2, **degrees(pp=2), parallelism__pipeline_parallel_schedule="1F1B"))
+    model = installed.meta_model(
+        configure(ranks=6, layers=2, **degrees(pp=2), parallelism__pipeline_parallel_schedule="1F1B")
+    )
     held = []
     for rank in range(6):
         with model.on_rank(rank) as part:
@@ -147,7 +149,9 @@ def test_the_worst_rank_is_the_first_of_its_pipeline_rank():
 )
 @pytest.mark.ci(case="base1")
 def test_ranks_together_hold_every_parameter_once_in_each_copy(base, layout, copies):
-    model = MetaModel(configure(base, layers=2, **degrees(**layout), parallelism__pipeline_parallel_schedule="1F1B"))
+    model = installed.meta_model(
+        configure(base, layers=2, **degrees(**layout), parallelism__pipeline_parallel_schedule="1F1B")
+    )
     held = 0
     for rank in range(8):
         with model.on_rank(rank) as part:
@@ -158,7 +162,7 @@ def test_ranks_together_hold_every_parameter_once_in_each_copy(base, layout, cop
 @pytest.mark.not_in_ci
 @pytest.mark.parametrize(("base", "layout"), [(LLAMA, {"tp": 2}), (MOE, {"tp": 2, "ep": 4, "cp": 2})])
 def test_tensor_parallelism_repeats_only_what_it_does_not_cut(base, layout):
-    model = MetaModel(configure(base, layers=2, **degrees(**layout)))
+    model = installed.meta_model(configure(base, layers=2, **degrees(**layout)))
     held, whole = 0, {name: p.numel() for name, p in model.whole.named_parameters()}
     for rank in range(8):
         with model.on_rank(rank) as part:
@@ -177,7 +181,7 @@ def test_padding_is_counted_and_noted(plain):
     estimate = measure(configure(ranks=300, layers=2))
     (note,) = estimate.notes
     assert note.startswith("On rank 0 ") and "parameters have fewer rows than shards, such as layers.0" in note
-    model = MetaModel(configure(ranks=300, layers=2))
+    model = installed.meta_model(configure(ranks=300, layers=2))
     with model.on_rank(299) as part:
         held = sum(local(p).nbytes for p in part.modules[0].parameters())
         assert memory.rank_memory(model.config, part, math.inf).state["parameters"] > held
@@ -187,7 +191,9 @@ def test_padding_is_counted_and_noted(plain):
 @pytest.mark.not_in_ci
 def test_every_rank_has_coordinates_of_its_own():
     layout = degrees(pp=2, dp_replicate=2, tp=2, ep=4)
-    model = MetaModel(configure(MOE, ranks=16, layers=2, **layout, parallelism__pipeline_parallel_schedule="1F1B"))
+    model = installed.meta_model(
+        configure(MOE, ranks=16, layers=2, **layout, parallelism__pipeline_parallel_schedule="1F1B")
+    )
     seen = []
     for rank in range(16):
         with model.on_rank(rank) as part:
@@ -343,7 +349,7 @@ def test_a_pipeline_keeps_all_gathered_and_all_gradients():
 
 def test_float8_adds_bytes_for_the_parameters_of_the_largest_unit(plain):
     config = configure()
-    with MetaModel(config).on_rank(0) as part:
+    with installed.meta_model(config).on_rank(0) as part:
         assert memory._fsdp_buffers(config, part)["float8"] == 0
         config.torchtitan.converters = {"float8_linear": {"filter_fqns": ["lm_head"]}}
         assert memory._fsdp_buffers(config, part)["float8"] == LAYER
@@ -358,7 +364,7 @@ def test_float8_adds_bytes_for_the_parameters_of_the_largest_unit(plain):
 
 @functools.cache
 def count(base, index, *, sequence_parallel=True, **options):
-    model = MetaModel(configure(base, layers=2, **options))
+    model = installed.meta_model(configure(base, layers=2, **options))
     with model.on_rank(0) as part:
         return model_size.block(part.modules[0].layers[str(index)], sequence_parallel=sequence_parallel)
 
@@ -613,7 +619,7 @@ def test_nothing_stays_behind_and_a_second_time_gives_the_same():
 
 def test_nothing_stays_behind_when_it_fails():
     before = state()
-    with pytest.raises(ZeroDivisionError), MetaModel(configure()).on_rank(0):
+    with pytest.raises(ZeroDivisionError), installed.meta_model(configure()).on_rank(0):
         raise ZeroDivisionError
     assert state() == before
 

@@ -11,15 +11,16 @@ import pytest
 import torch
 
 from monarch_titan import prepare, titan, upstream
+from monarch_titan.checkpoints.folder.files import PACKAGE_VERSION, write_options
 from monarch_titan.cli import main
 from monarch_titan.config.checks import check
-from monarch_titan.config.kept_defaults import keep_defaults
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.recipes import available, compose
 from monarch_titan.config.writer import to_toml
 from monarch_titan.estimate.plan import Assumptions, plan
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY
 from monarch_titan.gpu_check import devices
+from monarch_titan.resume.checks import changed_options, upgrade_notes
 from monarch_titan.titan import installed
 from tests.support import ROOT
 from tests.support.checkpoints import previous, seal
@@ -64,35 +65,17 @@ def test_recipes_compile_where_torchtitans_figures_do(recipe):
     assert installed.titan_options(load(recipe)).compiled
 
 
-def earlier_run(folder, config, *, without=()):
-    """Leave what a run with a checkpoint has, from a version that lacks some options."""
-    (step := folder / "replica_0/checkpoint/step-500").mkdir(parents=True, exist_ok=True)
-    seal(step)
-    lines = [line for line in to_toml(config).splitlines() if not line.startswith(without)]
-    (folder / "config.toml").write_text("\n".join(lines))
-
-
-@pytest.mark.parametrize(("recipe", "components"), [(LLAMA, []), ("deepseek_v3_16b_float8", ["loss"])])
-def test_run_that_began_uncompiled_stays_so_until_it_is_told(tmp_path, recipe, components):
-    regions = "[loss]" if components else by_release("[model,loss]", "[loss]")
-    before = f"compile.enable={bool(components)}", f"compile.components={regions}"
-    earlier_run(tmp_path, load(recipe, folder := f"dump_folder={tmp_path}", *before))
-    loaded = load_given(find(recipe, [folder]))
-    assert not installed.titan_options(loaded.config).compiled
-    assert to_toml(loaded.config) == to_toml(load(recipe, folder, *before))
-    assert main(["recipes", "copy", recipe, str(copy := tmp_path / "copy.toml"), folder]) == 0
-    assert to_toml(load(copy)) == to_toml(loaded.config)
-    (note,) = (each for each in loaded.notes if "stays uncompiled" in each)
-    earlier_run(tmp_path, load(recipe, folder, *note.split()[-2:]))
-    assert installed.titan_options(load(recipe, folder)).compiled
-
-
-@pytest.mark.parametrize("before", ["auto", "gpu"])
-def test_run_keeps_the_place_of_its_outer_state_until_it_is_told(tmp_path, before):
-    job, place = ("deepseek_v3_16b_float8_mi325x", f"dump_folder={tmp_path}"), "fault_tolerance.outer_state"
-    assert load(*job).fault_tolerance.outer_state == "gpu"
-    earlier_run(tmp_path, load(*job, f"{place}={before}"))
-    assert [load(*job, *more).fault_tolerance.outer_state for more in ([], [f"{place}=gpu"])] == [before, "gpu"]
+def test_resumed_run_takes_the_values_of_todays_recipe_and_names_them(tmp_path):
+    job = "deepseek_v3_16b_float8_mi325x", f"dump_folder={tmp_path}"
+    before = load(*job, "compile.enable=false", "fault_tolerance.outer_state=auto")
+    step = seal(tmp_path / "replica_0/checkpoint/step-20")
+    write_options(step, titan.recorded(before) | {PACKAGE_VERSION: "0.6.0"})
+    (step / "config.toml").write_text(to_toml(before))
+    config = load(*job)
+    assert installed.titan_options(config).compiled
+    (line,) = upgrade_notes(previous(config), to_toml(config))
+    assert 'fault_tolerance.outer_state = "gpu" (was "auto")' in line and "compile" in line
+    assert changed_options(previous(config), to_toml(config)) == []
 
 
 @pytest.mark.parametrize("recipe", [*RUNS, "llama3_debug", "gpt_oss_20b_diloco"])
@@ -216,23 +199,11 @@ def test_float8_experts_have_plain_parameters(recipe):
 def test_cuda_graphs_are_off_only_with_replicas(monkeypatch, replicas):
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
     options = ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}"]
-    titan.adapt_to_device(by_default := load(LLAMA, *options))
+    installed.cpu().adapt_to_device(by_default := load(LLAMA, *options))
     assert option(by_default, GRAPHS_OFF) == by_release(replicas, True), "since 0.4, they are off by default"
     loaded = load_given(find(LLAMA, [*options, f"{GRAPHS_OFF}=false"]))
-    titan.adapt_to_device(loaded.config)
+    installed.cpu().adapt_to_device(loaded.config)
     assert option(loaded.config, GRAPHS_OFF) == any("CUDA graphs" in each for each in loaded.notes) == replicas
-
-
-@pytest.mark.parametrize(
-    ("without", "then", "kept"), [("state_transport", "auto", "gloo"), ((), "gloo", "gloo"), ((), "auto", "auto")]
-)
-def test_run_that_has_used_gloo_keeps_it(tmp_path, monkeypatch, without, then, kept):
-    load(LLAMA)  # imports torchao, which chooses its own imports by torch's version
-    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.16.0"))
-    folder = f"dump_folder={tmp_path}"
-    earlier_run(tmp_path, load(LLAMA, folder, f"fault_tolerance.process_group={then}"), without=without)
-    keep_defaults(config := load(LLAMA, folder), previous(config))
-    assert config.fault_tolerance.process_group == kept
 
 
 # plan

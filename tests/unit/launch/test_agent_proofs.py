@@ -8,7 +8,6 @@ import dataclasses
 import os
 import subprocess
 import sys
-from unittest.mock import Mock
 
 import pytest
 
@@ -20,9 +19,6 @@ from monarch_titan.launch.agents.agent_connection import (
     ControllerEndpoint,
     NotOurController,
 )
-from monarch_titan.launch.agents.agent_hosts import AgentLauncher
-from monarch_titan.launch.agents.host_table import SubmittedJob
-from monarch_titan.released import VERSION
 
 SECRET = "the-secret-of-the-run"
 
@@ -59,36 +55,18 @@ def test_both_ends_know_the_secret():
     assert asyncio.run(run()) == {"job": "replica0"}
 
 
-@pytest.mark.parametrize(
-    ("first", "admits"), [({"challenge": "1"}, False), ({"word": "guess"}, False), ({"word": SECRET}, True)]
-)
-def test_client_is_refused_without_the_secret_and_a_released_agent_is_admitted(first, admits):
+def test_client_is_refused_without_the_secret():
     async def run():
         async with controller() as (endpoint, admitted):
             with contextlib.closing(
                 AgentConnection(*await asyncio.open_connection("127.0.0.1", endpoint.port))
             ) as ours:
-                ours.send(**first)
-                if "challenge" in first:
-                    ours.send(proof=(await ours.receive())["proof"])  # the controller's own
-                    ours.send(job="replica0")
+                ours.send(challenge="1")
+                ours.send(proof=(await ours.receive())["proof"])  # the controller's own
+                ours.send(job="replica0")
                 return await admitted.get()
 
-    assert (asyncio.run(run()) is not None) == admits
-
-
-def test_released_agent_is_unfit_whatever_is_installed_on_its_host(tmp_path, monkeypatch):
-    monkeypatch.setattr("monarch_titan.launch.agents.certificates.sealed_authority", lambda _: "")
-
-    async def run():
-        hosts = AgentLauncher(
-            Mock(own_hosts=[]), tmp_path, "", hosts=1, timeout=1, start={}, needs={}, gpus=0, log=Mock()
-        )
-        hosts._token, hosts.table.jobs["replica0"] = SECRET, (job := SubmittedJob("replica0", "1"))
-        await hosts._serve_agent(Mock(), {"word": SECRET, "job": "replica0", "place": 0, "host": "n1"})
-        return job.unfit
-
-    assert asyncio.run(run()) == f"host n1: it has monarch-titan 0.1.0, but the controller has {VERSION}"
+    assert asyncio.run(run()) is None
 
 
 def test_agent_takes_a_message_that_names_every_port():

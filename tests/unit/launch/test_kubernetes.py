@@ -110,12 +110,15 @@ def test_controller_has_time_to_save_and_is_replaced_when_its_node_dies(options)
     assert [toleration.get("tolerationSeconds") for toleration in pod["tolerations"]] == [30, 30, None]
 
 
-def test_controller_gets_the_pod_template(options):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_controller_gets_the_pod_template(options, encoding):
+    text = Path(options.template).read_text(encoding="utf-8")
+    Path(options.template).write_text(text, encoding=encoding, newline="\r\n")
     run = rendered(options)
     pod = run["Job"]["spec"]["template"]["spec"]
     assert pod["containers"][0]["command"][-1] == "monarch.kubernetes.template=/config/pod.yaml"
     assert pod["volumes"][-1]["configMap"]["name"] == run["ConfigMap"]["metadata"]["name"]
-    assert run["ConfigMap"]["data"]["pod.yaml"] == Path(options.template).read_text(encoding="utf-8")
+    assert run["ConfigMap"]["data"]["pod.yaml"] == text
 
 
 def test_changed_configuration_is_a_new_job_and_another_folder_is_another_run(options):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from datetime import datetime
+from datetime import UTC, datetime
 
 import pytest
 
@@ -25,7 +25,7 @@ def run(tmp_path):
         log.parent.mkdir(exist_ok=True)
         with log.open("a") as file:
             for seconds, text in said:
-                stamp = f"{datetime.fromtimestamp(START + seconds):%Y-%m-%d %H:%M:%S},000"
+                stamp = f"{datetime.fromtimestamp(START + seconds, UTC):%Y-%m-%d %H:%M:%S},000Z"
                 file.write(f"[titan] {stamp} - root - \x1b[31mINFO\x1b[39m - {text}")
 
     write(0, 0, (1, "first\n"), (9, "last\n"))

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from monarch_titan import titan
 from monarch_titan.options.sections import SECTIONS
+from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
 from tests.support import ROOT
 from tests.support.layers import LAYERS
@@ -27,7 +27,7 @@ RANK = {folder: rank for rank, folders in enumerate(LAYERS) for folder in folder
 
 # Folder -> the only packages and modules it may import besides the standard library.
 CONFINED = {
-    "control": ("monarch_titan.control", "monarch_titan.runtime", "monarch_titan.errors", "monarch_titan.released"),
+    "control": ("monarch_titan.control", "monarch_titan.runtime", "monarch_titan.errors", "psutil"),
     "runtime": ("monarch_titan.runtime",),
 }
 
@@ -169,7 +169,9 @@ def torchtitan_imports(module: Module) -> list[str]:
 
 def torchtitan_options(module: Module) -> list[str]:
     """Reads of ``config.section`` and of ``anything.section.option``, for TorchTitan's sections."""
-    options = {path for path in titan.native_paths() if path.split(".")[0] not in (*SECTIONS, "dump_folder")}
+    options = {
+        path for path in installed.options().native_paths() if path.split(".")[0] not in (*SECTIONS, "dump_folder")
+    }
     reads = []
     for node in module.nodes:
         match node:
@@ -185,7 +187,7 @@ def torchtitan_options(module: Module) -> list[str]:
 
 def torchtitan_keys(module: Module) -> list[str]:
     """Reads of TorchTitan's sections, of either version, from a parsed file: ``stored["checkpoint"]`` or ``.get()``."""
-    paths = {*(path for path in titan.native_paths() if "." in path), *names.RENAMED.values()}
+    paths = {*(path for path in installed.options().native_paths() if "." in path), *names.RENAMED.values()}
     sections = {path.split(".")[0] for path in paths} - {*SECTIONS, *ALSO_OUR_WORDS}
     reads = []
     for node in module.nodes:

@@ -3,6 +3,7 @@
 import json
 
 import numpy
+import psutil
 import pyarrow.feather
 import pyarrow.parquet
 import pytest
@@ -10,7 +11,6 @@ import pytest
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
 from monarch_titan.resume.data import list_data
-from monarch_titan.runtime import shared_files
 from tests.support.chats import PLAIN, listed, write_rows
 from tests.support.published import edit_config, save_model
 
@@ -37,11 +37,10 @@ def test_line_of_a_source_shows_its_folders_and_a_file_that_is_there_twice(tmp_p
     )
 
 
-def test_run_of_the_first_version_keeps_its_validation_files(tmp_path):
+def test_validation_files_of_several_splits_are_refused(tmp_path):
     for name in ("val.jsonl", "test.jsonl", "README.md"):
         (tmp_path / name).write_text(f'{{"text": "{name}"}}', encoding="utf-8")
     options = "validator.enable=true", f"validator.dataloader.dataset_path={tmp_path}"
-    assert "reads 2 .jsonl files, 1 .md file" in lines("null", *options, "monarch.filter_validation_files=false")
     with pytest.raises(ValueError, match="must hold one split"):
         lines("null", *options)
 
@@ -78,7 +77,9 @@ def test_lora_on_a_model_that_has_never_ended_an_answer_gets_a_warning(tmp_path,
 
 @pytest.mark.parametrize(("kind", "is_noted"), [("fuse.rclone", True), ("nfs4", False)])
 def test_checkpoints_on_a_mounted_bucket_get_a_note(tmp_path, monkeypatch, kind, is_noted):
-    (tmp_path / "mounts").write_text(f"a / ext4 rw 0 0\nb /my\\040runs {kind} rw 0 0\nc /my fuse.gcsfuse rw 0 0\n")
-    monkeypatch.setattr(shared_files, "MOUNTS", tmp_path / "mounts")
+    (tmp_path / "self").mkdir()
+    mounts = f"a / ext4 rw 0 0\nb /my\\040runs {kind} rw 0 0\nc /my fuse.gcsfuse rw 0 0\n"
+    (tmp_path / "self/mounts").write_text(mounts)
+    monkeypatch.setattr(psutil, "PROCFS_PATH", str(tmp_path))
     config = load("llama3_debug", "checkpoint.enable=true", "dump_folder='/my runs/a'")
     assert any("is on a mounted bucket (fuse.rclone)" in note for note in notes(config)) == is_noted

@@ -1,4 +1,4 @@
-"""A continued run keeps the defaults, the checkpoints and the model that it began with."""
+"""A continued run keeps the tokenization, the checkpoints and the model that it began with."""
 
 import copy
 import dataclasses
@@ -15,12 +15,11 @@ from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.checks import check
-from monarch_titan.config.kept_defaults import keep_defaults
+from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import load
-from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import OuterOptimizer
-from monarch_titan.resume.earlier_starts import keep_checkpoints, keep_first_model
+from monarch_titan.resume.earlier_starts import keep_first_model
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.support.checkpoints import previous
 from tests.support.initial_weights import configured
@@ -40,36 +39,8 @@ def save(run, step, options=None, ranks=1, written=1):
 
 def start(run, *options):
     config = load("llama3_debug", f"dump_folder={run}", "checkpoint.enable=true", *options)
-    keep_defaults(config, previous(config))
+    keep_options(config, previous(config))
     return config
-
-
-@pytest.mark.parametrize(
-    ("stored", "given", "used"),
-    [
-        (None, "auto", "once"),
-        ("", "auto", "each"),
-        ("once", "auto", "once"),
-        ("each", "auto", "each"),
-        ("", "once", "once"),
-    ],
-)
-def test_recipes_save_the_inner_optimizer_once_only_in_a_new_run(tmp_path, stored, given, used):
-    if stored is not None:
-        save(tmp_path, 20)
-        (tmp_path / "config.toml").write_text(f'[monarch]\nsave_inner_optimizer = "{stored}"' if stored else "")
-    assert start(tmp_path, f"monarch.save_inner_optimizer={given}").monarch.save_inner_optimizer == used
-
-
-@pytest.mark.parametrize(
-    ("stored", "given", "used"),
-    [(None, "null", 1.25), ("", "null", 0), ("max_window_factor = 2.0", "null", 2), ("", "1.5", 1.5)],
-)
-def test_run_that_has_waited_for_slow_replicas_keeps_waiting(tmp_path, stored, given, used):
-    if stored is not None:
-        save(tmp_path, 20)
-        (tmp_path / "config.toml").write_text(f"[monarch.recovery]\n{stored}")
-    assert start(tmp_path, f"monarch.recovery.max_window_factor={given}").monarch.recovery.window_factor == used
 
 
 def test_momentum_that_is_set_in_python_is_constant_like_one_in_a_file():
@@ -86,25 +57,6 @@ def test_momentum_that_is_set_in_python_is_constant_like_one_in_a_file():
     assert default.ramp_momentum is OuterOptimizer(momentum=0.8, ramp_momentum=True).ramp_momentum is True
     both = load("llama3_debug", f"{OUTER}.ramp_momentum=true", f"{OUTER}.momentum=0.8")
     assert both.fault_tolerance.outer_optimizer.ramp_momentum is True
-
-
-@pytest.mark.parametrize(
-    ("stored", "options", "ramp"),
-    [
-        ("momentum = 0.9", [], False),  # f89a996
-        ("momentum = 0.9", [f"{OUTER}.ramp_momentum=true"], True),
-        ("momentum = 0.9\nramp_momentum = true", [], True),
-        ("momentum = 0.9\nramp_momentum = true", [f"{OUTER}.momentum=0.5"], False),
-        ("momentum = 0.8\nramp_momentum = true", [f"{OUTER}.momentum=0.8"], True),  # set in Python with 84bb2be
-    ],
-)
-def test_ramp_stays_as_it_was_at_every_later_start(tmp_path, stored, options, ramp):
-    save(tmp_path, 20)
-    (file := tmp_path / "config.toml").write_text(f"[{OUTER}]\n{stored}\n")
-    for _ in range(2):
-        config = start(tmp_path, *options)
-        assert config.fault_tolerance.outer_optimizer.ramp_momentum is ramp
-        file.write_text(to_toml(config))
 
 
 def test_run_of_0_1_0_keeps_its_tokenization_and_a_new_one_has_that_of_transformers(tmp_path):
@@ -133,17 +85,6 @@ def test_retention_deletes_and_counts_only_complete_steps_of_its_own(tmp_path):
     save(tmp_path, 35, ranks=2)
     save(tmp_path, 100, written=0)
     assert left(tmp_path, 40) == ["keep-step-10", "step-10-best", "step-100", "step-30", "step-35", "step-5"]
-
-
-@pytest.mark.parametrize(("before", "kept"), [(10, True), (0, True), (2, False)])
-def test_checkpoints_that_were_written_under_a_larger_limit_stay(tmp_path, before, kept):
-    for step in (1, 2, 3):
-        save(tmp_path, step)
-    (tmp_path / "config.toml").write_text(f"[checkpoint]\nkeep_latest_k = {before}\n")
-    config = start(tmp_path, "checkpoint.keep_latest_k=2")
-    assert bool(keep_checkpoints(config, RunFolder(tmp_path), previous(config))) == kept
-    save(tmp_path, 4), save(tmp_path, 5)
-    assert left(tmp_path, 6) == ["step-1", "step-2", "step-3"] * kept + ["step-5"]
 
 
 @pytest.mark.parametrize("released", [False, True])

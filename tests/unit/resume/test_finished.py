@@ -6,12 +6,9 @@ import pytest
 
 import monarch_titan as mt
 from monarch_titan.cli import main
-from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import Event, Resumed, RunFinished, to_json
 from monarch_titan.errors import CallbackFailed, ConfigError
 from monarch_titan.finished import AlreadyFinished
-from monarch_titan.resume.checks import upgrade_notes
-from tests.support.checkpoints import previous
 from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
@@ -159,17 +156,3 @@ def test_checkpoint_that_would_begin_the_next_epoch_gets_no_second_pass(run, tmp
     samples = len(run.inputs)
     finish(run, *options)
     assert len(run.inputs) == samples
-
-
-@pytest.mark.parametrize(("version", "count"), [("0.6.0", 2), ("0.7.0", 0)])
-def test_start_after_an_upgrade_names_what_trains_differently(run, monkeypatch, version, count):
-    orthogonalize = "fault_tolerance.outer_optimizer.orthogonalize=true"
-    run.train(CHECKPOINTS)
-    monkeypatch.setattr("monarch_titan.titan.configuration.changed_defaults._version", lambda *_, **__: version)
-    config = mt.load(CONFIG, f"dump_folder='{run.folder}'", CHECKPOINTS, orthogonalize, "optimizer.lr=0.5")
-    notes = upgrade_notes(config, previous(config), to_toml(config))
-    assert len(notes) == count
-    assert all(word in note for word, note in zip(["optimizer.lr", "corrected rule"], notes, strict=False))
-    run.train(CHECKPOINTS, "optimizer.lr=0.5", "training.steps=12")  # this model has no matrix to orthogonalize
-    (shown,) = run.events(Resumed, "notes")
-    assert any("differ from those of the checkpoint" in note for note in shown) == bool(count)

@@ -207,7 +207,7 @@ def test_look_gives_the_buckets_step_without_a_trace_and_outlasts_an_outage(
     here.train(5, options={"a": 1})
     store.changes.clear()
     with look(elsewhere.run, bucket.url) as point:
-        assert (point.step, point.options) == (5, {"a": 1})
+        assert (point.step, point.options["a"]) == (5, 1)
     assert store.changes == list(elsewhere.path.iterdir()) == []
     monkeypatch.setattr(store, "cat_file", unreachable)
     with look(elsewhere.run, bucket.url) as point:

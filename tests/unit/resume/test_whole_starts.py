@@ -145,7 +145,7 @@ def test_bucket_repairs_a_damaged_file(run, bucket):
 
 
 def test_new_cluster_continues_the_run_from_the_step_before_a_damaged_object(run, bucket):
-    run.train(*SAVING, URL, "training.steps=4", "monarch.recovery.outliers=off")
+    run.train(*SAVING, URL, "training.steps=4")
     ((run_id, start_id),) = run.events(RunStarted, "run_id", "start_id")
     run.train(*SAVING, URL)
     damage(bucket, 8, replica=0, file=SHARE)
@@ -155,7 +155,6 @@ def test_new_cluster_continues_the_run_from_the_step_before_a_damaged_object(run
     assert run.events(DownloadStarted, "step") == run.events(Resumed, "step") == [8, 4]
     assert run.events(RunStarted, "run_id") == [run_id]
     assert read_manifest(run.checkpoint(4), 0).start == start_id != read_manifest(run.checkpoint(8), 0).start
-    assert run.replicas[0].trainer.config.monarch.recovery.outliers == "off"
     run.assert_weights(Reference().windows(2))
 
 

@@ -4,7 +4,6 @@ import pytest
 
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.timeouts import contradictions
-from monarch_titan.options.sections import Lighthouse, Monarch
 
 
 def loaded(*overrides, recipe="llama3_debug"):
@@ -37,15 +36,6 @@ def test_milliseconds_are_compared_with_seconds():
     assert contradictions(config) == []
 
 
-def test_new_names_are_taken_literally():
+def test_short_limits_are_taken_literally():
     monarch = loaded("monarch.lighthouse.max_join_wait_ms=60000", "monarch.max_quorum_wait_seconds=600").config.monarch
     assert (monarch.join_timeout_ms, monarch.max_quorum_wait_seconds) == (60_000, 600)
-
-
-def test_former_defaults_under_the_old_names_select_the_default_with_a_note():
-    result = loaded("monarch.lighthouse.join_timeout_ms=60000", "monarch.quorum_timeout_seconds=600")
-    assert result.config.monarch == loaded().config.monarch
-    assert sum("selects the default; for exactly this limit, set monarch." in note for note in result.notes) == 2
-    monarch = Monarch(lighthouse=Lighthouse(join_timeout_ms=60_000))
-    monarch.quorum_timeout_seconds = 600
-    assert monarch == Monarch()

@@ -8,7 +8,8 @@ import pytest
 import transformers
 
 from monarch_titan import titan
-from monarch_titan.checkpoints.folder.files import write_options
+from monarch_titan.checkpoints.folder.files import PACKAGE_VERSION, write_options
+from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.data.formats import token_formats
 from monarch_titan.data.reading.text_files import Corpus, Cursor
@@ -49,10 +50,24 @@ def exported(model, ids, *options):
     return next(iter(texts))[0]["input"].tolist(), folder
 
 
-@pytest.mark.parametrize(("value", "end"), [("null", [END]), ("false", [])])
-def test_end_token_comes_from_config_json_except_in_an_older_run(model, value, end):
-    tokenizer = titan.build_tokenizer(configured(model, f"torchtitan.find_boundaries={value}"))
-    assert tokenizer.encode("a", add_eos=True)[1:] == end
+@pytest.mark.parametrize(
+    ("stored", "end"),
+    [
+        (None, [END]),
+        ({"torchtitan": {"tokenization": "transformers"}}, []),  # 0.2.0
+        ({"torchtitan": {"tokenization": "transformers", "find_boundaries": False}, PACKAGE_VERSION: "0.7.0"}, []),
+        ({"torchtitan": {"tokenization": "transformers", "find_boundaries": True}, PACKAGE_VERSION: "0.7.0"}, [END]),
+    ],
+)
+def test_end_token_comes_from_config_json_unless_the_run_has_had_none(model, tmp_path, stored, end):
+    options = stored
+    for step in (1, 2):
+        if options:
+            write_options(seal(tmp_path / f"run/replica_0/checkpoint/step-{step}"), options)
+        config = configured(model, f"dump_folder={tmp_path}/run")
+        keep_options(config, previous(config))
+        assert titan.build_tokenizer(config).encode("a", add_eos=True)[1:] == end
+        options = titan.recorded(config)
 
 
 @pytest.mark.parametrize(

@@ -33,11 +33,8 @@ VALUES = {
     "attn_backend": ("flex", "varlen"),
     "moe_comm_backend": ("standard", "deepep"),
     "optimizer": ("adamw", "muon"),
-    "muon_dtype": ("auto", "bfloat16"),
-    "muon_split_qkv": ("false", "true"),
     "tokenization": ("torchtitan", "transformers"),
     "chat_template": ("a.jinja", "b.jinja"),
-    "find_boundaries": ("false", "true"),
     "routing": ("torchtitan", "transformers"),
     "converters": ("{}", "{float8_linear:{emulate:true}}"),
     "lora.rank": ("2", "4"),
@@ -55,9 +52,9 @@ BASES = {
 
 OWN_MODEL = """
 import copy
-from monarch_titan import titan
+from monarch_titan.titan import installed
 
-BUILT = titan.debug_config("deepseek_v3")
+BUILT = installed.base_configs().debug_config("deepseek_v3")
 
 def job():
     return copy.deepcopy(BUILT)
@@ -103,7 +100,7 @@ def given_to_the_trainer(config):
         tokenizer_config(config),
         [sources for _, sources in local_sources(config)],
         optimizer,
-        muon and (muon.muon_dtype, muon.muon_split_qkv),
+        bool(muon),
     ]
     return re.sub(r"0x\w+", "", repr(parts))
 

@@ -91,7 +91,7 @@ def configured(*overrides):
 def started(*overrides):
     titan.fetch_published(config := configured(*overrides))
     titan.check_weights(config)
-    titan.check_tokenizer(config)
+    installed.rules().check_tokenizer(config)
     return config
 
 
@@ -113,7 +113,7 @@ def test_cluster_reads_one_download_from_the_dump_folder(server, monkeypatch, fi
     assert titan.first_weights(config) == installed.titan_options(config).tokenizer_folder == str(folder)
     assert server.sent.count(WEIGHTS) == 1 and not any(path.is_symlink() for path in folder.rglob("*"))
     monkeypatch.delattr(hub, "model_folder")  # a trainer has neither the cache nor the Hub
-    titan.prepare(config)
+    installed.trainer().prepare(config)
 
 
 def test_continued_run_keeps_its_commit(server):

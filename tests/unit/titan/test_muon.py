@@ -70,10 +70,13 @@ def test_option_is_all_that_changes_in_the_runs_file(loaded):
 
 
 def test_estimates_count_one_state_for_each_matrix_and_its_products(loaded):
-    model = titan.MetaModel(config := loaded(MUON)).whole
+    model = installed.meta_model(config := loaded(MUON)).whole
     named = list(model.named_parameters())
     matrices = sum(each.numel() for name, each in named if name.startswith("layers.") and "norm" not in name)
-    assert titan.optimizer_bytes(loaded(), named) - titan.optimizer_bytes(config, named) == 4 * matrices
+    assert (
+        installed.model_size().optimizer_bytes(loaded(), named) - installed.model_size().optimizer_bytes(config, named)
+        == 4 * matrices
+    )
     per_matrix = lambda short, long: 5 * (4 * short * short * long + 2 * short**3)  # noqa: E731
     assert titan.costs(model).muon == pytest.approx(6 * (4 * per_matrix(256, 768) + per_matrix(256, 256)))
 
@@ -92,8 +95,8 @@ def test_float32_orthogonalizes_each_expert_apart(shape):
     torch.testing.assert_close(ours, apart.view(shape), atol=1e-4, rtol=0)
 
 
-@pytest.mark.parametrize(("dtype", "native"), [("auto", False), ("auto", True), ("bfloat16", False)])
-def test_update_has_the_configured_rate_and_equals_that_of_the_loss_bench(loaded, mesh, monkeypatch, dtype, native):
+@pytest.mark.parametrize("native", [False, True])
+def test_update_has_the_configured_rate_and_equals_that_of_the_loss_bench(loaded, mesh, monkeypatch, native):
     monkeypatch.setattr(dist_muon, "_zeropower_via_newtonschulz", dist_muon._zeropower_via_newtonschulz)  # to restore
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"amx_bf16": native})
     torch.manual_seed(0)
@@ -102,7 +105,7 @@ def test_update_has_the_configured_rate_and_equals_that_of_the_loss_bench(loaded
     model.forward = model.layers[0].forward
     plain = torch.nn.Parameter(before := model.layers[0].weight.detach().clone())
     before, sharded = before.clone(), fully_shard(model, mesh=mesh)
-    titan.prepare(config := loaded(MUON, f"torchtitan.muon_dtype={dtype}", GROUPS.format("weight", REST)))
+    installed.trainer().prepare(config := loaded(MUON, GROUPS.format("weight", REST)))
     container = optim(config).optimizer
     ours = container.build(model_parts=[sharded])
     assert [type(each).__name__ for each in ours.optimizers] == ["DistMuon", "AdamW"]
@@ -114,12 +117,11 @@ def test_update_has_the_configured_rate_and_equals_that_of_the_loss_bench(loaded
         ours.step()
         theirs.step()
     error = (weight.to_local() - plain).norm() / (plain - before).norm()
-    assert error < 0.005 if dtype == "auto" and not native else 0.005 < error < 0.03
+    assert error < 0.005 if not native else 0.005 < error < 0.03
 
 
-@pytest.mark.parametrize("split", [True, False])
-def test_query_key_and_value_are_three_matrices(loaded, mesh, split):
-    titan.prepare(config := loaded(MUON, f"torchtitan.muon_split_qkv={split}", GROUPS.format("weight", REST)))
+def test_query_key_and_value_are_three_matrices(loaded, mesh):
+    installed.trainer().prepare(config := loaded(MUON, GROUPS.format("weight", REST)))
     model, fused = torch.nn.Module(), installed.titan_options(config).model.layers[0].attention.qkv_linear
     model.layers, model.forward = torch.nn.ModuleList([fused.build()]), None
     weight = fully_shard(model, mesh=mesh).layers[0].wqkv.weight
@@ -132,4 +134,4 @@ def test_query_key_and_value_are_three_matrices(loaded, mesh, split):
     update, gradient = (each.to_local().view(rows)[:, -1].flatten(0, 1) for each in (weight, weight.grad))  # the values
     (plain := torch.nn.Parameter(torch.zeros_like(update))).grad = gradient
     loss_muon.Muon([[plain]], momentum=0.9, weight_decay=0, lr=0.1).step()
-    assert ((update - plain).norm() < 0.05 * plain.norm()) == split
+    assert (update - plain).norm() < 0.05 * plain.norm()

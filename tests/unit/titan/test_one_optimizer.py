@@ -61,11 +61,11 @@ def test_own_recipe_with_the_long_name_wins_over_the_recipe_that_it_extends(caps
 
 OWN_RATE = """
 from dataclasses import dataclass
-from monarch_titan import titan
+from monarch_titan.titan import installed
 
 
 def job():
-    config = titan.debug_config("llama3")
+    config = installed.base_configs().debug_config("llama3")
 
     class Own(type(config.optimizer)._owner):
         @dataclass(kw_only=True, slots=True)

@@ -33,7 +33,7 @@ def configured(folder, *overrides):
 
 def exported(config, model, folder):
     dcp.save(model.state_dict(), checkpoint_id=folder / "step", no_dist=True)
-    export = Export.of(titan.MetaModel(config).config, folder / "step", folder / "export")
+    export = Export.of(installed.meta_model(config).config, folder / "step", folder / "export")
     export.begin()
     export.write()
     assert export.finish()
@@ -103,7 +103,7 @@ def test_quantized_weights_are_dequantized(tmp_path, float32_experts, name, meth
 @pytest.mark.parametrize("name", ["llama_tied", "qwen3", "qwen3_moe", "deepseek", "gpt_oss"])
 def test_training_from_scratch_initializes_every_weight_and_loads_none(tmp_path, name):
     (save_model(tmp_path, name) / "model.safetensors").unlink()
-    titan.prepare(config := configured(tmp_path, "torchtitan.train_from_scratch=true"))
+    installed.trainer().prepare(config := configured(tmp_path, "torchtitan.train_from_scratch=true"))
     assert titan.first_weights(config) is None
     model = installed.titan_options(config).model.build().requires_grad_(False)
     for weight in model.parameters():

@@ -5,7 +5,7 @@ import torch
 
 from monarch_titan.checkpoints.folder.files import write_options
 from monarch_titan.commands.validate import validate_options
-from monarch_titan.config.kept_defaults import keep_defaults
+from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import find, load
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
@@ -22,7 +22,7 @@ def test_recipe_can_be_exported(recipe, tmp_path):
     options = [f"dump_folder={tmp_path}/run", "checkpoint.enable=true"]
     if recipe == "smollm2_135m":  # one of its kind, without a download
         options.append(f"torchtitan.model={save_model(tmp_path, 'llama_tied')}")
-    keep_defaults(config := load(recipe, *options))
+    keep_options(config := load(recipe, *options))
     layers = installed.titan_options(config).model.layers
     del layers[4:]  # the others are of the same kinds, and take seconds to build
     assert (is_exportable(config, notes := []), notes) == (True, [])
@@ -39,7 +39,7 @@ def test_validate_names_an_obstacle_and_its_remedy(recipe):
 @pytest.mark.parametrize(("saved", "other"), [(None, "transformers"), ("transformers", "torchtitan")])
 def test_initial_weights_decide_the_routers(tmp_path, saved, other):
     write_options(tmp_path, {"torchtitan": {"routing": saved}})
-    keep_defaults(
+    keep_options(
         config := load("deepseek_v3_debug", "checkpoint.enable=true", f"checkpoint.initial_load_path={tmp_path}")
     )
     assert config.torchtitan.routing == (saved or "torchtitan")
@@ -60,7 +60,7 @@ def test_weights_alone_keep_their_routers_also_without_a_controller(tmp_path):
 
 def test_routers_that_a_program_has_changed_stay():
     moe_of(installed.titan_options(config := load("gpt_oss_debug")).model.layers[0]).load_balance_coeff = 0.05
-    keep_defaults(config)
+    keep_options(config)
     assert moe_of(with_routers(config).layers[0]).load_balance_coeff == 0.05
 
 

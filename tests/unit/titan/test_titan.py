@@ -6,7 +6,6 @@ from pathlib import Path
 
 from monarch_titan import titan
 from monarch_titan.config.loader import load
-from monarch_titan.released import TITAN_NAMES
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TitanOptions
 
@@ -20,10 +19,6 @@ def test_type_checker_sees_the_names_that_exist():
     typed = {alias.name for node in imports if node.module.startswith(titan.__name__) for alias in node.names}
     assert typed - {"version"} == {name for names in titan.HOMES.values() for name in names.split()}
     assert all(callable(getattr(titan, name)) for name in typed)
-
-
-def test_former_attributes_of_the_folder_exist():
-    assert all(callable(getattr(titan, name)) for names in TITAN_NAMES.values() for name in names.split())
 
 
 def test_every_option_has_its_declared_type():

@@ -27,7 +27,7 @@ MODULE = """
 import dataclasses, os, signal, threading, typing
 from math import log
 import monarch_titan as mt
-from monarch_titan import titan
+from monarch_titan.titan import installed
 
 CALLS = []
 
@@ -39,7 +39,7 @@ class Config(mt.MonarchTrainer.Config):
 
 def job():
     CALLS.append(1)
-    config = Config.based_on(titan.debug_config("llama3"))
+    config = Config.based_on(installed.base_configs().debug_config("llama3"))
 {body}
     return config
 """

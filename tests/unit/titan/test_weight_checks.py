@@ -113,17 +113,19 @@ def with_lora(config):
 
 def exported(config, folder, stock=None):
     """Save a model with random adapters as a run would, and describe its export with the stock configuration."""
-    titan.prepare(config)
-    meta = titan.MetaModel(config).config
-    model = titan.CheckpointFormat(meta).model.build().eval()
+    installed.trainer().prepare(config)
+    meta = installed.meta_model(config).config
+    model = installed.checkpoint_format(meta).model.build().eval()
     for name, parameter in model.named_parameters():
         parameter.data.normal_(mean=float("norm" in name), std=0.1)
     for name, buffer in model.named_buffers():
         if "expert_bias" in name:
             buffer.uniform_(6.8, 7.1)
     dcp.save(model.state_dict(), checkpoint_id=(step := folder / "step-1"), no_dist=True)
-    write_options(step, titan.CheckpointFormat(meta).extra_records() | model_record(titan.CheckpointFormat(meta).model))
-    return model, Export.of(titan.MetaModel(stock or config).config, step, folder / "export")
+    write_options(
+        step, installed.checkpoint_format(meta).extra_records() | model_record(installed.checkpoint_format(meta).model)
+    )
+    return model, Export.of(installed.meta_model(stock or config).config, step, folder / "export")
 
 
 def written(export):
@@ -313,7 +315,7 @@ def test_file_that_config_json_names_is_read(tmp_path):
 
 def test_routing_bias_that_transformers_lacks_is_refused(tmp_path):
     options = ["torchtitan.module=gpt_oss", "torchtitan.config=gpt_oss_debugmodel", "hf_assets_path=byte_tokenizer"]
-    config = titan.MetaModel(load_given(find(None, options)).config).config
+    config = installed.meta_model(load_given(find(None, options)).config).config
     obstacle = Export.of(config, tmp_path, tmp_path).obstacle(saved=False)
     assert obstacle.startswith("transformers has no place for the trained tensor layers.0.") and "bias" in obstacle
 

@@ -8,6 +8,7 @@ from monarch_titan.float8 import ops
 from monarch_titan.training.sync.comparison import StateDamaged
 from monarch_titan.training.sync.frozen import Frozen
 from monarch_titan.training.sync.quorum import TooManyFailedCommits
+from monarch_titan.training.trainer import rank_of
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.runs.harness import load_checkpoint
 from tests.support.threads.actions import scale_weights
@@ -30,8 +31,8 @@ def flip(tensor):
 
 
 def fragment_of(replica):
-    replica.trainer.membership.writer.wait()
-    return replica.trainer.membership.sync.fragments[0]
+    rank_of(replica.trainer).membership.writer.wait()
+    return rank_of(replica.trainer).membership.sync.fragments[0]
 
 
 def after_next_sum(manager, damage):
@@ -62,7 +63,7 @@ def after_next_call(owner, name, damage):
 @pytest.mark.parametrize("mode", [DILOCO, SYNCHRONOUS])
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_last_sum_that_is_wrong_in_one_member_is_repeated_by_all(run, mode, replicas):
-    run.before(step=4, replica=0, do=lambda replica: after_next_sum(replica.trainer.manager, flip))
+    run.before(step=4, replica=0, do=lambda replica: after_next_sum(rank_of(replica.trainer).manager, flip))
     run.train(mode, STEPS, f"monarch.num_replicas={replicas}")
     run.assert_weights(undisturbed(mode, replicas))
     assert [error.partition(";")[0] for error in run.events(OuterStep, "error", committed=False)] == [
@@ -121,7 +122,7 @@ def damage_momentum(replica):
 
 
 def damage_frozen(replica):
-    replica.trainer.membership.writer.wait()
+    rank_of(replica.trainer).membership.writer.wait()
     replica.model.gain.mul_(64)
 
 

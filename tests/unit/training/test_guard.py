@@ -20,6 +20,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.training.sync.quorum import StateIsWrong
+from monarch_titan.training.trainer import rank_of
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.runs.harness import load_checkpoint
 from tests.support.threads.actions import (
@@ -136,7 +137,7 @@ def test_host_that_is_wrong_twice_is_replaced(run):
 
 def test_outlier_that_healing_does_not_help_is_restarted(run):
     def damage_after_healing(replica):
-        replica.trainer.membership.sync._after_healing = lambda: scale_second_moments()(replica)
+        rank_of(replica.trainer).membership.sync._after_healing = lambda: scale_second_moments()(replica)
 
     run.before(step=4, replica=1, do=scale_second_moments())
     run.before(step=4, replica=1, do=damage_after_healing)
@@ -259,7 +260,7 @@ def test_spike_returns_all_fragments_to_the_global_state(run):
     equal = []
 
     def compare(replica):
-        fragments = replica.trainer.membership.sync.fragments
+        fragments = rank_of(replica.trainer).membership.sync.fragments
         equal.extend(torch.equal(*pair) for fragment in fragments for pair in fragment.pairs())
 
     run.after(step=6, replica=0, do=compare)
@@ -312,6 +313,6 @@ def test_replica_that_has_healed_from_an_outlier_heals_again(run):
 
 
 def test_outlier_without_a_peer_to_heal_from_fails(run):
-    run.before(step=1, replica=0, do=lambda replica: replica.trainer.manager.discard_state())
+    run.before(step=1, replica=0, do=lambda replica: rank_of(replica.trainer).manager.discard_state())
     with pytest.raises(StateIsWrong, match="its peers have failed before it could heal"):
         run.train(ALONE, SHORT_WINDOWS)

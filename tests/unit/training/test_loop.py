@@ -22,7 +22,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.training.loop import Loop
 from monarch_titan.training.rank import Rank
 from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.trainer import MonarchTrainer
+from monarch_titan.training.trainer import MonarchTrainer, rank_of
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.threads.actions import kill_for, request
 from tests.support.threads.reference import Reference
@@ -58,15 +58,9 @@ def test_diloco_weighs_replicas_by_their_tokens_and_ends_with_a_short_window(run
     assert run.events(TrainerFinished, "state", "interrupted") == [(last.global_parameters, False)] * 2
 
 
-def test_local_sgd_without_token_weights_takes_the_plain_mean(run):
-    run.train("training.steps=4", "fault_tolerance.semi_sync_method=local_sgd", "fault_tolerance.weigh_by_tokens=false")
-    run.assert_weights(Reference(by_tokens=False).windows(lr=1, momentum=0))
-
-
-@pytest.mark.parametrize("by_tokens", [True, False])
-def test_averaged_gradients_train_one_model_on_all_shards(run, by_tokens):
-    run.train(SYNCHRONOUS, "training.steps=3", f"fault_tolerance.weigh_by_tokens={by_tokens}")
-    run.assert_weights(Reference(by_tokens=by_tokens).synchronous_steps(3))
+def test_averaged_gradients_train_one_model_on_all_shards(run):
+    run.train(SYNCHRONOUS, "training.steps=3")
+    run.assert_weights(Reference().synchronous_steps(3))
     assert run.commits("step", "seen_batches") == [(1, [1, 1]), (2, [2, 2]), (3, [3, 3])]
 
 
@@ -170,7 +164,7 @@ def test_shards_of_the_validation_follow_the_quorum(run):
     assert sorted(run.events(Validation, "replica", "loss_tokens")) == [(0, 8 + 7), (1, 6 + 5)]
 
 
-def test_fixed_global_batch_without_token_weights_counts_micro_batches(run, monkeypatch):
+def test_fixed_global_batch_of_a_model_without_tokens_counts_micro_batches(run, monkeypatch):
     sizes = []
     after_backward = Loop.after_backward
 
@@ -179,8 +173,9 @@ def test_fixed_global_batch_without_token_weights_counts_micro_batches(run, monk
         after_backward(loop, tokens, *arguments, **keywords)
 
     monkeypatch.setattr(Loop, "after_backward", note_size)
+    monkeypatch.setattr(Rank, "loss_tokens", property(lambda _: None, lambda *_: None), raising=False)
     run.before(step=1, replica=1, do=kill_for(outer_steps=1))
-    run.train(SYNCHRONOUS, "monarch.global_batch=fixed", "fault_tolerance.weigh_by_tokens=false", "training.steps=2")
+    run.train(SYNCHRONOUS, "monarch.global_batch=fixed", "training.steps=2")
     assert sizes == [(2, 1), (1, 1), (1, 1)]
 
 
@@ -203,7 +198,7 @@ def test_only_a_users_own_step_keeps_a_copy_from_overlapping_it(run, monkeypatch
 
     monkeypatch.setattr(owner, method, patched)
     run.train("training.steps=1")
-    assert run.replicas[0].trainer.membership.writer._overlaps == (method == "close")
+    assert rank_of(run.replicas[0].trainer).membership.writer._overlaps == (method == "close")
 
 
 def test_request_of_another_rank_is_sent_to_the_peers(run, monkeypatch):

@@ -23,10 +23,10 @@ def draw():
     return torch.rand(1).item(), random.random(), numpy.random.rand()
 
 
-def started(replica, step=0, state=None, *, seed=0, own_seed=True):
+def started(replica, step=0, state=None, *, seed=0):
     for seeding in (torch.manual_seed, random.seed, numpy.random.seed):
         seeding(seed)
-    table = StateTable((randomness := Randomness(seed_per_replica=own_seed)).parts())
+    table = StateTable((randomness := Randomness()).parts())
     table.load(Use.OWN_COPY, state or {})
     randomness.begin(replica, step)
     return table
@@ -43,8 +43,10 @@ def test_replicas_and_returns_draw_different_numbers_from_each_generator():
     assert first_draw(1, 20) == first_draw(1, 20), "ranks with one seed, as under tensor parallelism, stay equal"
 
 
-def test_first_replica_and_old_runs_keep_torchtitans_numbers():
-    assert first_draw(0) == first_draw(1, 20, own_seed=False)
+def test_first_replica_keeps_torchtitans_numbers():
+    for seeding in (torch.manual_seed, random.seed, numpy.random.seed):
+        seeding(0)
+    assert draw() == first_draw(0)
 
 
 def test_loaded_state_is_not_reseeded():
@@ -55,7 +57,7 @@ def test_loaded_state_is_not_reseeded():
 
 
 def test_checkpoint_from_before_the_first_step_leads_to_the_replicas_own_seed():
-    state = StateTable(Randomness(seed_per_replica=True).parts()).save(Use.CHECKPOINT)
+    state = StateTable(Randomness().parts()).save(Use.CHECKPOINT)
     assert first_draw(1, 20, state) == first_draw(1, 20)
 
 
@@ -67,7 +69,7 @@ def test_states_of_another_number_of_ranks_are_not_loaded():
 def test_first_iterator_after_a_resume_draws_no_number():
     state = started(0).save(Use.OWN_COPY)
     expected = draw()
-    randomness = Randomness(seed_per_replica=True)
+    randomness = Randomness()
     StateTable(randomness.parts()).load(Use.OWN_COPY, state)
     randomness.begin(0, 5)
     randomness.iterator(torch.utils.data.DataLoader(range(3)).__iter__)

@@ -14,10 +14,10 @@ from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.components.data import GrainDataLoader
 
 from monarch_titan import upstream
+from monarch_titan.checkpoints.folder.reader_keys import RANK, readers_in
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import moves
 from monarch_titan.titan.saving.checkpoint_reader import load_alone
-from monarch_titan.titan.saving.reader_keys import RANK, readers_in
 from monarch_titan.titan.v4 import datasets
 
 SHARED_DATASETS = ("c4", "c4_validation", "c4_test")

@@ -122,16 +122,16 @@ class Fragment:
             dist.all_reduce(squares)
         return squares.sqrt() / (self.weight or 1.0)
 
-    def divisor(self, weight: torch.Tensor, shares: torch.Tensor | None = None) -> torch.Tensor:
+    def divisor(self, weight: torch.Tensor, shares: torch.Tensor) -> torch.Tensor:
         """Return the number that turns a sum into the mean, given the sum of the members' weights, which may be 0.
 
         Args:
-            shares: the sum of the members' ``share``, if it may differ from that of their weights.
+            shares: the sum of the members' ``share``.
         """
         weight = weight.where(weight > 0, 1.0)
         if self.state.residual is None:
             return weight
-        whole_window = 1.0 if shares is None else weight / shares.where(shares > 0, 1.0)
+        whole_window = weight / shares.where(shares > 0, 1.0)
         return weight.clamp(min=MIN_WEIGHT_WITH_FEEDBACK * whole_window)
 
     def step(

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
+from monarch_titan.titan import installed
 from monarch_titan.titan.v4.from_v3.presets import PRESETS
 
 ON_CPU = [
@@ -20,8 +20,8 @@ ON_CPU = [
 
 @pytest.mark.parametrize(("module", "name"), ON_CPU)
 def test_the_numbers_kept_for_0_4_are_those_of_0_3(module, name):
-    kept, real = PRESETS[module][name], titan.base_config(Base(module=module, config=name))
-    bare = titan.base_config(Base(module=module, flavor="debugmodel"))
+    kept, real = PRESETS[module][name], installed.base_configs().base_config(Base(module=module, config=name))
+    bare = installed.base_configs().base_config(Base(module=module, flavor="debugmodel"))
     for section, table in {
         "lr_scheduler": kept.schedule,
         "parallelism": kept.parallelism,
@@ -37,7 +37,7 @@ def test_the_numbers_kept_for_0_4_are_those_of_0_3(module, name):
     assert real.model_spec.flavor == kept.flavor
     assert real.hf_assets_path == (f"./assets/hf/{kept.assets}" if kept.assets else bare.hf_assets_path)
     assert [group.optimizer_kwargs["lr"] for group in real.optimizer.param_groups] == [kept.lr]
-    assert titan.extra_keys(real)["activation_checkpoint"]["mode"] == kept.remat
+    assert installed.options().extra_keys(real)["activation_checkpoint"]["mode"] == kept.remat
     assert tuple(real.compile.components if real.compile.enable else ()) == kept.compiled
     assert hasattr(real.loss, "num_chunks") == kept.chunked_loss
 

@@ -1,7 +1,6 @@
 """A released run of TorchTitan 0.3 continues on 0.4, and changed options are applied, noted or refused."""
 
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -88,7 +87,6 @@ def test_outer_state_is_fused_like_its_parameters(released, kind):
 
 
 def test_other_model_is_refused_before_the_start(released):
-    titan.checkpoint_options(RunFolder(released), SavedRun(RunFolder(released)).choose())
     with pytest.raises(ConfigError, match=r"w13.weight is \[2, 16, 8\] and not \[2, 24, 8\]"):
         titan.check_resumed(load(released / "config.toml", "torchtitan.config=wider"), released / SAVED)
 
@@ -163,7 +161,7 @@ def test_another_torchtitan_alone_does_not_make_a_start_an_experiment(
     job = unpack(RELEASED_RUNS[saved_on] / "released_0.6.0_jobs.tar.xz", tmp_path) / "chats"
     step = job / "run/replica_0/checkpoint/step-8"
     file = step / "config.toml"
-    point = SimpleNamespace(step_dir=step, options=read_options(step))
+    point = SavedRun(RunFolder(job / "run")).choose()
     changed = changed_options(point, to_toml(load(file, *option.split())))
     assert len(changed) == len(option.split()), changed
 

@@ -125,7 +125,7 @@ def really_saved(model, context, policy):
 def test_estimate_is_near_the_memory_that_a_block_saves(options):
     config = load(*options, "monarch.procs_per_host=2")
     config.model.layers = config.model.layers[:2]
-    model, sharded, ratios = titan.MetaModel(config), config.parallelism.enable_sequence_parallel, {}
+    model, sharded, ratios = installed.meta_model(config), config.parallelism.enable_sequence_parallel, {}
     with model.on_rank(0) as part, (context := model._context()).activate_spmd():
         layer = part.modules[0].layers["1"]
         for name, policy in POLICIES.items():
@@ -172,7 +172,7 @@ def test_default_remat_repeats_only_the_first_product_of_experts():
         return installed.titan_options(load(recipe, f"activation_checkpoint.mode={mode}")).recomputed
 
     assert [share("llama3_debug", mode) for mode in ("none", "selective", "full")] == [0, 0.01, 1]
-    matrices = titan.costs(titan.MetaModel(load("deepseek_v3_debug")).whole).matrices
+    matrices = titan.costs(installed.meta_model(load("deepseek_v3_debug")).whole).matrices
     assert share("deepseek_v3_debug", "selective") == pytest.approx(5 * 3 * 2 * 256 * 256 / matrices)
 
 

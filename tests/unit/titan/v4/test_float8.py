@@ -16,12 +16,12 @@ from torchtitan.config.transform import AsyncTensorParallelTransform
 from torchtitan.distributed import local_compile
 from torchtitan.distributed.activation_remat import DefaultActivationRematConfig
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.float8 import fsdp
 from monarch_titan.options.sections import Float8Comm
-from monarch_titan.titan import moves
+from monarch_titan.titan import installed, moves
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.float8 import quantization
 from monarch_titan.titan.v4.float8.float8_layers import REGION
@@ -231,8 +231,8 @@ def test_mxfp8_gets_the_names_of_0_4():
 def test_refusals(options, message):
     with pytest.raises(ConfigError, match=message):
         config = load(RECIPE, *options)
-        titan.check_training(config)
-        titan.check_converters_here(config)
+        installed.rules().check_training(config)
+        installed.rules().check_converters_here(config)
 
 
 def test_asynchronous_tensor_parallelism_is_refused():
@@ -241,7 +241,7 @@ def test_asynchronous_tensor_parallelism_is_refused():
         config.model
     )
     with pytest.raises(ConfigError, match=r"filter_fqns must exclude .*asynchronous tensor parallelism"):
-        titan.check_training(config)
+        installed.rules().check_training(config)
 
 
 # Communication -------------------------------------------------------------------------------------------------------

@@ -278,12 +278,6 @@ def test_cuda_graphs_are_off_with_replicas_and_one_note_says_so(file, replicas):
     assert sum("CUDA graphs" in note for note in loaded.notes) == replicas
 
 
-@pytest.mark.parametrize("model", ["llama3", "deepseek_v3"])
-def test_released_debug_models_under_this_packages_name(model):
-    config = load("llama3_debug", "torchtitan.module=monarch_titan", f"torchtitan.config={model}_debugmodel")
-    assert installed.titan_options(config).model_name == f"{model} debugmodel"
-
-
 def test_loading_logs_no_warning_about_a_default(file, caplog):
     load(file(OLD), "checkpoint.enable=true")
     assert caplog.messages == []

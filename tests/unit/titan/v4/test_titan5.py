@@ -14,7 +14,6 @@ from monarch_titan.config.notes import notes
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed, moves
-from monarch_titan.titan.configuration.stored_options import compiled_its_model
 from monarch_titan.titan.model.trained_model import merge_adapters
 from monarch_titan.titan.trainer import BaseAdapter
 from tests.support import python_with
@@ -93,7 +92,7 @@ def test_new_names_apply_and_are_stored(tmp_path):
     view = installed.titan_options(config)
     assert (view.seq_len, view.reduce_bytes, config.loss.loss_fn.z_loss_weight) == (64, 2, 0.5)
     assert config.model.layers[0].attention.rope.max_context_length == 64
-    assert compiled_its_model(config)
+    assert config.model.local_compile.regions == ["rope"]
 
 
 def test_context_length_beyond_rope_gets_a_note():

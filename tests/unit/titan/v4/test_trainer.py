@@ -11,11 +11,11 @@ import pytest
 import torch
 from torchtitan.models.common.attention import FlexInnerAttention, SlidingWindowFlexInnerAttention, VarlenInnerAttention
 
-from monarch_titan import ConfigError, MonarchTrainer, titan
+from monarch_titan import ConfigError, MonarchTrainer
 from monarch_titan.config.loader import load
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.titan import moves
+from monarch_titan.titan import installed, moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v4 import compat
@@ -54,7 +54,7 @@ else:
 )
 def test_attention_follows_its_definition(config, window, sinks, is_traced, monkeypatch):
     monkeypatch.setattr(compat, "is_traced", lambda _: is_traced)
-    titan.adapt_to_device(small.llama3())
+    installed.cpu().adapt_to_device(small.llama3())
     torch.manual_seed(0)
     positions = torch.cat([torch.arange(size) for size in (100, 1, 170, 30)])
     # Grouped queries, and values narrower than keys as in latent attention.

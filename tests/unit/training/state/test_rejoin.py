@@ -129,7 +129,7 @@ class Member(outer_steps.Replica):
         self.context = context_of(replica, report=self.reports.append, sources=order)
         clock = self.clock = Clock(self.trainer, SimpleNamespace(steps=100))
         manager, model = Manager(self.context, self.monarch, clock), torch.nn.ModuleList(self.trainer.model_parts)
-        super().__init__(manager, model, sync_steps=WINDOW, clock=clock, align_windows=False)
+        super().__init__(manager, model, sync_steps=WINDOW, clock=clock)
         readers = Part("batches", Use.SHARED, lambda: {"readers": self.seen.owners.by_shard}, lambda _: None)
         table = self.table = StateTable([*self.trainer.parts(), readers, *self.sync.parts()])
         self.source, self.writer = manager.server.board, manager.server.writer

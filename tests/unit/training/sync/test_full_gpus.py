@@ -9,6 +9,7 @@ from monarch_titan.snapshots.slots import RankSlots
 from monarch_titan.training.state import snapshot_sizes
 from monarch_titan.training.sync.comparison import HAS_CHANGED, StateDamaged
 from monarch_titan.training.sync.outer.state import OuterState
+from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories import seams
 from tests.support.runs.harness import load_checkpoint
 from tests.support.threads.actions import kill, kill_for, lose_sum, scale_gradients
@@ -38,7 +39,7 @@ def _full_gpus():
 
 
 def fragment_of(replica):
-    return replica.trainer.membership.sync.fragments[0]
+    return rank_of(replica.trainer).membership.sync.fragments[0]
 
 
 @pytest.mark.ci(case="FP8")
@@ -77,7 +78,9 @@ def test_copies_take_no_more_memory_with_the_state_among_them(run, interval):
         each.before(
             step=40,
             replica=0,
-            do=lambda replica: sizes.append(sum(map(sum, replica.trainer.membership.writer.slots._memory.layout))),
+            do=lambda replica: sizes.append(
+                sum(map(sum, rank_of(replica.trainer).membership.writer.slots._memory.layout))
+            ),
         )
         each.train(
             WINDOWS,
@@ -98,7 +101,7 @@ def test_state_that_changes_in_host_memory_reaches_no_model(run, part):
     run.train(HOST, WINDOWS, "training.steps=16", survives=StateDamaged)
     (failure,) = run.events(ReplicaFailed)
     assert failure.replica == 1 and (part == "globals" or HAS_CHANGED in failure.cause)
-    assert len({each.trainer.membership.sync.optimizer_digest() for each in run.replicas.values()}) == 1
+    assert len({rank_of(each.trainer).membership.sync.optimizer_digest() for each in run.replicas.values()}) == 1
 
 
 def test_copies_that_share_a_damaged_state_are_not_restored(run):
@@ -112,7 +115,7 @@ def test_copies_that_share_a_damaged_state_are_not_restored(run):
 
 def test_damage_that_the_last_save_finds_spoils_the_copies(run):
     def damage(replica):
-        sync = replica.trainer.membership.sync
+        sync = rank_of(replica.trainer).membership.sync
         sync.fragments[0].state.momentum()[0].view(-1)[0] += 1e-4
         with pytest.raises(StateDamaged) as caught:
             sync.before_last_save()
@@ -138,7 +141,7 @@ def test_healed_state_stays_in_the_blocks_that_it_has_arrived_in(run, monkeypatc
     run.before(step=6 if has_momentum else 2, replica=1, do=kill)
     run.train(HOST, WINDOWS, "training.steps=16", "monarch.recovery.copy_interval=0", "monarch.state_transport=tcp")
     assert set(loads) == {(True, True, has_momentum)}
-    assert len({each.trainer.membership.sync.digest() for each in run.replicas.values()}) == 1
+    assert len({rank_of(each.trainer).membership.sync.digest() for each in run.replicas.values()}) == 1
 
 
 @pytest.mark.parametrize("place", ["gpu", "host"])
@@ -154,10 +157,10 @@ def test_host_that_could_train_but_not_heal_is_named_at_the_start(run, monkeypat
 
 def test_mirrored_copy_never_gives_way(run):
     def mirror(replica):
-        replica.trainer.membership.writer.slots._is_mirrored = True
+        rank_of(replica.trainer).membership.writer.slots._is_mirrored = True
 
     def count(replica):
-        slots = replica.trainer.membership.writer.slots
+        slots = rank_of(replica.trainer).membership.writer.slots
         counts.append(len(slots._ask(slots.store, "labels", **slots._owner)["labels"]))
 
     counts = []
@@ -182,7 +185,7 @@ def test_own_outer_optimizer_cannot_be_on_the_host(run):
 
 
 def die_in_the_second_bucket(replica):
-    manager = replica.trainer.manager
+    manager = rank_of(replica.trainer).manager
     allreduce = manager.allreduce
 
     def first(tensor, **options):
@@ -201,7 +204,7 @@ def die_in_the_second_bucket(replica):
 def test_survivor_gets_the_gradients_back_that_a_lost_sum_has_overwritten(run, copies):
     run.after_backward(step=4, replica=1, do=die_in_the_second_bucket)
     run.train(SYNCHRONOUS, copies, "training.steps=5")
-    assert run.replicas[0].trainer.membership.sync._in_place is not None
+    assert rank_of(run.replicas[0].trainer).membership.sync._in_place is not None
     run.assert_weights(Reference().synchronous_steps(3).synchronous_steps(shards=[0]).synchronous_steps())
     assert len(run.inputs) == 2 * 5, "no pass is repeated"
 

@@ -189,7 +189,7 @@ def test_globals_stay_where_nobody_contributes():
     part, parameter = fragment(**outer_sgd(FaultTolerance(semi_sync_method="local_sgd")))
     skip_window(part)
     parameter.detach().fill_(9.0)
-    part.step(pseudo_gradient(part) / part.divisor(torch.tensor(part.weight)))
+    part.step(pseudo_gradient(part) / part.divisor(torch.tensor(part.weight), torch.tensor(part.share)))
     assert part.state.globals[0].tolist() == [1.0, 1.0]
 
 
@@ -736,7 +736,7 @@ def test_small_total_weight_does_not_amplify_the_residuals():
     (replica,) = replicas(1, method="local_sgd")
     (part,) = replica.sync.fragments
     part.state.feedback = Residual(1, torch.device("cpu"), None)
-    part.step(torch.tensor([0.01]) / part.divisor(torch.tensor(0.002)))
+    part.step(torch.tensor([0.01]) / part.divisor(torch.tensor(0.002), torch.tensor(0.002)))
     assert part.state.globals[0].item() == pytest.approx(0.96)
 
 

@@ -13,6 +13,7 @@ from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.outer.fragments import Fragment
 from monarch_titan.training.sync.outer.residual import Residual
 from monarch_titan.training.sync.outer.state import OuterState
+from monarch_titan.training.trainer import rank_of
 from tests.support.outer_steps import TAIL, Differ, Peers, Replica, load, model, replicas
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS
@@ -26,13 +27,12 @@ def train(replica, value, *tokens):
         replica.sync.count_steps(1, trained=True)
 
 
-@pytest.mark.parametrize(("weighs", "mean"), [(None, (10 * 2 + 90 * 12) / 100), (False, 7)])
-def test_each_token_of_a_window_counts_alike(weighs, mean):
-    pair = replicas(2, method="local_sgd", sync_steps=2, weigh_by_tokens=weighs)
+def test_each_token_of_a_window_counts_alike():
+    pair = replicas(2, method="local_sgd", sync_steps=2)
     train(pair[0], 2.0, 3, 7)
     train(pair[1], 12.0, 40, 50)
     pair[0].manager.peers.together([replica.outer_steps for replica in pair])
-    assert [replica.values() for replica in pair] == [[[pytest.approx(mean)]]] * 2
+    assert [replica.values() for replica in pair] == [[[pytest.approx((10 * 2 + 90 * 12) / 100)]]] * 2
     assert [replica.outcomes[0].weight for replica in pair] == [1, 1], "both have trained all steps"
 
 
@@ -93,17 +93,14 @@ def test_replicas_with_different_frozen_parameters_do_not_commit():
 
 
 @pytest.mark.parametrize("delay", [0, 1])
-@pytest.mark.parametrize(
-    ("aligns", "cut", "steps"), [(True, 1, [1, 4, 7]), (True, 2, [2, 4, 7]), (False, 2, [2, 6, 7])]
-)
-def test_outer_steps_return_to_multiples_of_the_interval(run, aligns, cut, steps, delay):
-    run.before(step=cut, replica=0, do=lambda replica: replica.trainer.membership.sync.cut_window())
+@pytest.mark.parametrize(("cut", "steps"), [(1, [1, 4, 7]), (2, [2, 4, 7])])
+def test_outer_steps_return_to_multiples_of_the_interval(run, cut, steps, delay):
+    run.before(step=cut, replica=0, do=lambda replica: rank_of(replica.trainer).membership.sync.cut_window())
     run.train(
         ALONE,
         "training.steps=7",
         f"fault_tolerance.fragment_sync_delay={delay}",
         "fault_tolerance.fragment_update_alpha=0.5",
-        f"fault_tolerance.align_windows={aligns}",
     )
     assert run.commits("step") == steps
 

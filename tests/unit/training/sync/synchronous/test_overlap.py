@@ -13,6 +13,7 @@ from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.synchronous import buckets
 from monarch_titan.training.sync.synchronous.gradients import GradientSync
 from monarch_titan.training.sync.synchronous.overlap import FIRST_PAUSE_STEPS
+from monarch_titan.training.trainer import rank_of
 from tests.support.float8_exchange import FLOAT8, Peers
 from tests.support.numbers import shards
 from tests.support.threads.actions import kill_at_once, lose_sum, scale_gradients
@@ -183,7 +184,7 @@ def _bucket_for_each_matrix(monkeypatch):
 
 def in_the_middle(action):
     def act(replica):
-        sync = replica.trainer.membership.sync
+        sync = rank_of(replica.trainer).membership.sync
         assert buckets_under_way(sync) == 2
         sync._overlap._buffer._bucket_sums[-1]()
         action(replica)
@@ -216,7 +217,7 @@ class TestWholeTrainers:
 
     def test_wrong_bucket_is_summed_again(self, run):
         def damage_bucket(replica):
-            replica.trainer.membership.sync._overlap._buffer.buckets[0][0] += 1
+            rank_of(replica.trainer).membership.sync._overlap._buffer.buckets[0][0] += 1
 
         run.after_backward(step=3, replica=1, do=in_the_middle(damage_bucket))
         run.train(SYNCHRONOUS, "training.steps=4")

@@ -1,6 +1,6 @@
-"""The files that version 0.1.0 read for a path.
+"""The files that monarch-titan 0.1.0 read for a path.
 
-A run that was started with 0.1.0 keeps these files, because its data positions refer to them.
+A run that it has started keeps these files, because its data positions refer to them.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def _walk(folder: str) -> Iterator[str]:
             yield from _walk(path)
 
 
-def released_paths(path: str | None) -> list[str]:
+def _paths(path: str | None) -> list[str]:
     """Return the files of any format that a file name, a folder, a pattern or a Megatron prefix stood for."""
     if path is None:
         return list(standard_library())
@@ -61,7 +61,7 @@ def released_files(path: str | None, dtype: str | None) -> list[File]:
 
     Raises OSError.
     """
-    known: list[tuple[str, Format]] = [(each, kind) for each in released_paths(path) if (kind := _format(each))]
+    known: list[tuple[str, Format]] = [(each, kind) for each in _paths(path) if (kind := _format(each))]
     texts, tokens = ([each for each in known if (each[1] == "tokens") == wanted] for wanted in (False, True))
     only_readme = all(Path(each).stem.lower() == "readme" for each, _ in texts)
     chosen = tokens if tokens and (dtype or only_readme) else texts
@@ -72,6 +72,6 @@ def released_files(path: str | None, dtype: str | None) -> list[File]:
 
 def indexed_files(path: str | None) -> list[File]:
     """Return the files that ``IndexedCorpus`` reads: no compressed ones, and no tokens. Raises OSError."""
-    kinds = {each: FORMATS.get(os.path.splitext(each)[1].lower()) for each in released_paths(path)}
+    kinds = {each: FORMATS.get(os.path.splitext(each)[1].lower()) for each in _paths(path)}
     sized = (File(each, os.path.getsize(each), kind) for each, kind in kinds.items() if kind and kind != "tokens")
     return [file for file in sized if file.size]
