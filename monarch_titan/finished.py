@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 import tomli
@@ -17,7 +18,6 @@ from monarch_titan.monitor.run_state import RunState
 from monarch_titan.options.given import lookup
 from monarch_titan.resume.checks import OF_ONE_START, changed_values
 from monarch_titan.resume.data import has_same_files
-from monarch_titan.stored.changes import earlier_release
 from monarch_titan.stored.config import read_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import everyday_name
@@ -45,8 +45,14 @@ class AlreadyFinished(Exception):
         self.folder = folder
 
 
-def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint, text: str) -> list[str]:
-    """Raise unless a start from ``point`` has something to do, and return notes. ``text`` is its ``config.toml``.
+def require_work(
+    config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint, text: str, chosen: Collection[str]
+) -> list[str]:
+    """Raise unless a start from ``point`` has something to do, and return notes.
+
+    Args:
+        text: its ``config.toml``.
+        chosen: the options that the user has set.
 
     Raises:
         ConfigError: no step is left, so a changed option of the training would never be used.
@@ -57,7 +63,7 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
         return []
     if point.step < options.steps and options.data.infinite:
         return []
-    changed = changed_values(point, text)
+    changed = changed_values(point, text, chosen)
     last = _successful_start(folder, point.step)
     if point.step == options.steps:
         end = f"has already trained its {point.step} steps"
@@ -72,15 +78,15 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
     has_same_outputs = outputs == final_outputs(earlier_config)
     wants_model = bool(outputs["last_save_model_only"] or outputs["last_save_in_hf"])
     if wants_model and not has_same_outputs:  # a new export may need other options
-        names = ", ".join(map(everyday_name, _unused(changed, point)))
+        names = ", ".join(map(everyday_name, _unused(changed)))
         return [f"the run {end}, so the exported model is not trained with the changed {names}"] if names else []
     lacks_model = wants_model and not any(folder.model(each, point.step).is_dir() for each in folder.replicas())
     is_finished = last is not None and last.missed_on_end is None and has_same_outputs and not lacks_model
     if is_finished:
-        changed = changed_values(point, text, also=OF_A_SWEEP)
+        changed = changed_values(point, text, chosen, also=OF_A_SWEEP)
     if last is not None and last.resumed == point.step:  # the last start only exported, and may be repeated
         changed = {name: values for name, values in changed.items() if lookup(last_config, name, ...) != values[1]}
-    if unused := _unused(changed, point):
+    if unused := _unused(changed):
         option = everyday_name(unused[0])
         before, now = changed[unused[0]]
         trained = f"without {option}" if before is ... else f"with {option} = {inline(before)}"
@@ -97,12 +103,9 @@ def require_work(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
     return []
 
 
-def _unused(changed: dict[str, tuple[Any, Any]], point: ResumePoint) -> list[str]:
+def _unused(changed: dict[str, tuple[Any, Any]]) -> list[str]:
     """Return those of the changed options that only a further step would use."""
-    has_same_version = not earlier_release(point)
-    # An option that another version has not stored may have had today's value.
-    known = (name for name, values in changed.items() if has_same_version or ... not in values)
-    return [name for name in known if not name.endswith(OF_ONE_START + OF_READING)]
+    return [name for name in changed if not name.endswith(OF_ONE_START + OF_READING)]
 
 
 def _successful_start(folder: RunFolder, step: int) -> RunState | None:

@@ -137,10 +137,10 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
 
             check(config, files=False)
             require_packable(config)
-            changed = changed_options(checkpoint, text)
+            changed = changed_options(checkpoint, text, resolved.chosen)
             require_no_experiment(saved, changed)
             require_resumable(config, saved, checkpoint)
-            export_notes = require_work(config, folder, checkpoint, text)
+            export_notes = require_work(config, folder, checkpoint, text, resolved.chosen)
             start_notes = resolved.notes + use_trained_tokenizer(config, checkpoint)
             data = _check_and_download(config, checkpoint)
             exportable = is_exportable(config, notes=start_notes, previous=checkpoint)

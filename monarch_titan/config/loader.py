@@ -22,9 +22,9 @@ from monarch_titan.config.hydra_syntax import with_hidden_variables
 from monarch_titan.config.notes import notes
 from monarch_titan.config.origins import CALLBACKS, REPLICA_SECTIONS, record_loading, sources_in, values_of
 from monarch_titan.config.shape import in_shape, in_shape_for
-from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
+from monarch_titan.config.sources import COMMAND_LINE, YAML, gather, with_overrides
 from monarch_titan.config.wrong_table import suggesting_other_tables
-from monarch_titan.errors import ConfigError, WrongKey, message_of
+from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, message_of
 from monarch_titan.options.given import (
     NO_EFFECT,
     OptionStatus,
@@ -42,6 +42,7 @@ from monarch_titan.options.overlay import apply
 from monarch_titan.options.records import Origins
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance
 from monarch_titan.resume.look import find_run
+from monarch_titan.stored.config import REMOVED, RENAMED
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.one_optimizer import suggesting_short_names, without_overridden
 from monarch_titan.titan.configuration.registry import expect_replica
@@ -51,8 +52,6 @@ if TYPE_CHECKING:
 
 Source = str | os.PathLike[str] | Mapping[Any, Any]
 """A file, a recipe's name, or a ``DictConfig``."""
-
-YAML = (".yaml", ".yml")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -112,6 +111,11 @@ def _with_arguments(recipe: SourcedValue, overrides: Iterable[str]) -> SourcedVa
 @installed.explaining_forks()
 def load_given(given: SourcedValue) -> Loaded:
     """Build the configuration from options with native or legacy names."""
+    for option in (*RENAMED, *REMOVED):  # the name with the nearest spelling would be another option
+        if (item := lookup(given, option)) is not None:
+            new = f"{option.rpartition('.')[0]}.{RENAMED[option]}" if option in RENAMED else ""
+            hint = f"did you mean {new}?" if new else "delete it: its default always applies."
+            raise UnknownOption(f"unknown option {option}; {hint}", option=option, where=item.where)
     with suggesting_other_tables(given):
         return _loaded(given)
 

@@ -21,7 +21,7 @@ from monarch_titan import upstream
 from monarch_titan.config import recipe_files, references
 from monarch_titan.config.recipe_files import Origin
 from monarch_titan.config.shape import in_shape, without_headings
-from monarch_titan.config.sources import line_numbers, without_plus
+from monarch_titan.config.sources import RECIPE, line_numbers, without_plus
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError, closest, message_of
 from monarch_titan.options.given import SourcedValue, with_source
@@ -173,7 +173,7 @@ def read(name: str, choices: Mapping[str, str] = NO_CHOICES) -> SourcedValue:
     Raises ConfigError if there is no such recipe, group or option, or if Hydra cannot read or compose the files.
     """
     overrides = _group_overrides(name, choices)
-    source = f"recipe {name}"
+    source = RECIPE + name
     folders = search_path(name)
     files: list[SourcedValue] = []
 

@@ -14,6 +14,7 @@ from monarch_titan.config.defaults import needs_checkpoints
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.origins import PYTHON, options_set
 from monarch_titan.config.program import complete
+from monarch_titan.config.sources import RECIPE, YAML
 from monarch_titan.options.overlay import check_types
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.resume.previous import previous_of
@@ -34,6 +35,8 @@ class Resolved:
     """Notes on defaults that a program may not expect."""
     kept: list[str]
     """Notes on options that the run keeps as it was trained."""
+    chosen: list[str]
+    """The options that the user has set. The values of this package's recipes are not among them."""
 
 
 def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *, torchrun: bool = False) -> Resolved:
@@ -53,13 +56,20 @@ def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *,
         loading.initial_load_path = str(previous.plain)
         loading.initial_load_model_only = True
         notes.append(f"the initial weights are those of TorchTitan's seed checkpoint, {previous.plain}")
+    chosen = [option for option, source in options_set(config).items() if not _is_our_recipe(source)]
     notes += complete(config, NEW_RUN if previous.plain else previous)
     if not torchrun:
         fit_to_replica(config)
     if options.seed is None and not torchrun:
         options.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
+    if config.monarch.save_inner_optimizer == "auto":
+        config.monarch.save_inner_optimizer = "once"
     kept = keep_options(config, previous, routing=not torchrun)
-    return Resolved(config=config, previous=previous, notes=notes, kept=kept)
+    return Resolved(config=config, previous=previous, notes=notes, kept=kept, chosen=chosen)
+
+
+def _is_our_recipe(source: str) -> bool:
+    return source.startswith(RECIPE) and not source.endswith(YAML)
 
 
 def with_checkpoints(original: MonarchTrainer.Config) -> MonarchTrainer.Config:

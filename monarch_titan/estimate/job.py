@@ -20,6 +20,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.formats import format_error
 from monarch_titan.estimate.host import Host, count_host, gib, usual_free_bytes
 from monarch_titan.estimate.throughput import capacity
+from monarch_titan.runtime.plurals import plural
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 
@@ -97,9 +98,9 @@ class Estimate:
         axes = dict(self.degrees)
         experts = f"ep {axes.pop('ep')} x efsdp {axes.pop('efsdp')}"
         mesh = " x ".join(f"{name} {degree}" for name, degree in axes.items())
-        replicas = _plural(self.num_replicas, "replica")
-        hosts = _plural(self.hosts_per_replica, "host")
-        ranks = _plural(self.num_replicas * replica, "rank")
+        replicas = plural(self.num_replicas, "replica")
+        hosts = plural(self.hosts_per_replica, "host")
+        ranks = plural(self.num_replicas * replica, "rank")
         line = f"{ranks} = {replicas} x {hosts} x {self.procs_per_host}; mesh {mesh}"
         return f"{line}; experts: {experts}" if self.active != self.parameters else line
 
@@ -252,7 +253,7 @@ def _attention_notes(model: Any) -> list[str]:
 
     blocks = uncounted_attention(model)
     return (
-        [f"The estimate omits the custom, linear or sparse attention of {_plural(blocks, 'block')}."] if blocks else []
+        [f"The estimate omits the custom, linear or sparse attention of {plural(blocks, 'block')}."] if blocks else []
     )
 
 
@@ -350,10 +351,6 @@ def host_lines(estimate: Estimate) -> list[Text]:
     if shortage := estimate.host.shortage():
         lines.append(Text(f"warning: {shortage}", style="yellow"))
     return lines
-
-
-def _plural(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def parameter_count(number: float) -> str:

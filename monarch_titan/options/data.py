@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from monarch_titan.errors import ConfigError
@@ -28,7 +28,8 @@ class Source:
     dtype: DType | None = None
     """Type of the ids in token files that have neither a header nor an index. Default: ``dataloader.dtype``."""
 
-    text_field: str | None = None
+    # Not in the repr, which checkpoints store: a resumed run keeps its baseline for outliers only if that is the same.
+    text_field: str | None = field(default=None, repr=False)
     """Field or column with the text. Default: ``dataloader.text_field``."""
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 import tomli
@@ -18,7 +19,13 @@ from monarch_titan.resume.data_layout import with_data_layout
 from monarch_titan.resume.earlier_starts import keep_first_model, keep_special_inputs
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.way_in import borrow
-from monarch_titan.stored.changes import BEFORE_THEIR_OPTION, NEW_DEFAULTS, earlier_release, new_behaviours
+from monarch_titan.stored.changes import (
+    BEFORE_THEIR_OPTION,
+    NEW_DEFAULTS,
+    earlier_release,
+    has_new_default,
+    new_behaviours,
+)
 from monarch_titan.stored.config import read_config
 from monarch_titan.stored.step import has_one_of_several_shards
 from monarch_titan.titan import installed
@@ -81,9 +88,8 @@ def upgrade_notes(point: ResumePoint, resolved: str) -> list[str]:
     if not (version := earlier_release(point)):
         return []
     changes = []
-    for name, (before, now) in _differences(point, resolved, also=NEW_DEFAULTS).items():
-        # An option that only one release has stored may have had the same value in both.
-        if ... not in (before, now) and not name.endswith(OF_ONE_START):
+    for name, (before, now) in _differences(point, resolved, also=[*itertools.chain(*NEW_DEFAULTS)]).items():
+        if before is not ... and not name.endswith(OF_ONE_START):
             changes.append(f"{everyday_name(name)} = {json.dumps(now)} (was {json.dumps(before)})")
     changes += new_behaviours(point, tomli.loads(resolved))
     if not changes:
@@ -91,30 +97,35 @@ def upgrade_notes(point: ResumePoint, resolved: str) -> list[str]:
     return [f"changed since monarch-titan {version} saved step {point.step}: {'; '.join(changes)}"]
 
 
-def changed_options(point: ResumePoint, resolved: str) -> list[str]:
+def changed_options(point: ResumePoint, resolved: str, chosen: Collection[str] = ()) -> list[str]:
     """Return the names in ``changed_values``."""
-    return list(changed_values(point, resolved))
+    return list(changed_values(point, resolved, chosen))
 
 
-def changed_values(point: ResumePoint, resolved: str, also: Sequence[str] = ()) -> dict[str, tuple[Any, Any]]:
+def changed_values(
+    point: ResumePoint, resolved: str, chosen: Collection[str], also: Sequence[str] = ()
+) -> dict[str, tuple[Any, Any]]:
     """Return the options with which the user lets a start train differently from the one that saved its checkpoint.
 
     Each has its value then and now, or ``...`` where it is not stored.
 
     Args:
         resolved: the text of this start's ``config.toml``.
+        chosen: the options that the user has set. After an upgrade, others may only have a new default.
         also: options that count although they are among ``OF_THE_CLUSTER``.
     """
-    of_upgrade = NEW_DEFAULTS if earlier_release(point) else ()
-    differences = _differences(point, resolved, also).items()
-    return {name: values for name, values in differences if not any(is_within(name, each) for each in of_upgrade)}
+    differences = _differences(point, resolved, also)
+    if not earlier_release(point):
+        return differences
+    return {name: each for name, each in differences.items() if not has_new_default(name, chosen)}
 
 
 def _differences(point: ResumePoint, resolved: str, also: Sequence[str]) -> dict[str, tuple[Any, Any]]:
     if point.step_dir is None:
         return {}
     before = _by_name(read_config(point.config_file))
-    if before and earlier_release(point):
+    is_upgrade = bool(before and earlier_release(point))
+    if is_upgrade:
         before = BEFORE_THEIR_OPTION | before
     now = _by_name(tomli.loads(resolved))
     if not is_of_installed_release(point.options):
@@ -123,6 +134,8 @@ def _differences(point: ResumePoint, resolved: str, also: Sequence[str]) -> dict
     for name in sorted(before | now):
         if name.rpartition(".")[2] in OF_ONE_START:
             counts = now.get(name) not in (None, -1, [])
+        elif is_upgrade and not (name in before and name in now):  # the other release may have had the same value
+            counts = False
         else:
             is_of_cluster = any(is_within(name, each) for each in OF_THE_CLUSTER)
             counts = not is_of_cluster or any(is_within(name, each) for each in also)

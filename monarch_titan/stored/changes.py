@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,23 +10,26 @@ from packaging.version import Version
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import PACKAGE_VERSION
-from monarch_titan.options.given import lookup
+from monarch_titan.options.given import is_within, lookup
 from monarch_titan.stored.config import read_as_written
 from monarch_titan.version import VERSION
 
 NEW_DEFAULTS = (
-    *("compile", "model.local_compile", "model.local_compile_regions"),
-    *("training.disable_cuda_graphs", "training.disable_accelerator_graphs"),
-    *("fault_tolerance.enable", "fault_tolerance.outer_state", "fault_tolerance.process_group"),
-    *("fault_tolerance.process_group_timeout_ms", "fault_tolerance.sync_frozen_parameters"),
-    *("fault_tolerance.outer_optimizer.ramp_momentum", "fault_tolerance.outer_optimizer.nesterov"),
-    *("monarch.recovery.max_window_factor", "monarch.recovery.outliers", "monarch.recovery.copy_interval"),
-    "monarch.save_inner_optimizer",
+    ("compile", "model.local_compile", "model.local_compile_regions"),
+    ("training.disable_cuda_graphs", "training.disable_accelerator_graphs"),
+    ("fault_tolerance.enable",),
+    ("fault_tolerance.outer_optimizer.nesterov",),
+    ("fault_tolerance.outer_optimizer.ramp_momentum",),
+    ("fault_tolerance.outer_state",),
+    ("fault_tolerance.process_group",),
+    ("fault_tolerance.process_group_timeout_ms",),
+    ("fault_tolerance.sync_frozen_parameters",),
+    ("monarch.recovery.copy_interval",),
+    ("monarch.recovery.max_window_factor",),
+    ("monarch.recovery.outliers",),
+    ("monarch.save_inner_optimizer",),
 )
-"""Options whose default, or whose value in a recipe, differs between releases.
-
-After an upgrade, a start names their new values, and does not take them for a change that the user has made.
-"""
+"""Options whose default, or whose value in a recipe, differs between releases, each under all of its names."""
 
 BEFORE_THEIR_OPTION = {
     "fault_tolerance.outer_optimizer.ramp_momentum": False,
@@ -88,6 +91,12 @@ def earlier_release(point: ResumePoint) -> str:
     """Return the version that has saved a checkpoint, if that is older than this one; else an empty string."""
     version = point.options.get(PACKAGE_VERSION, VERSION)
     return version if Version(version) < Version(VERSION) else ""
+
+
+def has_new_default(option: str, chosen: Collection[str] = ()) -> bool:
+    """Return whether an upgrade may have changed an option, which is not so if the user has set it among ``chosen``."""
+    names = next((names for names in NEW_DEFAULTS if any(is_within(option, name) for name in names)), ())
+    return bool(names) and not any(is_within(each, name) for each in chosen for name in names)
 
 
 def new_behaviours(point: ResumePoint, config: dict[str, Any]) -> list[str]:

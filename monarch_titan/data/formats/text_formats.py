@@ -126,13 +126,28 @@ class JsonLines:
         self._options = options
         self._content = Content(file, options.encoding)
         self.blocks = None if self._content.size is None else -(-self._content.size // JSON_BLOCK)
+        self._returns = self._ends_in_returns()
 
     @property
     def lost(self) -> int:
         return self._content.lost
 
+    def _ends_in_returns(self) -> bool:
+        """Return whether lines end in a bare carriage return, and the file would otherwise be one unusable line."""
+        for size in (PART, WHOLE_TEXT):
+            start = self._content.read(0, size)
+            if start.partition(b"\n")[2].strip():
+                return False
+        if b"\r" not in start:
+            return False
+        first = next((line for line in start.splitlines() if line.strip()), b"")
+        first, whole = (parse_json_line(each, "", self._options) for each in (first, start))
+        return not isinstance(first, Unusable) or isinstance(whole, Unusable)
+
     def read(self, offset: int, size: int) -> bytes:
-        return self._content.read(offset, size)
+        """Return a byte range, with line feeds as line ends."""
+        content = self._content.read(offset, size)
+        return content.replace(b"\r", b"\n") if self._returns else content
 
     def lines(self, index: int) -> list[bytes] | None:
         """Return the lines that begin in a block's range, or None if the range is beyond the end."""
@@ -154,8 +169,6 @@ class JsonLines:
     def block(self, index: int, line: int | None = None) -> Block | None:
         if (lines := self.lines(index)) is None:
             return None
-        if not index and len(lines) == 1 and re.search(rb"}\s*\r\s*{", lines[0]):  # else all its rows would be lost
-            raise self._options.error("hold lines that end in a line feed", f"{self.where} with carriage returns")
         rows = [number for number, content in enumerate(lines) if not content.isspace()]
         origin = f" after byte {index * JSON_BLOCK}" if line is None and index else ""
         damage = self._content.damage

@@ -85,12 +85,16 @@ def test_jsonl_line_is_a_document_and_blank_lines_are_not(tmp_path):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_lines_that_end_in_a_bare_carriage_return_are_refused_and_never_skipped(tmp_path, encoding):
-    (tmp_path / "a.jsonl").write_text('{"text": "one"}\n')
-    (tmp_path / "b.jsonl").write_bytes('{"text": "two"}\r\r{"text": "three"}\r'.encode(encoding))
-    for reading in (check_dataset_path, texts):
-        with pytest.raises(ValueError, match=r"must hold lines that end in a line feed, got .*b\.jsonl' with carriage"):
-            reading(str(tmp_path))
+def test_carriage_returns_alone_end_lines_too(tmp_path, encoding):
+    documents = [f"caf\u00e9 {number}" for number in range(1027)]
+    rows = ["no JSON", "", *(json.dumps({"text": text}, ensure_ascii=False) for text in documents), ""]
+    file, same = tmp_path / "a.jsonl", tmp_path / "b.jsonl"
+    file.write_bytes("\r".join(rows).encode(encoding))
+    same.write_bytes("\n".join(rows).encode(encoding))
+    check_dataset_path(str(file))
+    assert texts(file, epoch=1) == texts(same, epoch=1)
+    assert texts(file) == documents
+    assert defects(file)[0] == f"{str(file)!r} line 1 is not JSON: 'no JSON'"
 
 
 @pytest.mark.parametrize(
@@ -102,7 +106,8 @@ def test_lines_that_end_in_a_bare_carriage_return_are_refused_and_never_skipped(
         (b'{"text": "1"}\r\n', 1, ["1"]),
     ],
 )
-def test_only_a_line_feed_ends_a_line(tmp_path, content, documents, read):
+def test_positions_in_files_that_were_always_read_stay(tmp_path, content, documents, read):
+    """Checkpoints hold them, so carriage returns end lines only where nothing could be read before."""
     (tmp_path / "a.jsonl").write_bytes(content)
     assert Corpus(str(tmp_path)).count(10) == documents
     assert texts(tmp_path) == read

@@ -47,10 +47,11 @@ def test_values_of_the_first_release_are_replaced(stored):
     }
 
 
-@pytest.mark.parametrize("option", [*REMOVED, "monarch.check_replicas"])
+@pytest.mark.parametrize("option", [*REMOVED, *RENAMED])
 def test_old_option_in_a_users_file_or_argument_is_refused(tmp_path, option):
     (file := tmp_path / "job.toml").write_text(f"{BASE}{option} = false")
-    with pytest.raises(ConfigError, match=rf"job.toml:3: unknown option {option}"):
+    hint = rf"did you mean \S+\.{RENAMED[option]}\?" if option in RENAMED else "delete it"
+    with pytest.raises(ConfigError, match=rf"job.toml:3: unknown option {option}; {hint}"):
         load(file)
     with pytest.raises(ConfigError, match=rf"unknown option {option}"):
         load("llama3_debug", f"{option}=false")

@@ -13,12 +13,14 @@ from monarch_titan.config.resolve import resolving
 from monarch_titan.config.writer import to_toml
 from monarch_titan.data.selection.manifest import read_manifest
 from monarch_titan.errors import ConfigError
+from monarch_titan.options.data import Source
 from monarch_titan.prepare import prepare
 from monarch_titan.resume.checks import changed_options, upgrade_notes
 from monarch_titan.resume.data import list_data
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.stored.config import read_config
 from monarch_titan.stored.step import config_of
+from monarch_titan.titan import moves
 from monarch_titan.titan.configuration.stored_options import keep_latest_k
 from tests.support import RELEASED_RUNS
 from tests.support.runs.released import unpack
@@ -40,7 +42,6 @@ SINCE_0_2 = [
     "each replica has its own random numbers",
 ]
 SINCE_THIRD = [*SINCE_0_2, "monarch.recovery.max_window_factor = 1.25 (was 0.0)"]
-SINCE_THIRD += ["training.disable_cuda_graphs = true (was false)"]
 SINCE_FIRST = [*SINCE_THIRD, "fault_tolerance.outer_optimizer.ramp_momentum = true (was false)"]
 
 
@@ -50,7 +51,8 @@ def job(tmp_path, monkeypatch):
 
     def enter(commit):
         archive, name = JOBS[commit]
-        monkeypatch.chdir(unpack(RELEASED_RUNS[3] / f"{archive}.tar.xz", tmp_path) / name)
+        folder = RELEASED_RUNS[moves.release().minor if commit == "67ffcbf3" else 3]
+        monkeypatch.chdir(unpack(folder / f"{archive}.tar.xz", tmp_path) / name)
         return RunFolder(tmp_path / name / "run")
 
     return enter
@@ -65,7 +67,8 @@ def start(*options):
 def changes(plan):
     lines = [note for note in plan.checkpoint.notes if note.startswith("changed since monarch-titan ")]
     assert len(lines) <= 1
-    return sorted(change for line in lines for change in line.partition("saved step 8: ")[2].split("; "))
+    named = (change for line in lines for change in line.partition("saved step 8: ")[2].split("; "))
+    return sorted(change for change in named if not change.startswith("training."))  # their names differ by TorchTitan
 
 
 def saved_files(run):
@@ -128,6 +131,22 @@ def test_run_that_0_7_0_has_continued_with_old_values_is_told_so_and_is_no_exper
             "fault_tolerance.sync_frozen_parameters = false (was true); replicas are weighed by their loss tokens"
         ]
         assert changed_options(resolved.previous, now) == ["fault_tolerance.outer_optimizer.lr"]
+
+
+@pytest.mark.parametrize("option", ["compile.enable", "fault_tolerance.sync_frozen_parameters"])
+def test_users_own_value_of_an_option_with_a_new_default_counts_as_a_change(job, option):
+    job("67ffcbf3")
+    assert start(f"{option}=true").saved.history.starts[-1].changed
+
+
+def test_auto_is_stored_as_the_value_that_it_means(job):
+    run = job("67ffcbf3")
+    start("monarch.save_inner_optimizer=auto")
+    assert read_config(run.config)["monarch"]["save_inner_optimizer"] == "once"
+
+
+def test_text_by_which_a_run_recognises_its_baseline_for_outliers_is_that_of_0_7_0():
+    assert repr(Source(path="a")) == "Source(path='a', weight=1.0, encoding=None, dtype=None)"
 
 
 def test_replica_that_takes_the_step_of_another_knows_its_writer(job):
