@@ -1,1 +1,1 @@
-"""Decisions about replicas: launch, restart, hold, stop. Standard library only."""
+"""Decisions about replicas: launch, restart, hold, stop. Only the standard library and psutil."""

@@ -6,6 +6,7 @@ import sys
 from torch.distributed.fsdp import FSDPModule
 
 from monarch_titan.titan import compat, installed
+from tests.support.programs import titan_main
 
 
 def on_cpu():
@@ -27,5 +28,5 @@ if __name__ == "__main__":
     compat.install_cpu_device()
     compat.skip_final_sleep()
     sys.argv[1:] = ["--module", __spec__.name, "--config", "on_cpu"]
-    compat.main()
+    titan_main.main()
     assert "monarch_titan.training.trainer" not in sys.modules

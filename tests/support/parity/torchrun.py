@@ -9,6 +9,7 @@ import os
 import sys
 
 from monarch_titan.titan import compat, installed
+from tests.support.programs import titan_main
 
 
 def on_cpu():
@@ -23,7 +24,7 @@ def train(folder, patterns):
     os.chdir(folder)
     os.environ["PATTERNS"] = patterns
     sys.argv[1:] = ["--module", __spec__.name, "--config", "on_cpu"]
-    compat.main()
+    titan_main.main()
     assert "monarch_titan.training.trainer" not in sys.modules
 
 

@@ -2,8 +2,13 @@
 
 from monarch_titan import titan
 
-if __name__ == "__main__":
+
+def main():
     titan.install_cpu_device()
     import torchtitan.train
 
     torchtitan.train.main()
+
+
+if __name__ == "__main__":
+    main()
