@@ -18,7 +18,7 @@ from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG, CheckpointCorrupt
 from monarch_titan.checkpoints.folder.replacement import finish_replacements
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.config.checks import check, check_dump_folder, check_here
+from monarch_titan.config.checks import check, check_dump_folder, check_here, check_start
 from monarch_titan.config.copies import return_own_state
 from monarch_titan.config.notes import notes
 from monarch_titan.config.resolve import resolve, with_checkpoints
@@ -222,6 +222,7 @@ def _adapt_to_host(config: MonarchTrainer.Config) -> None:
 
 def _check_and_download(config: MonarchTrainer.Config, checkpoint: ResumePoint) -> RunData:
     """Check the data, weights, host and memory, then fetch a published model. Returns the data."""
+    check_start(config, checkpoint)
     data = list_data(config, checkpoint)
     titan.check_weights(config, checkpoint)
     check_here(config, checkpoint)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes
+from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes, check_start
 from monarch_titan.config.resolve import resolving
 from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import to_toml
@@ -28,6 +28,7 @@ def planned(config: MonarchTrainer.Config) -> list[str]:
         previous = resolved.previous
         notes = use_trained_tokenizer(config, previous)
         check(config, files=False)
+        check_start(config, previous)
         for line in (*previous.notes, *notes, *plain_notes(config, previous), *list_data(config, previous).lines):
             print(line, file=sys.stderr)
         check_here(config, previous, create=False)

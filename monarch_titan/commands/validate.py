@@ -229,7 +229,7 @@ def _check_and_measure(
     notes: list[str],
 ) -> tuple[Estimate | None, ConfigError | None]:
     """Check the configuration, add lines to ``data`` and ``notes``, and return its estimate and its error."""
-    from monarch_titan.config.checks import check
+    from monarch_titan.config.checks import check, check_start
     from monarch_titan.config.vocabulary import require_same_vocabulary, template_notes
     from monarch_titan.estimate.formats import format_error
     from monarch_titan.estimate.job import measure
@@ -242,6 +242,7 @@ def _check_and_measure(
     try:
         with located(rows, source):
             check(config, files=False)
+            check_start(config, previous)
             require_packable(config)
             notes += require_same_vocabulary(config, previous) + template_notes(config, previous)
             notes += plain_notes(config, previous)

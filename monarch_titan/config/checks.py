@@ -20,6 +20,7 @@ import torch
 
 from monarch_titan import titan, upstream
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.config.mounts import check_mount
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.errors import ConfigError, one_line
@@ -67,6 +68,7 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
     installed.rules().check_training(config)
     titan.check_published(config)
     titan.check_lora(config)
+    titan.check_attention(config)
     _check_fault_tolerance(config)
     _check_skip_data(config)
     installed.parallelism().check_parallelism(config)
@@ -78,6 +80,13 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
     local_sources(config)
     if files:
         list_data(config)
+
+
+def check_start(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
+    """Raise ConfigError for a start that would succeed, but leave no model or a useless one."""
+    if not previous.step:
+        titan.check_new_run(config)
+    check_mount(config)
 
 
 def check_here(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *, create: bool = True) -> None:

@@ -53,6 +53,10 @@ if TYPE_CHECKING:
 Source = str | os.PathLike[str] | Mapping[Any, Any]
 """A file, a recipe's name, or a ``DictConfig``."""
 
+FLEX = OptionStatus(
+    old="", new="torchtitan.attn_backend", value="flex", status="default", reason="varlen lacks the sinks' gradient"
+)
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Loaded:
@@ -63,7 +67,7 @@ class Loaded:
     notes: list[str]
     """Notes on options that were applied but may not have the expected effect."""
     settings: list[OptionStatus]
-    """The options that were chosen for ``torchtitan.model``."""
+    """The options that were chosen for the model."""
 
 
 @upstream.quiet_libraries()
@@ -143,6 +147,10 @@ def _loaded(given: SourcedValue) -> Loaded:
         settings = published.choose(given, build)
     base = base or _base_of(given)
     config = build(published.with_settings(given, settings) if settings else given, base)
+    if not config.torchtitan.attn_backend and titan.lacks_gradient_of_sinks(config):
+        settings.append(FLEX)
+        chosen = published.with_settings(given, settings)
+        config = build(chosen, base := _base_of(chosen))
     rows = installed.options().renamed_rows(base, given, rows)
     rows = [_with_lost_run(row, config.dump_folder) for row in rows]
     rows = _not_applied(rows, titan.options_without_effect(config))

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import importlib.util
-import itertools
 import os
 from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-import psutil
 
 from monarch_titan import stock, titan, upstream
 from monarch_titan.config.paid_gpus import idle_gpu_notes
@@ -25,9 +21,6 @@ from monarch_titan.titan.configuration import torchft_trainer
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
-
-MOUNTED_BUCKETS = ("fuse.rclone", "fuse.gcsfuse", "fuse.s3fs", "fuse.goofys", "fuse.geesefs")
-"""Their types in ``/proc/mounts``."""
 
 DATASET_FILES = {"c4": 1024}
 """The number of files of each streamed dataset that TorchTitan knows by name."""
@@ -50,10 +43,8 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *unused,
         *(f"{option} has no effect here: {reason}" for option, reason in titan.unmet_choices(config).items()),
         *no_checkpoint_notes(config),
-        *mount_notes(config),
         *sync_delay_notes(config),
         *loss_notes(config),
-        *checkpoint_delay_notes(config),
         *installed.rules().notes(config),
         *flash_attention_notes(config),
         *callback_notes(config),
@@ -83,11 +74,12 @@ def flash_attention_notes(config: MonarchTrainer.Config) -> list[str]:
     import torch
 
     from monarch_titan.titan.checks.common_rules import uses_varlen
+    from monarch_titan.titan.checks.wrong_training import has_flash_attention
 
     options = installed.titan_options(config)
     target = (config.monarch.target_gpu or "").lower()
     gpus = [name for name in FLASH_ATTENTION if name.lower() == target or (not target and options.may_use_gpus)]
-    missing = [name for name in gpus if not _has_flash_attention(FLASH_ATTENTION[name])]
+    missing = [name for name in gpus if not has_flash_attention(FLASH_ATTENTION[name])]
     if not missing or not uses_varlen(options) or (torch.version.hip is not None and not target):
         return []
     needed = " or ".join(f"FlashAttention {each}" for each in dict.fromkeys(FLASH_ATTENTION[name] for name in missing))
@@ -96,17 +88,6 @@ def flash_attention_notes(config: MonarchTrainer.Config) -> list[str]:
         "ranks would fail: install it on all hosts, "
         'or set torchtitan.attn_backend = "flex" in a file or an argument'
     ]
-
-
-def _has_flash_attention(version: int) -> bool:
-    try:  # a search for flash_attn.cute would import the package
-        package = importlib.util.find_spec("flash_attn_interface" if version == 3 else "flash_attn")
-    except ValueError:  # a user's code has put its own module into sys.modules
-        return True
-    if version == 3:
-        return package is not None
-    folders = (package and package.submodule_search_locations) or []
-    return any(Path(folder, "cute").is_dir() for folder in folders)
 
 
 def callback_notes(config: MonarchTrainer.Config) -> list[str]:
@@ -139,27 +120,6 @@ def edited_trainer_notes(config: MonarchTrainer.Config) -> list[str]:
         f"{' and '.join(edited)} {'differ' if edited[1:] else 'differs'} from the tested TorchTitan, so the trainer "
         "counts as your own code and skips no steps: peers wait for a slow replica and for the first step of a "
         "returning one, which may lose its window"
-    ]
-
-
-def _file_system_of(path: Path) -> str:
-    """Return the type of the file system that holds a path, as in ``/proc/mounts``; empty if that is unknown."""
-    with contextlib.suppress(OSError):
-        # A later mount hides an earlier one at the same point.
-        kinds = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
-        resolved = path.resolve()
-        return next((kinds[each] for each in (resolved, *resolved.parents) if each in kinds), "")
-    return ""
-
-
-def mount_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note if the checkpoints go to a mounted bucket."""
-    kind = _file_system_of(Path(config.dump_folder))
-    if kind not in MOUNTED_BUCKETS or not installed.titan_options(config).checkpoints:
-        return []
-    return [
-        f"dump_folder is on a mounted bucket ({kind}), where a saved checkpoint may not be stored yet, and hosts do "
-        "not see each other's files in time: use a file system, and give the bucket's URL as checkpoint.folder"
     ]
 
 
@@ -245,20 +205,15 @@ def validation_notes(config: MonarchTrainer.Config) -> list[str]:
 
 
 def fine_tuning_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note if LoRA would freeze random weights, and one if TorchTitan's own loader reads chats."""
-    base = config.torchtitan
+    """Return a note if TorchTitan's own loader reads chats."""
     loader = installed.titan_options(config).data.loader
-    lines = []
-    if base.lora.rank and not (titan.initial_weights(config) or (base.model and not base.train_from_scratch)):
-        lines.append("torchtitan.lora.rank: the frozen weights are random; name a trained model in torchtitan.model")
-    if any(
-        type(each).__qualname__.startswith("Chat") for each in (loader, lookup(loader, "dataset.dataset.processor"))
-    ):
-        lines.append(
-            "dataloader: TorchTitan's loader drops chats that are too long without a count, and fails on most other "
-            'bad rows; dataset = "local_text" checks, counts and names them (docs/reference/fine_tuning.md)'
-        )
-    return lines
+    parts = (loader, lookup(loader, "dataset.dataset.processor"))
+    if not any(type(each).__qualname__.startswith("Chat") for each in parts):
+        return []
+    return [
+        "dataloader: TorchTitan's loader drops chats that are too long without a count, and fails on most other "
+        'bad rows; dataset = "local_text" checks, counts and names them (docs/reference/fine_tuning.md)'
+    ]
 
 
 def mixture_notes(config: MonarchTrainer.Config) -> list[str]:
@@ -304,19 +259,6 @@ def no_checkpoint_notes(config: MonarchTrainer.Config) -> list[str]:
     if options.exports:
         return [f"checkpoint.last_save_in_hf: no model is saved with {option}"]
     return [f"{option}: nothing is saved, and an interrupted run restarts from step 0"]
-
-
-def checkpoint_delay_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note if checkpoints are delayed to the next outer step after each ``checkpoint.interval``."""
-    section = config.fault_tolerance
-    options = installed.titan_options(config)
-    outer = section.interval
-    interval = options.checkpoint_interval
-    if not (options.checkpoints and section.enable) or interval % outer == 0:
-        return []
-    due = (step for step in itertools.count(outer, outer) if step // interval > (step - outer) // interval)
-    steps = ", ".join(str(step) for step in itertools.islice(due, 3))
-    return [f"checkpoint.interval = {interval}: checkpoints wait for outer steps, at steps {steps} and so on"]
 
 
 def oversubscription_notes(config: MonarchTrainer.Config) -> list[str]:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan_flags
 from monarch_titan.config.legacy import LEGACY_SOURCE
+from monarch_titan.config.sources import RECIPE, YAML
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.options.given import SourcedValue, leaves, lookup
 from monarch_titan.options.records import WATCHED, Origins
@@ -60,6 +61,23 @@ def options_set(config: MonarchTrainer.Config) -> dict[str, str]:
     return sources
 
 
+def options_chosen(config: MonarchTrainer.Config) -> list[str]:
+    """Return the options that the user has set, also those of ``[fault_tolerance]`` in a configuration function.
+
+    The values of this package's recipes, and the defaults of an older TorchTitan, are not among them.
+    """
+    sources = options_set(config)
+    chosen = [option for option, source in sources.items() if _is_of_user(source)]
+    given = config.torchtitan.origins.underived or values_of(config)
+    defaults = _values_below(FaultTolerance(enable=given[ENABLE]), "fault_tolerance")
+    return chosen + [option for option, value in defaults if option not in sources and given[option] != value]
+
+
+def _is_of_user(source: str) -> bool:
+    is_our_recipe = source.startswith(RECIPE) and not source.endswith(YAML)
+    return not is_our_recipe and source not in (FUNCTION, LEGACY_SOURCE)
+
+
 def _set_after_loading(config: MonarchTrainer.Config) -> dict[str, str]:
     """Return the options that a program has assigned or changed. TorchTitan's sections show only changes."""
     loaded = config.torchtitan.origins.loaded
@@ -87,7 +105,7 @@ def sources_in(given: SourcedValue) -> dict[str, str]:
 def record_loading(config: MonarchTrainer.Config, given: SourcedValue, underived: dict[str, Any]) -> None:
     """Give a configuration that has just been loaded its ``Origins``, and watch it for assignments."""
     origins = config.torchtitan.origins
-    sources = {ENABLE: given.source} | sources_in(given)
+    sources = {ENABLE: FUNCTION} | sources_in(given)
     enabling = ("monarch",) if sources[ENABLE] == LEGACY_SOURCE else origins.enabling
     if enabling:
         del sources[ENABLE]

@@ -12,9 +12,9 @@ from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import needs_checkpoints
 from monarch_titan.config.kept_options import keep_options
-from monarch_titan.config.origins import PYTHON, options_set
+from monarch_titan.config.one_replica import drop_outer_momentum
+from monarch_titan.config.origins import PYTHON, options_chosen, options_set
 from monarch_titan.config.program import complete
-from monarch_titan.config.sources import RECIPE, YAML
 from monarch_titan.options.overlay import check_types
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.resume.previous import previous_of
@@ -48,28 +48,22 @@ def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *,
     config = copy_config(original) if torchrun else with_checkpoints(original)
     options = installed.titan_options(config)
     notes = []
-    if options.checkpoints and not installed.titan_options(original).checkpoints:
-        load_only = installed.option_name("checkpoint.load_only")
-        notes.append(f"checkpoints are on, as for every run on a cluster; to save nothing, set {load_only}")
     if previous.plain is not None and not previous.step:  # TorchTitan's seed checkpoint has only weights
         loading = installed.checkpoint_format(config).options
         loading.initial_load_path = str(previous.plain)
         loading.initial_load_model_only = True
         notes.append(f"the initial weights are those of TorchTitan's seed checkpoint, {previous.plain}")
-    chosen = [option for option, source in options_set(config).items() if not _is_our_recipe(source)]
+    chosen = options_chosen(config)
     notes += complete(config, NEW_RUN if previous.plain else previous)
     if not torchrun:
         fit_to_replica(config)
+        drop_outer_momentum(config, chosen, previous)
     if options.seed is None and not torchrun:
         options.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
     if config.monarch.save_inner_optimizer == "auto":
         config.monarch.save_inner_optimizer = "once"
     kept = keep_options(config, previous, routing=not torchrun)
     return Resolved(config=config, previous=previous, notes=notes, kept=kept, chosen=chosen)
-
-
-def _is_our_recipe(source: str) -> bool:
-    return source.startswith(RECIPE) and not source.endswith(YAML)
 
 
 def with_checkpoints(original: MonarchTrainer.Config) -> MonarchTrainer.Config:

@@ -40,6 +40,11 @@ MIN_DOCUMENTS = 1000
 MAX_WARNINGS = 64
 """The maximum number of distinct warnings that are reported about the rows of a source."""
 
+REPLACEMENT = "\ufffd"
+
+MAX_BAD_SHARE = 0.01
+"""The share of a plain text's characters that may be bad bytes."""
+
 LONGEST_DOCUMENT = 2**28
 """Bytes of a line of JSON, or characters in a row of a table, above which a document is unusable."""
 
@@ -164,6 +169,24 @@ def decode(content: bytes, encoding: str, where: str, *, whole: bool = True) -> 
     if "\0" in text:
         return Unusable(where, "has NUL characters, which suggests another encoding: name it in dataloader.encoding")
     return text
+
+
+class Mended(str):
+    """A plain text in which a few bytes were no characters. ``where`` names its file."""
+
+    where: str
+
+
+def read_text(content: bytes, encoding: str, where: str) -> str | Unusable:
+    """Decode a plain text. A bad byte costs one character, but many of them mean that the encoding is another one."""
+    if not isinstance(text := decode(content, encoding, where), Unusable):
+        return valid_text(text, where)
+    replaced = content.decode(bom_encoding(content) or encoding, errors="replace").replace("\0", REPLACEMENT)
+    if replaced.count(REPLACEMENT) > max(1, MAX_BAD_SHARE * len(replaced)):
+        return text
+    mended = Mended(replaced.replace("\r\n", "\n").replace("\r", "\n"))
+    mended.where = where
+    return mended
 
 
 def too_long(where: str) -> Unusable:

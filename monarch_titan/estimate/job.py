@@ -142,11 +142,9 @@ def measure(config: MonarchTrainer.Config, host_bytes: float | None = None) -> E
 
     model = installed.meta_model(config)
     groups = []
-    notes = []
     for rank in model.first_ranks():
         with model.on_rank(rank) as rank_model:
             groups.append(_rank_group(model, rank_model, free))
-            notes += _padding_notes(rank_model)
     dims = model.dims
     host = count_host(config, [group.memory for group in groups], free)
     parameters, active = titan.parameter_counts(model.whole)
@@ -162,7 +160,7 @@ def measure(config: MonarchTrainer.Config, host_bytes: float | None = None) -> E
         model=model.whole,
         gpu=config.monarch.target_gpu,
         host=host,
-        notes=[*_host_notes(host, groups), *_idle_notes(config), *notes, *_attention_notes(model.whole)],
+        notes=[*_host_notes(host, groups), *_idle_notes(config), *_attention_notes(model.whole)],
         advice=_advice(config, active != parameters),
     )
 
@@ -255,14 +253,6 @@ def _attention_notes(model: Any) -> list[str]:
     return (
         [f"The estimate omits the custom, linear or sparse attention of {plural(blocks, 'block')}."] if blocks else []
     )
-
-
-def _padding_notes(rank_model: titan.RankModel) -> list[str]:
-
-    short = rank_model.short_parameters()
-    if not short:
-        return []
-    return [f"On rank {rank_model.rank} {len(short)} parameters have fewer rows than shards, such as {short[0]}."]
 
 
 # Advice --------------------------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ import re
 import statistics
 import subprocess
 import sys
+import sysconfig
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -35,6 +36,7 @@ STOP_SECONDS = 20.0
 
 HERE = (
     *("cluster=local", "data=local_text", "hf_assets_path=byte_tokenizer", "monarch.target_gpu=null", "debug.seed=0"),
+    f"dataloader.dataset_path='{sysconfig.get_path('stdlib')}/*.py'",
     *("checkpoint.enable=false", "metrics.log_freq=1", "metrics.enable_tensorboard=false"),
 )
 """The options with which any recipe runs on this host, without downloads."""

@@ -107,7 +107,7 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             for why in new[: max(0, MAX_ROW_NOTES - run.rows_left_out)]:
                 yield "warning", f"skipped in the data: {why}"
         case events.DataWarning() if not (run.started and any(event.reason in note for note in run.started.notes)):
-            yield "warning", f"chats: {event.reason}, as in {event.where}"
+            yield "warning", f"data: {event.reason}, as in {event.where}"
         case events.DataLeft() if not run.trained.has_left_data:
             yield "warning", f"the data of replica {event.replica} has ended, {DATA_LEFT}"
         case events.ValidationSkipped() if event.error or not event.is_share:
@@ -321,10 +321,7 @@ def skip_option(checkpoint: int, step: int) -> str:
 
 def _outer_step(event: events.OuterStep, run: RunState) -> Lines:
     replica = _replica(run, event.replica)
-    if is_refused(event):
-        has_other_line = event.error in (events.HAS_OUTLIER, events.OTHER_STEPS)  # of the outlier, or of the save
-        if not has_other_line and run.outliers.is_new(event):
-            yield "warning", f"the sum at step {event.step} is repeated, and no work is lost: {event.error}"
+    if is_refused(event):  # the sum is repeated, and no work is lost
         return
     if not event.committed:
         why = f": {first_line(event.error)}" if event.error else ""
@@ -349,8 +346,6 @@ def _resumed(event: events.Resumed, run: RunState) -> Lines:
         yield "warning", "no checkpoint can be used, training starts from scratch"
         return
     yield "info", f"resumed from the checkpoints of step {event.step}, outer step {event.outer_step}"
-    for replica in sorted(set(run.replicas) - set(event.replicas)):
-        yield "warning", f"replica {replica} has no checkpoint of that step and heals from its peers"
     for line in event.notes:
         yield "warning", line
 

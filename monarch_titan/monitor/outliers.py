@@ -58,7 +58,6 @@ class Outliers:
         """Replica -> the step after which its window began."""
         self._discarded: dict[int, int] = {}
         """Replica -> last step of its discarded window, until the next one begins."""
-        self._refusal: tuple[int, str | None] | None = None
         self._series: dict[int, tuple[int, int]] = {}
         """Shard -> the end of its last skipped batches, and the skips in a row up to there."""
 
@@ -72,8 +71,6 @@ class Outliers:
                 self._last_commit = event.step
                 self._begin_window(event.replica, event.step)
                 self.has_skipped = self.has_skipped or event.skipped_batches > 0
-            case events.OuterStep() if is_refused(event):
-                self._refusal = event.outer_step, event.error
             case events.SourceUsed() | events.ReplicaRejoined():
                 self._begin_window(event.replica, min(self._last_commit, event.step))
             case events.OutlierFound():
@@ -92,12 +89,10 @@ class Outliers:
         """Return whether a step is discarded already. Where gradients are averaged, it is logged after the verdict."""
         return event.step == self._discarded.get(event.replica)
 
-    def is_new(self, event: events.OutlierFound | events.BatchesSkipped | events.OuterStep) -> bool:
-        """Return whether an event that is not folded yet deserves a line. Each replica reports each try at a sum."""
+    def is_new(self, event: events.OutlierFound | events.BatchesSkipped) -> bool:
+        """Return whether an event that is not folded yet deserves a line."""
         if isinstance(event, events.BatchesSkipped):
             return self._skips_before(event) < SHOWN_IN_A_ROW
-        if isinstance(event, events.OuterStep):
-            return (event.outer_step, event.error) != self._refusal
         if self._is_known_spike(event):
             return False
         return event.action in DISCARDING or self._findings_before(event) < SHOWN_IN_A_ROW

@@ -137,6 +137,8 @@ class Content:
             encoding = bom_encoding(chunk) or encoding
             while chunk:
                 yield decoder.decode(chunk).encode() if decoder else chunk
+                if decoder:  # the start has shown that the encoding is right, so a bad byte must not end the file
+                    decoder.errors = "replace"
                 used = stored.offset
                 chunk = stream.read(PART)
             if decoder:

@@ -19,7 +19,7 @@ from monarch_titan.data.documents import (
     Unusable,
     decode,
     parse_json_line,
-    valid_text,
+    read_text,
 )
 from monarch_titan.data.files import WHOLE_TEXT, File
 from monarch_titan.data.formats.content import PART, UTF_8, Content, read_range
@@ -54,7 +54,7 @@ class WholeText:
         file = self._file
         encoding = self._options.encoding
         where = repr(self._file.path)
-        return Block(1, lambda _: valid_text(decode(read_range(file, 0, file.size), encoding, where), where))
+        return Block(1, lambda _: read_text(read_range(file, 0, file.size), encoding, where))
 
     def check(self) -> None:
         start = read_range(self._file, 0, PART)
@@ -101,7 +101,7 @@ class CutText:
             start = _first_cut(content[:TEXT_BLOCK]) if index else 0
             content = content[start : TEXT_BLOCK + _first_cut(content[TEXT_BLOCK:])]
             where += f" from byte {index * TEXT_BLOCK + start}"
-        return valid_text(decode(content, UTF_8, where), where)
+        return read_text(content, UTF_8, where)
 
     def check(self) -> None:
         start = self._content.read(0, PART)

@@ -36,7 +36,7 @@ import numpy
 import torch
 
 from monarch_titan.data.chat.chats import IGNORED, LabelledChat, chat_tokenizer, label_chat
-from monarch_titan.data.documents import MAX_BROKEN_SHARE, MIN_DOCUMENTS, Chat, Tokens, Unusable
+from monarch_titan.data.documents import MAX_BROKEN_SHARE, MIN_DOCUMENTS, Chat, Mended, Tokens, Unusable
 from monarch_titan.data.reading.earlier_readers import EarlierReaders
 from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
 from monarch_titan.data.reading.long_documents import tokenize
@@ -47,6 +47,8 @@ from monarch_titan.errors import ConfigError, one_line
 
 MAX_EMPTY_EPOCHS = 100
 """Consecutive epochs in which a shard may get only unusable documents. In a small source, that happens by chance."""
+
+BAD_BYTES = "bytes that are no characters in dataloader.encoding are read as U+FFFD"
 
 T = TypeVar("T")
 
@@ -133,6 +135,8 @@ class PackedSource:
         self._usable = self._broken = 0
         self._has_chats = False
         self.pads_last_piece = False
+        self.max_documents: int | None = None
+        """The pieces of documents after which the rest of a sample is padding."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next sample."""
@@ -193,7 +197,7 @@ class PackedSource:
                 pieces.append(Piece(document.inputs, document.labels))
                 self.cursor.token = document.done
                 missing -= len(document.inputs)
-                if not missing:
+                if not missing or len(pieces) == self.max_documents:
                     yield sample()
                 continue
             start = 0
@@ -202,7 +206,7 @@ class PackedSource:
                 self.cursor.token += take
                 start += take
                 missing -= take
-                if not missing:
+                if not missing or len(pieces) == self.max_documents:
                     yield sample()
         if pieces and (is_chat or self.pads_last_piece):
             yield sample()
@@ -246,6 +250,8 @@ class PackedSource:
 
     def _tokens(self, reader: Reader, key: int, document: str | Tokens | Unusable) -> Tokens:
         """Return the ids of a document, or skip it."""
+        if isinstance(document, Mended):
+            reader.on_warning(BAD_BYTES, document.where)
         if isinstance(document, str):
             document = self._unless_fatal(reader, key, functools.partial(self._tokenize, document))
         if isinstance(document, Unusable):

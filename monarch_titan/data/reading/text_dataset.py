@@ -106,6 +106,11 @@ class LocalTextDataset(IterableDataset):
         for source in self._sources.values():
             source.pads_last_piece = True
 
+    def limit_documents(self, count: int) -> None:
+        """Pad each sample once it has this many documents. Call it before iterating."""
+        for source in self._sources.values():
+            source.max_documents = count
+
     def filled(self, batch: Sample | None, size: int) -> Sample:
         """Add samples of padding to a batch, or to none, until it has ``size`` samples."""
         if batch is None:

@@ -24,7 +24,7 @@ from monarch_titan.errors import ConfigError
 MAY_BE_DATA = Reason.UNKNOWN, Reason.NOT_LINES, Reason.LFS
 """Files that are ignored for these reasons may be the intended data, so they must not outweigh the files read."""
 
-REMEDIES = {Reason.LFS: ", run git lfs pull", Reason.NOT_LINES: ", name a JSON array by itself"}
+REMEDIES = {Reason.LFS: ", run git lfs pull"}
 
 TOKEN_BYTES = 12
 """If token files have more than this many bytes per byte of the text beside them, they were not made from it."""

@@ -18,8 +18,10 @@ from dataclasses import dataclass, field
 
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.files import File, first_bytes, format_of, is_json_lines, suffixes
+from monarch_titan.data.formats.json_array import JsonArray, is_json_array
 from monarch_titan.data.selection.search import Found, search
 from monarch_titan.data.selection.splits import find_splits, is_script
+from monarch_titan.errors import ConfigError
 
 CARD = re.compile(
     r"(readme([._-]\w{2,5})?|licen[cs]e(-(mit|apache|code|data))?|copying|notice|citation|dataset_card)"
@@ -41,6 +43,10 @@ NOT_IDS = re.compile(r"(.*[._-])?(masks?|labels|position_ids|token_type_ids|offs
 LFS_POINTER = re.compile(rb"version https://git-lfs\S+\s+oid \S+\s+size (\d+)\s*")
 
 
+CONVERTED = (".jsonl", ".jsonl.gz", ".jsonl.zst", ".ndjson", ".parquet")
+"""A JSON array beside a file of its name with such an ending has the same rows."""
+
+
 class Reason(enum.StrEnum):
     """Why a file is ignored."""
 
@@ -53,7 +59,7 @@ class Reason(enum.StrEnum):
     LFS = "Git LFS pointer"
     MEDIA = "not text"
     UNKNOWN = "unknown format"
-    NOT_LINES = "not one JSON object per line"
+    NOT_LINES = "JSON without rows"
     NOT_IDS = "not token ids"
     TOKENS = "tokens beside text"
     TEXT = "text beside tokens"
@@ -115,12 +121,25 @@ def _add(listing: Listing, path: str, options: ReadOptions) -> None:
         reason = Reason.LFS
         size = int(pointer[1])
     if reason is None and suffixes(path) == (".json", "") and not chosen:
-        reason = None if is_json_lines(path, options.text_field) else Reason.NOT_LINES
+        reason = _reason_for_json(File(path, size, "jsonl"), options)
     if reason is None and (kind := format_of(path)) is not None:
         listing.files.append(File(path, size, kind))
         return
     media = (mimetypes.guess_type(path)[0] or "").startswith(("image/", "audio/", "video/", "font/"))
     listing.ignored[path] = reason or (Reason.MEDIA if media else Reason.UNKNOWN), size
+
+
+def _reason_for_json(file: File, options: ReadOptions) -> Reason | None:
+    """Return why a ``.json`` file in a folder is no data, or None if it has rows in its lines or in an array."""
+    if not is_json_array(file):
+        return None if is_json_lines(file.path, options.text_field) else Reason.NOT_LINES
+    if any(os.path.isfile(os.path.splitext(file.path)[0] + ending) for ending in CONVERTED):
+        return Reason.COPY
+    try:
+        JsonArray(file, options).check()
+    except ConfigError:  # an index of files, for example
+        return Reason.NOT_LINES
+    return None
 
 
 def _reason_by_name(name: str) -> Reason | None:

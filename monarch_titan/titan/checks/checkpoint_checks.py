@@ -50,8 +50,6 @@ NOT_APPLIED = {
 }
 """Options that apply only to the first start of a run, each with the reason."""
 
-DATA_PATH = "dataloader.dataset_path"
-
 EXCLUDED = "checkpoint.exclude_from_loading"
 
 LR_JUMP = 0.05
@@ -169,8 +167,6 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     ]
     if resume_point.saved_ranks != config.monarch.ranks_per_replica:
         notes = [note for note in notes if not note.startswith("debug.seed")]  # the seed does apply to new ranks
-    if current[DATA_PATH] != previous.get(DATA_PATH, current[DATA_PATH]) and "dataloader" not in excluded:
-        notes.append(f"{DATA_PATH} was changed: reading resumes at the saved position; {_from_beginning()}")
     if type(lookup(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
         notes += _lr_jump_notes(view.Schedule, previous, current, resume_point.step)
     return notes

@@ -212,24 +212,12 @@ def check_test_data(config: TrainerConfig) -> None:
 
 
 def schedule_notes(options: TitanOptions) -> list[str]:
-    """Return a note if the warm-up takes the whole run or shortens the decay."""
-    if not builds_stock(options.schedule):
-        return []
-    schedule = options.schedule
-    steps = options.steps
-    total = schedule.total_steps or steps
-    warmup = schedule.warmup_steps
-    if warmup >= steps:
-        return [
-            f"lr_scheduler.warmup_steps = {warmup}: the learning rate only rises in this run of {steps} steps "
-            "(training.steps)"
-        ]
-    ratio = schedule.decay_ratio
-    if ratio is None or not 0 <= ratio <= 1 or warmup + (decay_steps := round(total * ratio)) <= total:
+    """Return a note if the warm-up takes the whole run."""
+    if not builds_stock(options.schedule) or (warmup := options.schedule.warmup_steps) < options.steps:
         return []
     return [
-        f"lr_scheduler.decay_ratio = {ratio}: the learning rate falls in {total - warmup} steps, not in "
-        f"{decay_steps}, because {warmup} of {total} steps are for lr_scheduler.warmup_steps"
+        f"lr_scheduler.warmup_steps = {warmup}: the learning rate only rises in this run of {options.steps} steps "
+        "(training.steps)"
     ]
 
 
@@ -237,16 +225,6 @@ def uses_varlen(options: TitanOptions) -> bool:
     """Return whether a block of the model has TorchTitan's attention for sequences of variable length."""
     kernels = filter(None, (lookup(layer, "attention.inner_attention") for layer in blocks_of(options.model)))
     return any("Varlen" in class_name(kernel) for kernel in kernels)
-
-
-def attention_notes(options: TitanOptions) -> list[str]:
-    """Return a note if gpt-oss would train on GPUs with a kernel that lacks the gradient of its log-sum-exp."""
-    if not (options.may_use_gpus and class_name(options.model) == "GptOssModel" and uses_varlen(options)):
-        return []
-    return [
-        "gpt-oss with varlen attention needs FlashAttention 4: otherwise torch 2.13 computes a wrong gradient, and "
-        '2.16 fails; set torchtitan.attn_backend = "flex"'
-    ]
 
 
 def tokenizer_notes(config: TrainerConfig) -> list[str]:

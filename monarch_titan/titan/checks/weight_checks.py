@@ -3,26 +3,31 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.options.given import is_within, lookup
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.contract import TrainerConfig, blocks_of
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import read_json
-from monarch_titan.titan.hf.safetensors_folder import SINGLE, Stored, indexed_names, stored_tensors
+from monarch_titan.titan.hf.safetensors_folder import DOWN, SINGLE, Stored, indexed_names, stored_tensors
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.model.routing import check_routing
-from monarch_titan.titan.model.trained_model import RECORD, changed_fields, model_record
+from monarch_titan.titan.model.trained_model import RECORD, changed_fields, model_record, own_parts
 from monarch_titan.titan.saving.checkpoint_reader import Reader, has_installed_layout, written_by
-from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
+from monarch_titan.titan.saving.stored_weights import have_equal_values, optimized_weights, trained_weights
+from monarch_titan.titan.user_code.inspection import InspectionFailed, has_own_setup, inspecting
 
 FLOATS = ("F16", "BF16", "F32", "F64")
 
@@ -31,6 +36,8 @@ SCALES = ("_scale_inv", "_scales")
 
 HEAD = "lm_head.weight"
 EMBEDDING = "model.embed_tokens.weight"
+
+ONLY_A_PART = "to load only some of the weights, save those apart (docs/reference/checkpoints.md, Initial weights)"
 
 
 def initial_weights(config: TrainerConfig) -> str | None:
@@ -71,7 +78,7 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
     check_routing(config, Path(folder))
     model = installed.titan_options(config).model_name
     if difference := _difference(config, folder, in_hf=in_hf):
-        if ".lora_a." in difference:
+        if ".lora_a." in difference and difference.endswith("is missing"):
             difference += (
                 f": export the checkpoint, and load the export with {option_name('checkpoint.initial_load_in_hf')}"
             )
@@ -91,14 +98,33 @@ def check_resumed(config: TrainerConfig, step: Path) -> None:
     _require_same_changes(config, options, step)
     ranks = [each.get("lora", {}).get("rank", 0) for each in (previous or {}, current)]
     same = same and ranks[0] == ranks[1]
-    if same and written_by(options) == written_by(now):
-        return
-    if difference := _difference(config, str(step), in_hf=False):
+    is_moved = written_by(options) != written_by(now)
+    if is_moved:
+        _require_same_constants(config, options, step)
+    # The ranks of this job have saved the step, so it lacks none of their weights unless the model was replaced.
+    if difference := _difference(config, str(step), in_hf=False, is_resumed=True, may_lack=is_moved or not same):
         rule = f"be that of the checkpoint to resume, {str(step)!r}, where {difference}"
         remedy = "use another dump_folder to start a new run"
-        if same:
+        if same and is_moved:
             remedy = f"this model cannot be migrated, so finish the run on TorchTitan 0.{written_by(options)}"
+        elif same:
+            remedy = f"resume with the program that began the run, or {remedy}"
         raise ConfigError(f"the model must {rule}, got {installed.titan_options(config).model_name}: {remedy}.")
+
+
+def _require_same_constants(config: TrainerConfig, options: Mapping[str, Any], step: Path) -> None:
+    """Raise ConfigError if another release of TorchTitan gives the model of a run another constant, such as RoPE's."""
+    before = options.get(RECORD)
+    is_set = any(is_within(option, "model") for option in config.torchtitan.origins.sources)
+    if not before or is_set or not installed.titan_options(config).is_language_model:
+        return
+    if changes := changed_fields(before["config"], model_record(model_to_train(config))[RECORD]["config"]):
+        name, old, new = changes[0]
+        raise ConfigError(
+            f"the model's {name} must be {old}, as when TorchTitan 0.{written_by(options)} saved {str(step)!r}, got "
+            f"{new}: set it in your configuration function, or finish the run on that release. To change it on "
+            "purpose, do so after the next checkpoint."
+        )
 
 
 def check_plain(config: TrainerConfig, step: Path) -> None:
@@ -147,30 +173,74 @@ def model_notes(config: TrainerConfig, step: Path) -> list[str]:
     return [f"the model's {name} was {old} and is now {new}, so the loss may jump" for name, old, new in changes]
 
 
-def _difference(config: TrainerConfig, folder: str, *, in_hf: bool) -> str:
-    """Describe the first parameter that is missing from ``folder`` or has a different shape; empty if all match."""
+def _difference(
+    config: TrainerConfig, folder: str, *, in_hf: bool, is_resumed: bool = False, may_lack: bool = True
+) -> str:
+    """Describe the first weight that ``folder`` lacks, or that loading it would lose; empty if there is none.
+
+    Args:
+        is_resumed: the folder is a step of this run, whose large files may still be in its bucket.
+        may_lack: also look for missing weights and other shapes.
+    """
     if not blocks_of(installed.titan_options(config).model):
         return ""  # such a model may get other modules while it is sharded
     try:
         with inspecting():
-            return _compare(config, folder, in_hf=in_hf)
+            return next(_differences(config, folder, in_hf=in_hf, is_resumed=is_resumed, may_lack=may_lack), "")
     except InspectionFailed:  # loading reports what is missing
         return ""
 
 
-def _compare(config: TrainerConfig, folder: str, *, in_hf: bool) -> str:
+def _differences(config: TrainerConfig, folder: str, *, in_hf: bool, is_resumed: bool, may_lack: bool) -> Iterator[str]:
     view = installed.checkpoint_format(config)
     model = installed.meta_model(config).whole
     expected = view.published(model.state_dict()) if in_hf else model.state_dict()
     reader = view.published_reader(folder) if in_hf else installed.checkpoint_reader(folder, [model])
     stored = reader.read_metadata().state_dict_metadata
-    for name, tensor in expected.items():
+    for name, tensor in expected.items() if may_lack else ():
         if (shape := getattr(stored.get(name), "size", None)) != tensor.shape:
             problem = "is missing" if shape is None else f"is {list(shape)} and not {list(tensor.shape)}"
-            return f"{name} {problem}"
-    if not in_hf or not is_stock(type(view.adapter())):  # a project's adapter may leave tensors out on purpose
-        return ""
-    return next(_misread(Path(folder), expected, quantized=view.options.initial_load_in_hf_quantized), "")
+            yield f"{name} {problem}"
+    if not in_hf:
+        yield from _dropped(config, trained_weights(reader.read_metadata()), expected, is_resumed=is_resumed)
+        yield from _merged(model, reader, Path(folder), is_resumed=is_resumed)
+    elif is_stock(type(view.adapter())):  # a project's adapter may leave tensors out on purpose
+        yield from _misread(Path(folder), expected, quantized=view.options.initial_load_in_hf_quantized)
+
+
+def _dropped(
+    config: TrainerConfig, trained: list[str], expected: Mapping[str, Any], *, is_resumed: bool
+) -> Iterator[str]:
+    """Describe the trained weights for which the model has no place. torch would ignore them."""
+    unused = [name for name in trained if name not in expected]
+    if adapter := next((name for name in unused if name.endswith(DOWN)), None):
+        ways = (
+            f"export that checkpoint and load the export with {option_name('checkpoint.initial_load_in_hf')}, set the "
+            "same torchtitan.lora to train them on or, to leave them out, load the weights that its run began with"
+        )
+        yield f"the LoRA adapters, such as {adapter}, would not be loaded" + ("" if is_resumed else f": {ways}")
+    # A user's code may add modules that only the ranks see.
+    if unused and not (has_own_setup(config) or own_parts(installed.titan_options(config).model)[0]):
+        yield f"{unused[0]} would not be loaded" + ("" if is_resumed else f": {ONLY_A_PART}")
+
+
+def _merged(model: torch.nn.Module, reader: Reader, folder: Path, *, is_resumed: bool) -> Iterator[str]:
+    """Describe the stored weights that differ although the model ties them, so that one would replace the other."""
+    names_of: dict[int, list[str]] = defaultdict(list)
+    for name, parameter in model.named_parameters(remove_duplicate=False):
+        names_of[id(parameter)].append(name)
+    metadata = reader.read_metadata()
+    was_tied = lookup(read_options(folder), f"{RECORD}.config.tie_word_embeddings")
+    for names in names_of.values():
+        if len(names) == 1 or not metadata.state_dict_metadata.keys() >= set(names):
+            continue
+        if is_resumed:
+            differ = was_tied is False or optimized_weights(metadata) >= set(names)
+        else:
+            differ = not (was_tied or have_equal_values(reader, names))
+        if differ:
+            ways = "" if is_resumed else f": build the model without enable_weight_tying, or {ONLY_A_PART}"
+            yield f"{' and '.join(names)} differ, but this model ties them{ways}"
 
 
 def _misread(folder: Path, expected: Mapping[str, Any], *, quantized: bool) -> Iterator[str]:

@@ -59,6 +59,7 @@ from monarch_titan.titan.saving.checkpoint_reader import (
     require_exportable_release,
     written_by,
 )
+from monarch_titan.titan.saving.stored_weights import optimized_weights
 from monarch_titan.titan.text.local_text import SPECIAL_INPUTS
 from monarch_titan.titan.text.tokenizer import tokenizer_config
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
@@ -124,8 +125,9 @@ class Export:
         options = read_options(checkpoint)
         record = options.get(RECORD) if record is None else record
         model = view.model
+        stored_record = record or {}
         record = record or model_record(view.model)[RECORD]
-        if "lm_head" in record["adapters"] and _is_tied(model):  # the head differs from the embedding now
+        if _is_tied(model) and ("lm_head" in record["adapters"] or _has_own_head(checkpoint, stored_record)):
             model = copy.copy(model)
             model.enable_weight_tying = False
         if is_backend(model):  # as in its config.json; the adapter would drop the head
@@ -315,6 +317,15 @@ class Export:
 
 def _is_tied(model: Any) -> bool:
     return getattr(model, "enable_weight_tying", False)
+
+
+def _has_own_head(checkpoint: Path, record: Mapping[str, Any]) -> bool:
+    """Return whether a step's output layer is not its embedding, as after a program has untied the two."""
+    if described := record.get("config"):
+        return described.get("tie_word_embeddings") is False
+    if not (checkpoint / ".metadata").is_file():  # a check before the start has no step yet
+        return False
+    return optimized_weights(Reader(checkpoint).read_metadata()) >= {"lm_head.weight", "tok_embeddings.weight"}
 
 
 def _is_own(config: Any, export: Export) -> bool:

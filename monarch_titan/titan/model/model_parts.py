@@ -51,10 +51,6 @@ class RankModel:
         """Return the name of each FSDP unit and its number of elements while it is gathered."""
         return [(name, sum(map(gathered_numel, unit))) for module in self.modules for name, unit in fsdp_units(module)]
 
-    def short_parameters(self) -> list[str]:
-        """Return the names of parameters that have fewer rows than shards."""
-        return [name for module in self.modules for name, parameter in module.named_parameters() if is_short(parameter)]
-
 
 class BaseMetaModel:
     """The unsharded model of a configuration, and the sharded model on each rank of a replica.
@@ -160,14 +156,3 @@ def fsdp_units(module: torch.nn.Module) -> Iterator[tuple[str, list[torch.nn.Par
     for name in units:
         if parameters := [parameter for parameter, owned_by in owner.items() if owned_by == name]:
             yield name, parameters
-
-
-def is_short(parameter: torch.Tensor) -> bool:
-    """Return whether a parameter has fewer rows than shards, so that some ranks hold only padding."""
-    if not isinstance(parameter, DTensor):
-        return False
-    ranks: dict[int, int] = {}
-    for axis in parameter.device_mesh.mesh_dim_names or ():
-        if (dim := sharded_dim(parameter, axis)) is not None:
-            ranks[dim] = ranks.get(dim, 1) * axis_size(parameter, axis)
-    return any(parameter.shape[dim] < shared for dim, shared in ranks.items())

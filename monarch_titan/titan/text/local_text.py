@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import pickle
 from collections.abc import Mapping
@@ -32,8 +31,6 @@ DATA_RANKS = "data_ranks"
 
 SPECIAL_INPUTS = "special_inputs"
 """The key of the special tokens that the model reads in its data."""
-
-logger = logging.getLogger(__name__)
 
 
 def sources_of(config: Any, section: str = "dataloader", **options: Any) -> list[Configured]:
@@ -65,16 +62,10 @@ def open_texts(
     if config.dataset != "local_text":
         raise ConfigError.must("dataloader.dataset", "be 'local_text' for local files", repr(config.dataset))
     opened = _open(config, tokenizer)
-    readers = dp_world_size * max(1, config.num_workers)
     for corpus in filter(None, (corpus for corpus, _ in opened)):
         if isinstance(corpus, Corpus) and corpus.files[0].has_tokens:
             # The controller has checked only the model's vocabulary.
             corpus.check_file(corpus.files[0], new=config.manifest is None)
-        if dp_rank == 0 and (documents := corpus.count(readers)) < readers:
-            logger.warning(
-                f"{corpus.options.option} holds {documents} documents for {dp_world_size} ranks with "
-                f"{config.num_workers} workers: each tokenizes all of them and takes its share of the samples."
-            )
     texts = UpgradingTextDataset(
         [corpus for corpus, _ in opened],
         tokenizer,

@@ -8,6 +8,7 @@ from collections.abc import Generator
 from typing import Any
 
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.runtime.import_path import imported
 from monarch_titan.stock import is_stock, is_stock_module
 from monarch_titan.titan.compat import owner
 
@@ -39,6 +40,15 @@ def builds_stock(section: Any) -> bool:
 def has_own_overrides(config: Any) -> bool:
     """Return whether ``override.imports`` may replace components. Only the trainers apply it."""
     return any("monarch_titan." not in str(each) for each in config.override.imports)
+
+
+def has_own_setup(config: Any) -> bool:
+    """Return whether a user's code runs before the weights are loaded. It may add modules, or load weights itself."""
+    callbacks = (imported(each) if isinstance(each, str) else each for each in config.monarch.callbacks)
+    hooks = (getattr(callback, "on_setup", None) for callback in callbacks)
+    parallelize = getattr(getattr(config, "model_spec", None), "parallelize_fn", None)
+    is_own = any(not is_stock(code) for code in (*hooks, parallelize) if code is not None)
+    return is_own or not builds_stock(config) or has_own_overrides(config)
 
 
 def may_work_in_trainer(error: BaseException) -> bool:

@@ -10,8 +10,6 @@ import torch
 from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan.checks.common_rules import (
-    NO_GRAPHS,
-    attention_notes,
     check_buildable,
     check_checkpointer,
     check_dispatch,
@@ -42,6 +40,9 @@ def check_training(config: TrainerConfig) -> None:
     check_checkpointer(titan_options(config), config.checkpoint, seed=config.checkpoint.create_seed_checkpoint)
     if builds_stock(config.optimizer) and not has_own_overrides(config):
         _check_optimizer(config)
+    fused = [str(entry) for entry in config.override.imports if "torchtitan.overrides.fused_swiglu" in str(entry)]
+    rule = "not have fused_swiglu with Muon, which would take its weight as many matrices of two rows"
+    require(not fused or config.torchtitan.optimizer != "muon", "override.imports", rule, fused)
 
 
 def _check_optimizer(config: TrainerConfig) -> None:
@@ -91,20 +92,8 @@ def check_tokenizer(config: TrainerConfig) -> None:
 def notes(config: TrainerConfig) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
     view = titan_options(config)
-    loses_graphs = view.may_use_gpus and config.fault_tolerance.enable and not config.training.disable_cuda_graphs
-    graphs = [NO_GRAPHS] if loses_graphs else []
     return [
-        *graphs,
         *unmatched_filter_notes(config),
         *schedule_notes(view),
-        *attention_notes(view),
         *tokenizer_notes(config),
-        *_muon_notes(config),
     ]
-
-
-def _muon_notes(config: TrainerConfig) -> list[str]:
-    is_fused = any("torchtitan.overrides.fused_swiglu" in str(entry) for entry in config.override.imports)
-    if not is_fused or config.torchtitan.optimizer != "muon":
-        return []
-    return ["Muon takes the weight of fused_swiglu as many matrices of two rows; remove that from override.imports"]

@@ -25,7 +25,7 @@ from monarch_titan.titan.v4.float8.quantization import (
 from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.translation import PIPELINE_BATCH
 from monarch_titan.titan.v4.models import CONTEXT, REGIONS
-from monarch_titan.titan.v4.text_loader import samples_per_microbatch
+from monarch_titan.titan.v4.text_loader import documents_per_sample, samples_per_microbatch
 from monarch_titan.titan.v4.titan_options import titan_options
 
 
@@ -72,8 +72,10 @@ def _check_optimizers(config: TrainerConfig) -> None:
 def _check_data(config: TrainerConfig) -> None:
     view = titan_options(config)
     tokens = config.training.num_tokens_per_microbatch_per_dp_rank
-    if any(each is not None and each.name == LOCAL_TEXT for each in (view.data, view.validation_data)):
-        samples_per_microbatch(tokens, view.seq_len)
+    for data in (each for each in (view.data, view.validation_data) if each is not None and each.name == LOCAL_TEXT):
+        samples = samples_per_microbatch(tokens, view.seq_len)
+        if (documents := getattr(data.loader, "max_num_documents", None)) is not None:
+            documents_per_sample(documents, samples, data.section)
     reason = (
         f"with several data-parallel ranks, which {moves.release().name} does not let read to the end of its datasets"
     )
@@ -135,8 +137,6 @@ def notes(config: TrainerConfig) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
     lines = []
     view = titan_options(config)
-    if view.may_use_gpus and config.fault_tolerance.enable:
-        lines.append(common_rules.NO_GRAPHS)
     if (count := config.parallelism.num_pp_microbatches) > 1 and view.pp == 1:
         lines.append(f"{MICROBATCHES} = {count} has no effect without a pipeline: the local batch is one micro-batch")
     elif count == 1 and view.pp > 1:
@@ -150,7 +150,6 @@ def notes(config: TrainerConfig) -> list[str]:
         + _rope_notes(view)
         + unmatched_filter_notes(config)
         + common_rules.schedule_notes(view)
-        + common_rules.attention_notes(view)
         + common_rules.tokenizer_notes(config)
     )
 

@@ -5,6 +5,7 @@ TorchTitan's trainer trains it alone.
 """
 
 import sys
+import sysconfig
 from dataclasses import fields, is_dataclass
 
 from monarch_titan import titan
@@ -30,6 +31,7 @@ SIZES = {
 
 ONE_HOST = (
     *("cluster=local", "data=local_text", "hf_assets_path=byte_tokenizer", "debug.seed=0", "metrics.log_freq=1"),
+    f"dataloader.dataset_path='{sysconfig.get_path('stdlib')}/*.py'",
     *("monarch.num_replicas=2", "monarch.hosts_per_replica=1", "monarch.procs_per_host=2"),
     *("training.seq_len=128", "training.local_batch_size=1", "lr_scheduler.warmup_steps=2"),
 )

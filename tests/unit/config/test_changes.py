@@ -75,10 +75,9 @@ def test_other_ranks_begin_with_the_new_seed():
     assert change_notes(recorded(config()), config("debug.seed=7"), found) == []
 
 
-def test_place_in_other_data_is_named_unless_it_is_left_out():
+def test_other_data_needs_no_note_unless_its_position_is_left_out():
     path = "dataloader.dataset_path=docs"
-    (line,) = lines([], [path])
-    assert line.startswith("dataloader.dataset_path was changed: reading resumes at the saved position")
+    assert lines([], [path]) == []
     assert lines([], [path, "checkpoint.exclude_from_loading=[dataloader]"]) == [
         named("dataloader is not loaded and is reset; remove it from checkpoint.exclude_from_loading at the next start")
     ]

@@ -14,7 +14,6 @@ from monarch_titan import upstream
 from monarch_titan.config.checks import check, check_float8_comm, check_here
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import (
-    checkpoint_delay_notes,
     download_notes,
     no_checkpoint_notes,
     notes,
@@ -623,15 +622,6 @@ def test_float8_communication_without_anything_to_carry_is_told_and_off(resolve,
 
 
 @pytest.mark.parametrize(
-    ("options", "steps"),
-    [("", ""), ("checkpoint.interval=10", "20, 40, 60"), ("checkpoint.interval=30", "40, 60, 100")],
-)
-def test_steps_at_which_checkpoints_come_are_told_where_they_are_others(resolve, options, steps):
-    told = checkpoint_delay_notes(resolve("checkpoint.enable=true", *options.split()))
-    assert [line.partition("at steps ")[2] for line in told] == ([f"{steps} and so on"] if steps else [])
-
-
-@pytest.mark.parametrize(
     ("options", "told"),
     [
         ("", "checkpoint.enable = false: nothing is saved, and an interrupted run restarts from step 0"),
@@ -654,8 +644,7 @@ def test_run_that_saves_nothing_is_told(resolve, options, told):
     ("warmup", "decay", "told"),
     [
         (200, "null", "lr_scheduler.warmup_steps = 200: the learning rate only rises in this run of 60 steps "),
-        (20, "0.8", "lr_scheduler.decay_ratio = 0.8: the learning rate falls in 40 steps, not in 48, because 20 of 60"),
-        (12, "0.8", ""),
+        (20, "0.8", ""),
         (20, "null", ""),
     ],
 )

@@ -163,7 +163,7 @@ def test_texts_stay_texts_beside_a_stray_chat_and_other_messages(model, tmp_path
     (tmp_path / "a.json").write_text('{"messages": {"hello": "Hallo"}}', encoding="utf-8")
     (tmp_path / "b.jsonl").write_text('{"text": "a"}\n' * 9 + json.dumps({"messages": CHAT}), encoding="utf-8")
     (line,) = listed(model, tmp_path, "hf_assets_path=byte_tokenizer").lines
-    assert "reads 1 .jsonl file" in line and "a.json (not one JSON object per line)" in line
+    assert "reads 1 .jsonl file" in line and "a.json (JSON without rows)" in line
 
 
 def test_mistyped_field_is_not_replaced_by_the_messages(model, tmp_path):

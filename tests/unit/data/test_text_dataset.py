@@ -213,16 +213,6 @@ def test_less_than_a_sample_an_epoch_feeds_all_shards(write):
     assert all(pairs(shard) == 8 * pairs_of("abc") for shard in shards)
 
 
-def test_sharing_out_samples_is_logged_by_the_first_rank_alone(write, caplog):
-    for rank in range(4):
-        loader(write(["abc", "def", "ghi"]), dp_rank=rank, dp_world_size=4)
-    told = [record.getMessage() for record in caplog.records if "dataset_path" in record.getMessage()]
-    assert told == [
-        "dataloader.dataset_path holds 3 documents for 4 ranks with 0 workers: each tokenizes all of them and takes "
-        "its share of the samples."
-    ]
-
-
 # Resuming
 
 

@@ -176,16 +176,12 @@ def test_async_tensor_parallelism_takes_no_other_memory():
     assert items(configure(layers=2, **degrees(tp=2), **compiled)) == items(configure(layers=2, **degrees(tp=2)))
 
 
-def test_padding_is_counted_and_noted(plain):
+def test_padding_is_counted():
     """256 rows of each norm over 300 ranks leave 44 with nothing but padding."""
-    estimate = measure(configure(ranks=300, layers=2))
-    (note,) = estimate.notes
-    assert note.startswith("On rank 0 ") and "parameters have fewer rows than shards, such as layers.0" in note
     model = installed.meta_model(configure(ranks=300, layers=2))
     with model.on_rank(299) as part:
         held = sum(local(p).nbytes for p in part.modules[0].parameters())
         assert memory.rank_memory(model.config, part, math.inf).state["parameters"] > held
-    assert plain.notes == []
 
 
 @pytest.mark.not_in_ci

@@ -203,7 +203,7 @@ def test_cuda_graphs_are_off_only_with_replicas(monkeypatch, replicas):
     assert option(by_default, GRAPHS_OFF) == by_release(replicas, True), "since 0.4, they are off by default"
     loaded = load_given(find(LLAMA, [*options, f"{GRAPHS_OFF}=false"]))
     installed.cpu().adapt_to_device(loaded.config)
-    assert option(loaded.config, GRAPHS_OFF) == any("CUDA graphs" in each for each in loaded.notes) == replicas
+    assert option(loaded.config, GRAPHS_OFF) == replicas
 
 
 # plan

@@ -112,10 +112,10 @@ def test_cleared_batches_name_the_cause(cause, text):
     assert "replica 1's batches" in line and text in line
 
 
-def test_wrong_sum_has_one_line_for_each_advice_and_is_no_failure(tmp_path):
+def test_wrong_sum_is_counted_in_the_report_and_is_no_failure(tmp_path):
     errors = events.WRONG_SUM, f"{events.WRONG_SUM}; turn FP8 off"
     run = [STARTED, *(outer(20, replica, 1, error=error) for error in errors for replica in range(3))]
-    assert tuple(note.text.partition("no work is lost: ")[2] for note in fold(*run).notes) == errors
+    assert not fold(*run).notes
     run.append(outer(21, 0, 1, error="timed out"))
     assert [refused for *_, refused in data_of(run)["timeline"]["exchanges"]] == 6 * [True] + [False]
     assert "(1 not committed), 0 failures, 2 sums repeated" in report_of(run, tmp_path)

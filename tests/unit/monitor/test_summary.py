@@ -243,7 +243,6 @@ def test_a_resumed_run_is_noted_with_what_it_could_not_use():
     assert [note.text for note in summary.notes] == [
         "checkpoint not used: replica_1/checkpoint/step-40: cut",
         "resumed from the checkpoints of step 20, outer step 2",
-        "replica 1 has no checkpoint of that step and heals from its peers",
     ]
     assert summary.step == 20
 
@@ -351,4 +350,4 @@ def test_warning_about_rows_is_shown_unless_the_start_has_shown_it():
     started = dataclasses.replace(STARTED, notes=['chats: a: the key "id" of a row is not used: in 2 of the first 9'])
     warnings = [DataWarning(reason=f'the key "{key}" of a row is not used', where="line 2000") for key in ("id", "x")]
     shown = [note.text for note in fold(started, *warnings).notes if "line 2000" in note.text]
-    assert shown == ['chats: the key "x" of a row is not used, as in line 2000']
+    assert shown == ['data: the key "x" of a row is not used, as in line 2000']

@@ -3,13 +3,11 @@
 import json
 
 import numpy
-import psutil
 import pyarrow.feather
 import pyarrow.parquet
 import pytest
 
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import notes
 from monarch_titan.resume.data import list_data
 from tests.support.chats import PLAIN, listed, write_rows
 from tests.support.published import edit_config, save_model
@@ -73,13 +71,3 @@ def test_lora_on_a_model_that_has_never_ended_an_answer_gets_a_warning(tmp_path,
     path = write_rows(tmp_path / "rows.jsonl", [{"prompt": "Where?", "completion": "Here."}])
     warnings = listed(model, path, f"torchtitan.lora.rank={rank}").warnings
     assert ["end its answers with <end>" in each for each in warnings] == ([True] if warns else [])
-
-
-@pytest.mark.parametrize(("kind", "is_noted"), [("fuse.rclone", True), ("nfs4", False)])
-def test_checkpoints_on_a_mounted_bucket_get_a_note(tmp_path, monkeypatch, kind, is_noted):
-    (tmp_path / "self").mkdir()
-    mounts = f"a / ext4 rw 0 0\nb /my\\040runs {kind} rw 0 0\nc /my fuse.gcsfuse rw 0 0\n"
-    (tmp_path / "self/mounts").write_text(mounts)
-    monkeypatch.setattr(psutil, "PROCFS_PATH", str(tmp_path))
-    config = load("llama3_debug", "checkpoint.enable=true", "dump_folder='/my runs/a'")
-    assert any("is on a mounted bucket (fuse.rclone)" in note for note in notes(config)) == is_noted

@@ -11,7 +11,6 @@ from torchtitan.distributed.flex_shard import dist_muon
 from monarch_titan import titan
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import notes
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed, moves
@@ -59,10 +58,12 @@ def test_adapters_of_lora_are_not_given_to_muon():
 
 
 @pytest.mark.until(3, "later releases store gate and up as a stack of two matrices")
-def test_fused_gate_that_muon_would_slice_gets_a_note(loaded):
+def test_fused_gate_that_muon_would_slice_is_refused(loaded):
     fused = "override.imports=[torchtitan.overrides.fused_swiglu.fused_swiglu]"
-    jobs = [MUON, fused], [MUON], [fused]
-    assert ["two rows" in " ".join(notes(loaded(*options))) for options in jobs] == [True, False, False]
+    for healthy in (MUON, fused):
+        installed.rules().check_training(loaded(healthy))
+    with pytest.raises(ConfigError, match=r"override\.imports must not have fused_swiglu with Muon"):
+        installed.rules().check_training(loaded(MUON, fused))
 
 
 def test_option_is_all_that_changes_in_the_runs_file(loaded):

@@ -78,9 +78,3 @@ def test_gradient_of_the_auxiliary_loss_is_that_of_transformers(compiled):
     loss = load_balancing_loss_func((router.gate(inputs).flatten(0, 1),), router.num_experts, router.top_k)
     (expected,) = torch.autograd.grad(LOSS_WEIGHT * loss / router.top_k, weight)  # its shares add up to top_k
     assert (ours - expected).norm() < 1e-4 * expected.norm()
-
-
-@pytest.mark.parametrize("options", [(), ("torchtitan.attn_backend=varlen",)], ids=["as shipped", "varlen"])
-def test_gpt_oss_gets_a_note_if_its_attention_has_no_gradient_for_the_sinks(options):
-    notes = installed.rules().notes(load("gpt_oss_20b_diloco", *options))
-    assert any("wrong gradient" in note for note in notes) == bool(options)

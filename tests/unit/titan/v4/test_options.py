@@ -270,12 +270,10 @@ def test_each_key_has_an_outcome(file):
 
 
 @pytest.mark.parametrize("replicas", [True, False])
-def test_cuda_graphs_are_off_with_replicas_and_one_note_says_so(file, replicas):
+def test_cuda_graphs_are_off_with_replicas(file, replicas):
     options = ["training.disable_cuda_graphs=false", f"fault_tolerance.enable={replicas}"]
-    assert not any("CUDA graphs" in note for note in load_given(find(file(NEW), options)).notes), "not on a CPU"
     loaded = load_given(find(file(NEW), [*options, "monarch.scheduler=slurm"]))
     assert moves.read(loaded.config, "training.disable_cuda_graphs") == replicas
-    assert sum("CUDA graphs" in note for note in loaded.notes) == replicas
 
 
 def test_loading_logs_no_warning_about_a_default(file, caplog):
