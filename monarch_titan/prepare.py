@@ -30,7 +30,7 @@ from monarch_titan.control.folder.event_backlog import merge_backlogs
 from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import check_memory, gpu_warnings
+from monarch_titan.estimate.job import check_disk, check_memory, gpu_warnings
 from monarch_titan.finished import require_work
 from monarch_titan.host.forkserver_early import discard_server
 from monarch_titan.host.host_check import FLOAT8_COMM, FLOAT8_EXPERTS
@@ -227,9 +227,11 @@ def _check_and_download(config: MonarchTrainer.Config, checkpoint: ResumePoint) 
     titan.check_weights(config, checkpoint)
     check_here(config, checkpoint)
     check_memory(config)
+    check_disk(config, checkpoint)
     if config.torchtitan.model:  # after the other checks, because a download can take hours
         titan.fetch_published(config)
         titan.check_weights(config, checkpoint)
+    titan.check_end_tokens(config, checkpoint, data.end_tokens)
     return data
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from monarch_titan.commands.trial_folder import trial_folder
 from monarch_titan.config.loader import find, load
 from monarch_titan.options.given import is_within, leaves
 from monarch_titan.titan import installed
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 FILE = Path(__file__).parents[1] / "configs" / "local.toml"
+FOLDER = "outputs/demo"
 
 SMALL = ("monarch.procs_per_host=1", "training.local_batch_size=1", "training.seq_len=64")
 """An eighth of the file's tokens, on three ranks instead of six."""
@@ -30,6 +32,8 @@ def demo_config(overrides: Sequence[str], *, damage: bool) -> MonarchTrainer.Con
     """Load the job. Halfway through, one rank is killed, or with ``damage`` gets wrong weights."""
     size = SMALL if _fit_any_size(overrides) else ()
     config = load(FILE, *size, *overrides)
+    if not installed.titan_options(config).checkpoints:  # who turns them on wants to see the demo resume
+        config.dump_folder = trial_folder(config, FOLDER)
     replica = min(1, config.monarch.num_replicas - 1)
     rank = min(1, config.monarch.ranks_per_replica - 1)
     step = installed.titan_options(config).steps // 2

@@ -248,6 +248,7 @@ def _check_and_measure(
             notes += plain_notes(config, previous)
             listed = list_data(config, previous)
             data += [*listed.lines, *listed.sample.splitlines()]
+            titan.check_end_tokens(config, previous, listed.end_tokens)
             notes += listed.warnings
             is_exportable(config, notes, previous)
             config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
@@ -267,7 +268,7 @@ def _check_and_measure(
 
 def _host_error(config: MonarchTrainer.Config, previous: ResumePoint) -> str:
     from monarch_titan.config.checks import check_here
-    from monarch_titan.estimate.job import check_memory
+    from monarch_titan.estimate.job import check_disk, check_memory
 
     try:
         if config.torchtitan.model and hub.is_local(config.torchtitan.model):  # validate downloads no weights
@@ -275,6 +276,7 @@ def _host_error(config: MonarchTrainer.Config, previous: ResumePoint) -> str:
         titan.check_weights(config, previous)
         check_here(config, previous, create=False)
         check_memory(config)
+        check_disk(config, previous)
     except ConfigError as error:
         return str(error)
     return ""

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.origins import (
     CALLBACKS,
-    CHECKPOINTS,
     EXCHANGE_TIMEOUT,
     FUNCTION,
     MOMENTUM,
@@ -76,12 +75,6 @@ def has_replica_options(config: MonarchTrainer.Config) -> bool:
     """Return whether an option of ``REPLICA_SECTIONS`` other than ``CALLBACKS`` is changed."""
     default = Monarch(**{name: getattr(config.monarch, name) for name in CALLBACKS})
     return (config.monarch, config.fault_tolerance) != (default, FaultTolerance())
-
-
-def needs_checkpoints(config: MonarchTrainer.Config, sources: Mapping[str, str]) -> bool:
-    """Return whether a run on a cluster would save nothing, although the user has not turned checkpoints off."""
-    is_decided = CHECKPOINTS in sources or installed.titan_options(config).checkpoints
-    return config.monarch.scheduler != "local" and not is_decided
 
 
 def needed_ranks(config: MonarchTrainer.Config) -> int:

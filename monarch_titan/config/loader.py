@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import titan, upstream
 from monarch_titan.config import legacy, published, references
 from monarch_titan.config.copies import copy_config
-from monarch_titan.config.defaults import derive_defaults, has_replica_options, needs_checkpoints
+from monarch_titan.config.defaults import derive_defaults, has_replica_options
 from monarch_titan.config.hydra_syntax import with_hidden_variables
 from monarch_titan.config.notes import notes
 from monarch_titan.config.origins import CALLBACKS, REPLICA_SECTIONS, record_loading, sources_in, values_of
+from monarch_titan.config.saving import needs_checkpoints, turn_on_checkpoints
 from monarch_titan.config.shape import in_shape, in_shape_for
 from monarch_titan.config.sources import COMMAND_LINE, YAML, gather, with_overrides
 from monarch_titan.config.wrong_table import suggesting_other_tables
@@ -154,7 +155,9 @@ def _loaded(given: SourcedValue) -> Loaded:
     rows = installed.options().renamed_rows(base, given, rows)
     rows = [_with_lost_run(row, config.dump_folder) for row in rows]
     rows = _not_applied(rows, titan.options_without_effect(config))
-    return Loaded(config=config, rows=rows, notes=reinterpreted + notes(config), settings=settings)
+    started = copy_config(config, installed.titan_options(config).model)
+    turn_on_checkpoints(started)
+    return Loaded(config=config, rows=rows, notes=reinterpreted + notes(started), settings=settings)
 
 
 def _not_applied(rows: list[OptionStatus], options: list[str]) -> list[OptionStatus]:
@@ -209,7 +212,8 @@ def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> Mon
     with suggesting_short_names(given):
         config = installed.options().apply_options(base or _base_of(given), given)
     sources = sources_in(given)
-    if needs_checkpoints(config, sources):
+    # A local run gets them at its start: until then, a program may turn them on with TorchTitan's defaults.
+    if config.monarch.scheduler != "local" and needs_checkpoints(config, sources):
         return build(merge(with_source({"checkpoint": {"enable": True}}, given.source), given), base)
     config = copy_config(config, installed.titan_options(config).model)  # the base configuration may be used again
     installed.options().complete_components(config)  # TorchTitan 0.4 may have called the function again

@@ -5,6 +5,7 @@ The settings are ordinary options below all other sources, under the names that 
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -36,12 +37,15 @@ from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.architecture import Architecture
 
 if TYPE_CHECKING:
+    from monarch_titan.config.fit_data import DataFit
     from monarch_titan.training.trainer import MonarchTrainer
 
 Setting = tuple[str, Any, str]
 """An option, its value and the reason."""
 
 REMAT = "activation_checkpoint.mode"
+TOTAL_STEPS = "lr_scheduler.total_steps"
+FLOOR = "lr_scheduler.min_lr_factor"
 COPIES = "monarch.recovery.copy_interval"
 
 CONTINUED_LR = 0.06
@@ -54,6 +58,8 @@ MAX_LR = 3e-3
 """The upper limit of the chosen learning rate."""
 
 STEPS = 1000
+SPARE_STEPS = 10
+"""The limit of one pass, as a multiple of its estimate."""
 GPUS_PER_HOST = 8
 
 USABLE_MEMORY = 0.8
@@ -97,12 +103,19 @@ def _follow_run(base: Base, given: SourcedValue) -> None:
 
 def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.Config]) -> list[OptionStatus]:
     """Return the settings that ``given`` lacks. ``build`` makes a new configuration from options."""
+    from monarch_titan.config.fit_data import DataFit  # imports torch
+
     config = build(given)
     cpu = config.monarch.scheduler == "local" and not config.monarch.target_gpu and upstream.accelerator() is None
-    offered = [*_training(config, given, cpu=cpu), *_saving(config, given, cpu=cpu), *_replicas(config, cpu=cpu)]
+    data = DataFit(config, _stored(config, given))
+    offered = [*_training(config, given, data, cpu=cpu), *_saving(config, given, cpu=cpu), *_replicas(config, cpu=cpu)]
     if cpu:
         offered += _copies(config, given)
     rows = [_row(setting) for setting in offered if not _is_set(given, setting[0])]
+    if data.is_one_pass and not _is_set(given, TOTAL_STEPS):
+        fitted = _one_pass(build(with_settings(given, rows)), given, data)
+        new = [_row(setting) for setting in fitted if not _is_set(given, setting[0])]
+        rows = list({row.new: row for row in (*rows, *new)}.values())
     if not _is_set(given, "activation_checkpoint"):
         rows.append(_row(_remat(config.monarch, with_settings(given, rows), build, cpu=cpu)))
     return rows
@@ -136,18 +149,33 @@ def _dump_folder(base: Base) -> str:
     return f"outputs/{Path(base.model).name}"
 
 
-def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
+def _stored(config: MonarchTrainer.Config, given: SourcedValue) -> dict[str, Any]:
+    """Return the options of the checkpoint that the run resumes from; none for a new run."""
+    folder = config.dump_folder if _is_set(given, "dump_folder") else _dump_folder(config.torchtitan)
+    if installed.titan_options(config).checkpoints or not _is_set(given, "checkpoint.enable"):
+        with contextlib.suppress(ConfigError), previous_in(folder, given) as point:  # a start reports its bucket
+            return read_config(point.config_file) if point.step else {}
+    return {}
+
+
+def _training(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit, *, cpu: bool) -> Iterator[Setting]:
     options = installed.titan_options(config)
     file = Architecture(hub.model_folder(config.torchtitan))
     device = "a CPU" if cpu else "a GPU"
     longest = 256 if cpu else 4096
     tokens = 256 if cpu else 8192
     steps = options.steps if _is_set(given, "training.steps") else STEPS
-    length = max(1, options.seq_len) if _is_set(given, "training.seq_len") else min(longest, file.context)
+    if data.is_one_pass and options.schedule_steps and not _is_set(given, "training.steps"):
+        steps = data.kept("training.steps") or options.schedule_steps
+    length, reason = min(longest, file.context), f"for {device}; the model allows {file.context:,}"
+    if _is_set(given, "training.seq_len"):
+        length = max(1, options.seq_len)
+    elif fitted := data.length(length, file.context):
+        length, reason = fitted
     batch = max(1, tokens // length)
     scratch = config.torchtitan.train_from_scratch
     yield "training.steps", steps, "steps of each replica"
-    yield "training.seq_len", length, f"for {device}; the model allows {file.context:,}"
+    yield "training.seq_len", length, reason
     if options.pp == 1:  # a pipeline needs TorchTitan's larger batch
         yield "training.local_batch_size", batch, f"{batch * length:,} tokens per rank and step"
     factor, trained = (SCRATCH_LR, "a new model") if scratch else (CONTINUED_LR, "a trained model")
@@ -155,15 +183,31 @@ def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) 
         factor = LORA_LR
         trained = "adapters on a model"
     yield names.RATE, min(MAX_LR, float(f"{factor / file.dim:.2g}")), f"for {trained} of width {file.dim}"
-    limit = 2000 if scratch else 100
-    warmup = min(limit, (options.schedule_steps or steps) // 10)
-    yield "lr_scheduler.warmup_steps", warmup, f"a tenth of the steps, at most {limit}"
+    yield _warmup(config, options.schedule_steps or steps)
     if cpu:
         yield "metrics.log_freq", 1, "a step takes seconds on a CPU"
     if cpu and length * (options.local_batch if _is_set(given, "training.local_batch_size") else batch) <= file.dim:
         yield "loss.num_chunks", 1, "the logits are smaller than the gradient that each chunk computes"
     if not any(_is_set(given, option) for option in ("dataloader.dataset_path", "dataloader.sources", "data")):
         yield "dataloader.dataset", "local_text", "the sources of Python's standard library; --data selects your text"
+
+
+def _warmup(config: MonarchTrainer.Config, steps: int) -> Setting:
+    limit = 2000 if config.torchtitan.train_from_scratch else 100
+    return "lr_scheduler.warmup_steps", min(limit, steps // 10), f"a tenth of the steps, at most {limit}"
+
+
+def _one_pass(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit) -> Iterator[Setting]:
+    """Yield a schedule that ends with the data. Failures and uneven documents take more steps, which must train too."""
+    options = installed.titan_options(config)
+    steps = data.steps(config)
+    if not steps or (_is_set(given, "training.steps") and options.steps <= steps and not data.kept(TOTAL_STEPS)):
+        return
+    yield "training.steps", max(STEPS, SPARE_STEPS * steps), "a limit: the run ends with its data"
+    yield _warmup(config, steps)
+    if options.schedule.min_lr_factor or not _is_set(given, FLOOR):  # a rate of 0 would not train the rest
+        yield TOTAL_STEPS, steps, "about one pass over the data"
+        yield FLOOR, 0.1, "for the steps by which the pass takes longer"
 
 
 def _saving(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:

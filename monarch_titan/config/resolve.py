@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config.copies import copy_config
-from monarch_titan.config.defaults import needs_checkpoints
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.one_replica import drop_outer_momentum
-from monarch_titan.config.origins import PYTHON, options_chosen, options_set
+from monarch_titan.config.origins import PYTHON, options_chosen
 from monarch_titan.config.program import complete
+from monarch_titan.config.saving import turn_on_checkpoints
 from monarch_titan.options.overlay import check_types
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.resume.previous import previous_of
@@ -75,8 +75,7 @@ def with_checkpoints(original: MonarchTrainer.Config) -> MonarchTrainer.Config:
     for each in dataclasses.fields(config):
         if each.name != installed.titan_options(config).model_option:
             check_types(getattr(config, each.name), each.name, PYTHON, strict=each.name in SECTIONS)
-    if needs_checkpoints(config, options_set(config)):
-        installed.options().complete_components(config, checkpoints=True)
+    turn_on_checkpoints(config)
     return config
 
 

@@ -10,19 +10,23 @@ bytes.
 
 from __future__ import annotations
 
+import os
+import shutil
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psutil
 
 from monarch_titan import titan, upstream
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.formats import format_error
 from monarch_titan.estimate.host import Host, count_host, gib, usual_free_bytes
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.runtime.plurals import plural
 from monarch_titan.titan import installed
-from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
+from monarch_titan.titan.user_code.inspection import InspectionFailed, builds_stock, inspecting
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -205,6 +209,31 @@ def check_memory(config: MonarchTrainer.Config) -> None:
             f"{memory / 2**30:,.0f} GiB.",
             related=["monarch.num_replicas"],
         )
+
+
+def check_disk(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
+    """Raise ConfigError if the disk of a new run has no room even for one copy of the weights and the optimizer."""
+    from monarch_titan.estimate.memory import state_memory
+
+    options = installed.titan_options(config)
+    # The hosts of Kubernetes and SkyPilot may see another disk at that path, and with a bucket each has its own.
+    is_our_disk = config.monarch.scheduler in ("local", "slurm", "allocation") and not options.bucket
+    saves = options.checkpoints and not options.load_only
+    if previous.step or not (is_our_disk and saves and options.is_language_model):
+        return
+    try:
+        with inspecting():
+            model = installed.meta_model(config)
+            state = state_memory(model.config, list(model.whole.named_parameters())).state
+    except InspectionFailed:
+        return
+    needed = state["parameters"] + (state["optimizer states"] if builds_stock(config) else 0)
+    folder = Path(config.dump_folder).absolute()
+    disk = shutil.disk_usage(next(each for each in (folder, *folder.parents) if os.path.isdir(each)))
+    if disk.total and disk.free < needed:  # some network file systems report no size
+        ways = f"choose another disk, or keep no model with {installed.option_name('checkpoint.enable')} = false"
+        rule = f"have room for a checkpoint of at least {needed / GIB:,.1f} GiB"
+        raise ConfigError.must("dump_folder", rule, f"{config.dump_folder!r} with {disk.free / GIB:,.1f} GiB: {ways}")
 
 
 def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel, host_bytes: float) -> RankGroup:

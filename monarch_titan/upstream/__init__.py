@@ -73,7 +73,7 @@ from monarch_titan.upstream.nccl import (
 )
 from monarch_titan.upstream.recomputation import keep_top_k
 from monarch_titan.upstream.rocm import ROCM_FAULTS, RocmFault, rocm_faults, rocm_version
-from monarch_titan.upstream.streams import install_stream_migration
+from monarch_titan.upstream.streams import before_last_row, install_stream_migration
 from monarch_titan.upstream.torchao import TorchaoKernels, float8_grouped_mm, scaled_grouped_mm
 from monarch_titan.upstream.torchft import (
     TORCHFT_ENVIRONMENT,
@@ -109,6 +109,7 @@ __all__ = [
     "all_to_all_rows",
     "as_dtensor",
     "as_unfinished",
+    "before_last_row",
     "bind_to_loopback",
     "can_be_forked",
     "changes_of",

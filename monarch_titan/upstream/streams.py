@@ -1,4 +1,4 @@
-"""Positions that datasets 4 has saved in a stream, for datasets 5.
+"""Positions in a stream: those that datasets 4 has saved, for datasets 5, and the one before the last row.
 
 A position is a chain of states, one for each stage of the stream. The innermost has a file and a row. datasets 5 has
 two more stages in the chain: one that cuts tables into rows, which datasets 4 has only if the columns' types are
@@ -7,6 +7,7 @@ declared, and one that takes every n-th row, if the readers do not divide the fi
 
 from __future__ import annotations
 
+import copy
 from typing import Any, TypeAlias
 
 from monarch_titan.errors import ConfigError
@@ -14,10 +15,19 @@ from monarch_titan.errors import ConfigError
 _State: TypeAlias = dict[str, Any]
 
 _INNER = "examples_iterable"
+_FILE = "shard_idx"
 _ROW = "shard_example_idx"
+
+_AGAIN = "repeats_row"
+_CHUNKS = "num_chunks_since_previous_state"
 
 _CUTTING = "RebatchedArrowExamplesIterable"
 _STEPPING = "StepExamplesIterable"
+
+
+def before_last_row(state: _State) -> _State:
+    """Return a position that repeats its last row. Only the stream that loads it knows how far back that is."""
+    return state | {_AGAIN: True}
 
 
 def install_stream_migration() -> None:
@@ -29,7 +39,10 @@ def install_stream_migration() -> None:
         return
 
     def load_state_dict(self: Any, state_dict: _State) -> None:
+        state_dict = copy.deepcopy(state_dict)
         saved = _chain(state_dict)
+        if state_dict.pop(_AGAIN, False) and _is_plain(saved):
+            _step_back(self, saved)
         own = _chain(self.state_dict())
         if _is_plain(saved) and _is_plain(own) and _kinds(saved) != _kinds(own):
             # A position in whole files that were read by tables fits, unless their number has changed.
@@ -46,6 +59,22 @@ def install_stream_migration() -> None:
         original(self, state_dict)
 
     datasets.IterableDataset.load_state_dict = load_state_dict
+
+
+def _step_back(stream: Any, chain: list[_State]) -> None:
+    """Move a position back by one of its reader's rows."""
+    files = stream._ex_iterable
+    readers = stream._distributed.world_size if stream._distributed else 1
+    place = chain[-1]
+    if files.num_shards % readers == 0:  # each reader has its own files, and reads them by rows or by tables
+        place[_ROW] -= 1
+        if chain[0].get(_CHUNKS):
+            chain[0][_CHUNKS] -= 1
+    elif place[_FILE] < files.num_shards:  # after the last file, the position does not tell whose turn it is
+        place[_ROW] -= readers
+        while place[_ROW] < 0:
+            place[_FILE] -= 1
+            place[_ROW] += sum(1 for _ in files.shard_data_sources(files.num_shards, place[_FILE]))
 
 
 def _chain(state: _State) -> list[_State]:
@@ -81,6 +110,6 @@ def _at_row(own: list[_State], place: _State, reader: int, readers: int) -> _Sta
     return own[0] | {
         _INNER: at(place[_ROW]),
         "previous_state": at(0),
-        "num_chunks_since_previous_state": len(range(first, place[_ROW], readers)),
+        _CHUNKS: len(range(first, place[_ROW], readers)),
         "cropped_chunk_length": 0,
     }

@@ -287,13 +287,14 @@ def test_chaos_has_other_failures_each_time_and_says_how_to_repeat_them(monkeypa
     assert len(seeds) == 2 and 0 not in seeds
 
 
-def test_chaos_does_not_go_on_from_the_checkpoints_of_a_run(outcome, file, tmp_path, capfd):
+def test_chaos_does_not_go_on_from_the_checkpoints_of_a_run(outcome, file, tmp_path):
     runs = outcome()
     seal(tmp_path / "run/replica_0/checkpoint/step-20")
     chaos = ["chaos", file, f"dump_folder={tmp_path / 'run'}"]
-    assert main([*chaos, "checkpoint.enable=true"]) == 2
-    assert "dump_folder must have no checkpoints" in capfd.readouterr().err
-    assert runs == []
+    main(chaos)
+    main(chaos[:2])
+    first, second = (each.dump_folder for each in runs)
+    assert first == f"{tmp_path}/run-2" and second.endswith("/chaos")
 
 
 def test_chaos_that_is_interrupted_before_its_time_says_so(outcome, file, capfd):

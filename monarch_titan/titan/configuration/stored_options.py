@@ -92,6 +92,12 @@ def shared_options(before: dict[str, Any], now: dict[str, Any]) -> tuple[dict[st
     return {path: earlier[_newest_name(path)] for path in shared}, shared
 
 
+def stored_value(stored: dict[str, Any], option: str) -> Any:
+    """Return an option's value in the file of any release, or None if it has none."""
+    values = (value for path, value in with_items(stored) if _newest_name(path) == _newest_name(option))
+    return next((value for value in values if value != "null"), None)
+
+
 def _newest_name(path: str) -> str:
     path = name_in_0_4(path)
     for release in RELEASES:

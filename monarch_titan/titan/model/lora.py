@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -11,12 +10,10 @@ from torchtitan.models.common.decoder_sharding import dense_param_placement, spm
 from torchtitan.models.common.linear import Linear
 from torchtitan.models.common.moe import MoE
 
-from monarch_titan import titan
 from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.hf.hugging_face import stop_tokens
 from monarch_titan.titan.model.routing import with_routers
 from monarch_titan.titan.model.trained_model import adapter_scales
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
@@ -97,22 +94,3 @@ def check_lora(config: TrainerConfig) -> None:
             )
         hint = did_you_mean(target, names)
         raise ConfigError.must(f"{OPTION}.targets", "name linear layers of the blocks", repr(target), cause=hint)
-
-
-def lora_warnings(config: TrainerConfig, end_tokens: set[int]) -> list[str]:
-    """Return a warning if chats end their answers with tokens at which the model with adapters has never stopped.
-
-    The head's rows for the tokens that a base model has not seen are nearly equal, and LoRA does not train them.
-    """
-    if not (config.torchtitan.lora.rank or adapter_scales(installed.titan_options(config).model)):
-        return []
-    tokenizer = titan.build_tokenizer(config)
-    folders = (titan.initial_weights(config), config.hf_assets_path)
-    stops = (stop_tokens(Path(folder)) for folder in folders if folder)
-    if not (unknown := end_tokens - next(filter(None, stops), {tokenizer.eos_id})):
-        return []
-    names = " and ".join(tokenizer.id_to_token(token) for token in sorted(unknown))
-    return [
-        f"LoRA may not teach this model to end its answers with {names}, which is not its eos_token_id, because the "
-        f"output layer stays frozen; start from an Instruct model, or train all weights with {OPTION}.rank=0"
-    ]

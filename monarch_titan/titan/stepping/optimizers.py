@@ -75,6 +75,12 @@ def follow_schedules(schedulers: Iterable[LRScheduler]) -> None:
         set_rates(scheduler.optimizer, scheduler.get_last_lr())
 
 
+def hold_schedules(schedulers: Iterable[Any], last: int) -> None:
+    """Keep the learning rates of step ``last`` from then on, as TorchTitan does since 0.4."""
+    for scheduler in schedulers:
+        scheduler.lr_lambdas = [lambda step, factor=factor: factor(min(step, last)) for factor in scheduler.lr_lambdas]
+
+
 def rewind_schedules(container: Any, steps: int) -> None:
     """Take the schedules of a trainer's ``lr_schedulers`` back by some steps."""
     for scheduler in container.schedulers:

@@ -35,7 +35,7 @@ from monarch_titan.titan.hf.published_weights import use_published_weights
 from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.model.lora import freeze_routing_biases, model_to_train
 from monarch_titan.titan.model.trained_model import model_record
-from monarch_titan.titan.stepping.optimizers import ChangedOptions
+from monarch_titan.titan.stepping.optimizers import ChangedOptions, hold_schedules
 from monarch_titan.titan.stepping.warm_up import replaced, run_pass
 from monarch_titan.titan.text.local_text import data_record, input_record
 from monarch_titan.titan.text.tokenizer import tokenizer_config
@@ -120,6 +120,8 @@ class Adapter(BaseAdapter):
         self.recorded_options = recorded(config)
         """The options to store with checkpoints. ``config`` itself changes during training."""
         yield
+        if (last := getattr(config.lr_scheduler, "total_steps", None)) and last < config.training.steps:
+            hold_schedules(self.lr_schedulers.schedulers, last)
         self.recorded_options |= model_record(config.model_spec.model)
         if isinstance(self.dataloader, LocalTextDataLoader):
             self.recorded_options |= data_record(self.dataloader.texts)

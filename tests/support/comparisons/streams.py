@@ -58,7 +58,7 @@ def whole(folder, kind):
 
 
 def stream_positions(folder, kind):
-    """Yield reader, readers, a state and the remaining texts, before the first row and after each."""
+    """Yield reader, readers, a state, the last text and the remaining ones, before the first row and after each."""
     dataset = whole(folder, kind)
     for reader, readers in ((0, 1), (1, 2), (0, 3), (2, 3), (3, 7)):
         stream = split_dataset_by_node(dataset, reader, readers)
@@ -68,7 +68,7 @@ def stream_positions(folder, kind):
             texts.append(row["text"])
             states.append(stream.state_dict())
         for done, state in enumerate(states):
-            yield reader, readers, state, texts[done:]
+            yield reader, readers, state, texts[:done][-1:], texts[done:]
 
 
 def loader_arguments(readers):
@@ -82,7 +82,7 @@ def path_of(folder, name):
 
 
 def loader_positions(folder, name):
-    """Yield readers, a state of TorchTitan 0.3's dataloader, and the tokens from its next document on."""
+    """Yield readers, a state of TorchTitan 0.3's dataloader, and the tokens from its first unfinished document on."""
     from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 
     for readers in (2, 3):
@@ -95,7 +95,7 @@ def loader_positions(folder, name):
             tokens += inputs["input"].flatten().tolist()
             states.append(loader.state_dict())
         for done in (1, 2, 4):
-            start = tokens.index(arguments["tokenizer"].bos_id, done * LENGTH)
+            start = max(each for each in range(done * LENGTH + 1) if tokens[each] == arguments["tokenizer"].bos_id)
             yield readers, states[done - 1], tokens[start:]
         yield readers, states[-1], tokens  # in a later epoch
 

@@ -438,14 +438,16 @@ def test_tensor_subclasses_of_one_shape_keep_their_own_values(saving, tmp_path, 
     assert [float(each.dequantize()[0]) for each in saving.notes.values.values()] == [1.0, 2.0]
 
 
-def test_snapshot_of_a_checkpoint_without_copies_is_freed_without_the_garbage_collector(saving):
+def test_snapshot_of_a_checkpoint_without_copies_is_freed_without_the_garbage_collector(request):
+    of_other_tests = [each for each in gc.get_objects() if type(each) is Mapping]
+    saving = request.getfixturevalue("saving")
     saving.writer.slots.keeps_copies = False
     gc.collect()
     gc.disable()  # as TorchTitan does
     try:
         saving.save(10)
         saving.checkpoints.maybe_wait_for_saving()
-        until(lambda: not any(type(each) is Mapping for each in gc.get_objects()), 20)
+        until(lambda: sum(type(each) is Mapping for each in gc.get_objects()) == len(of_other_tests), 20)
     finally:
         gc.enable()
 

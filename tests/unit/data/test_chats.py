@@ -113,10 +113,11 @@ def test_tables_hold_the_same_chats(model, tmp_path, name):
     ],
 )
 def test_few_bad_chats_are_named_and_many_are_refused(model, tmp_path, bad, why):
-    line = listed(model, write(tmp_path / "few.jsonl", [CHAT, bad, CHAT])).lines[-1]
+    length = "training.seq_len=256"
+    line = listed(model, write(tmp_path / "few.jsonl", [CHAT, bad, CHAT]), length).lines[-1]
     assert "1 of the first 3 rows are skipped" in line and f"line 2 {why}" in line
     with pytest.raises(ConfigError, match=f"2 unusable among the first 3: .* line 2 {why}"):
-        listed(model, write(tmp_path / "many.jsonl", [CHAT, bad, bad]))
+        listed(model, write(tmp_path / "many.jsonl", [CHAT, bad, bad]), length)
 
 
 def test_chats_need_a_template(model, tmp_path):

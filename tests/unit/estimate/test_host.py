@@ -19,6 +19,7 @@ LLAMA = "llama3_8b_diloco"
 PARAMETERS = 8.03e9
 ON_HOST = "fault_tolerance.outer_state=host"
 MXFP8 = "torchtitan.converters.mxfp8_linear.enable=true", "torchtitan.converters.mxfp8_linear.fqns=[feed_forward]"
+ON_TEXT = "data=local_text", f"dataloader.dataset_path={__file__}", "hf_assets_path=byte_tokenizer"
 
 
 def planned(*job):
@@ -59,7 +60,7 @@ def test_return_of_a_replica_includes_its_pinning():
 
 
 def test_validate_names_the_host_that_it_assumes(capsys):
-    assert main(["validate", LLAMA, "monarch.target_gpu=H200", "data=local_text", "hf_assets_path=byte_tokenizer"]) == 0
+    assert main(["validate", LLAMA, "monarch.target_gpu=H200", *ON_TEXT]) == 0
     told = " ".join(capsys.readouterr().out.split())
     assert "assumed host: 1,862.65 GiB free for 8 ranks; peak 269.24 GiB, with in-memory checkpoints" in told
 
@@ -101,7 +102,7 @@ def test_format_that_the_gpu_lacks_is_named(gpu, options, runs):
 
 
 def test_such_a_format_fails_validate_and_only_warns_a_start(capsys):
-    job = LLAMA, "monarch.target_gpu=MI355X", *MXFP8, "data=local_text", "hf_assets_path=byte_tokenizer"
+    job = LLAMA, "monarch.target_gpu=MI355X", *MXFP8, *ON_TEXT
     assert main(["validate", *job]) == 2
     assert "runs torchtitan.converters.mxfp8_linear (B200), got" in " ".join("".join(capsys.readouterr()).split())
     (warning,) = gpu_warnings(load(*job))

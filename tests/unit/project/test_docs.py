@@ -37,16 +37,6 @@ def test_python_in_it_is_python(page):
 
 
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
-def test_whole_files_in_it_save_checkpoints(page):
-    """They are copied as they are, and a month of training must not be lost."""
-    for text in re.findall(r"```toml\n(.*?)```", page.read_text(), re.DOTALL):
-        file = tomllib.loads(text)
-        if file.keys() & {"model", "torchtitan"} and "monarch" in file:
-            by_default = file["monarch"].get("scheduler", "local") != "local" or "model" in file.get("torchtitan", {})
-            assert file.get("checkpoint", {}).get("enable", by_default)
-
-
-@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
 def test_examples_for_clusters_say_how_many_gpus_of_a_host_they_use(page):
     for text in re.findall(r"```toml\n(.*?)```", page.read_text(), re.DOTALL):
         monarch = tomllib.loads(text).get("monarch", {})

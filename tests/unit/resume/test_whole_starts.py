@@ -1,10 +1,12 @@
 """Whole starts, with replicas as threads: damaged checkpoints, new clusters, experiments and branches."""
 
+import contextlib
 import errno
 import os
 import re
 import shlex
 import shutil
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -119,6 +121,18 @@ def test_any_number_of_ranks_verifies_each_file_once(tmp_path, ranks):
     manifests = read_manifests(part)
     names = [name for rank in range(ranks) for _, name in verification.files_of_rank(part, rank, ranks)]
     assert sorted(names) == sorted(name for manifest in manifests for name in manifest.files)
+
+
+@pytest.mark.parametrize("writer", range(5))
+@pytest.mark.parametrize("ranks", [1, 2, 3])
+def test_resume_on_fewer_ranks_finds_damage_in_the_file_of_any_writer(tmp_path, monkeypatch, ranks, writer):
+    part = save(tmp_path, 5, ranks=5)
+    flip(part / (name := min(read_manifest(part, writer).files)))
+    faults = []
+    for rank in range(ranks):
+        monkeypatch.setattr(verification, "dist", Mock(get_rank=lambda rank=rank: rank, get_world_size=lambda: ranks))
+        faults.append(verification._first_fault(part, MagicMock(**{"waiting.return_value": contextlib.nullcontext()})))
+    assert [name in str(fault) for fault in faults if fault] == [True]
 
 
 def test_edited_configuration_and_other_file_times_reset_no_data(run):

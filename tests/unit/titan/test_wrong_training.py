@@ -2,6 +2,8 @@
 
 import psutil
 import pytest
+import torch
+from safetensors.torch import load_file, save_file
 
 import monarch_titan as mt
 from monarch_titan import titan
@@ -15,12 +17,16 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks import wrong_training
 from monarch_titan.titan.checks.common_rules import uses_varlen
+from monarch_titan.titan.checks.end_tokens import highest_probability
+from tests.support.chats import PLAIN, write_rows
 from tests.support.checkpoints import seal
+from tests.support.published import save_model
 
 pytestmark = pytest.mark.slow
 
 GPT_OSS = "torchtitan.module=gpt_oss", "torchtitan.config=gpt_oss_debugmodel", "monarch.scheduler=slurm"
 VARLEN = "torchtitan.attn_backend=varlen"
+END = 256
 
 
 class LoadsWeights(mt.Callback):
@@ -104,3 +110,35 @@ def test_cluster_may_not_save_to_a_mounted_bucket(tmp_path, monkeypatch, kind, o
             check_mount(config)
     else:
         check_mount(config)
+
+
+@pytest.mark.parametrize(
+    ("spread", "rank", "is_refused"), [(1e-3, 4, True), (1e-3, 0, False), (0.1, 4, False), (None, 4, False)]
+)
+def test_lora_needs_an_end_token_that_the_output_layer_tells_apart(tmp_path, capsys, spread, rank, is_refused):
+    model = save_model(tmp_path / "model", "llama_tied")
+    (model / "chat_template.jinja").write_text(PLAIN)
+    weights = load_file(model / "model.safetensors")
+    rows = weights["model.embed_tokens.weight"]
+    if spread:
+        rows[:20] = rows[END] + spread * torch.randn_like(rows[:20])
+    save_file(weights, model / "model.safetensors")
+    path = write_rows(tmp_path / "rows.jsonl", [{"prompt": "Where?", "completion": "Here."}])
+    job = ["--model", str(model), "--data", path, f"torchtitan.lora.rank={rank}", f"dump_folder={tmp_path}/run"]
+    for command in ("validate", "train") if is_refused else ("validate",):
+        assert main([command, *job]) == 2 * is_refused
+        assert ("chats that end with <end>" in " ".join("".join(capsys.readouterr()).split())) == is_refused
+
+
+def test_no_input_beats_the_bound_of_the_end_token():
+    torch.manual_seed(0)
+    rows, scale = torch.randn(100, 16), torch.rand(16) + 0.5
+    rows[1:6] = rows[0] + 0.03 * torch.randn(5, 16)
+    hidden = torch.randn(16, requires_grad=True)
+    optimizer = torch.optim.Adam([hidden], 0.1)
+    for _ in range(300):
+        loss = -(rows @ torch.rms_norm(hidden, [16], scale)).log_softmax(0)[0]
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+    assert 1 / 6 < (-loss).exp() <= highest_probability(rows, scale, 0) < 0.5

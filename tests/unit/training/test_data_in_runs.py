@@ -12,6 +12,7 @@ from monarch_titan.control.reports import (
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.batches import data_position
+from monarch_titan.training.trainer import rank_of
 from tests.support.threads.actions import fall_behind, kill, kill_for
 from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference
@@ -49,6 +50,21 @@ def test_shard_of_an_absent_replica_is_taken_over_and_given_back(run):
     expected.heal(1, peer=0)
     run.assert_weights(expected.windows(steps=2))
     assert run.events(ShardOpened, "replica", "shard") == [(0, 1)]
+
+
+def test_pass_that_outlasts_its_schedule_trains_the_rest_at_the_last_rate(run):
+    schedule = "lr_scheduler.total_steps=4", "lr_scheduler.min_lr_factor=0.1", "lr_scheduler.decay_ratio=null"
+    rates = []
+
+    def note(replica):
+        rates.append(float(rank_of(replica.trainer).lr_schedulers.schedulers[0].get_last_lr()[0]))
+
+    for steps, trained in ((6, range(1, 7)), (90, range(7, 10))):
+        for step in trained:
+            run.before(step=step, replica=0, do=note)
+        options = "dataloader.lengths=[9]", f"training.steps={steps}"
+        run.train(*WITHOUT_PEERS, CHECKPOINTS, *FINITE, *schedule, "lr_scheduler.decay_type=linear", *options)
+    assert rates[4:] == pytest.approx(5 * [0.1 * rates[0]])
 
 
 def test_replica_with_several_shards_and_a_sync_delay_continues_each_after_its_last_batch(run):

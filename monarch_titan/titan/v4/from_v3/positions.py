@@ -1,7 +1,7 @@
 """Positions of TorchTitan 0.3's dataloader in a Hugging Face dataset, for ``GrainDataLoader``.
 
-Both divide the documents among the readers alike, and read the first epoch in the stored order. So a reader continues
-with its next document. 0.3 has saved the rest of the current one as tokens, for which Grain's state has no place.
+Both divide the documents among the readers alike, and read the first epoch in the stored order. 0.3 has saved the rest
+of a reader's current document as tokens, for which Grain's state has no place. So that document begins again.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ SHARED_DATASETS = ("c4", "c4_validation", "c4_test")
 """Those that TorchTitan itself defines in both releases. A user's may be filtered or shuffled in only one of them."""
 
 NOTE = (
-    "each data-parallel rank skips the rest of its current document, and continues with the next. A rank that is past "
-    "its first epoch begins its epoch again, because only TorchTitan 0.3 shuffles those"
+    "each data-parallel rank begins its current document again. A rank that is past its first epoch begins its epoch "
+    "again, because only TorchTitan 0.3 shuffles those"
 )
 
 BETWEEN_DOCUMENTS = {
@@ -94,12 +94,14 @@ def _migrated(old: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
 
 
 def _at_document(state: dict[str, Any], position: dict[str, Any]) -> dict[str, Any]:
-    """Return the state of one of Grain's iterators, and of those that it reads, at the next document."""
+    """Return the state of one of Grain's iterators, and of those that it reads, at the first unfinished document."""
+    has_rest = bool(position["inputs_buffer"])
     if "hf" in state:
         # A stream ignores the position of another epoch than its own, which is 0, and starts at its beginning.
-        return {"epoch": position["data"]["epoch"], "hf": pickle.dumps(position["data"])}
+        data = position["data"]
+        return {"epoch": data["epoch"], "hf": pickle.dumps(upstream.before_last_row(data) if has_rest else data)}
     if "next_index" in state:
-        return {"next_index": 0 if position["epoch"] else position["sample_idx"]}
+        return {"next_index": 0 if position["epoch"] else position["sample_idx"] - has_rest}
     result: dict[str, Any] = {}
     for name, value in state.items():
         if name == "remainder_slices":

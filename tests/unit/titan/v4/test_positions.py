@@ -40,7 +40,7 @@ def offline(monkeypatch, tmp_path):
 def test_stream_continues_at_every_row_and_again_after_its_next_save(saved, kind):
     folder, positions = saved
     dataset = streams.whole(folder, kind)
-    for reader, readers, state, rest in positions[kind]:
+    for reader, readers, state, _, rest in positions[kind]:
         first, second = (split_dataset_by_node(dataset, reader, readers) for _ in range(2))
         first.load_state_dict(state)
         texts = [row["text"] for row in itertools.islice(first, 2)]
@@ -48,6 +48,18 @@ def test_stream_continues_at_every_row_and_again_after_its_next_save(saved, kind
             second.load_state_dict(first.state_dict())
             texts += [row["text"] for row in second]
         assert texts == rest, (reader, readers, state)
+
+
+@pytest.mark.parametrize("kind", streams.FORMATS)
+def test_stream_repeats_its_last_row_on_request(saved, kind):
+    folder, positions = saved
+    dataset = streams.whole(folder, kind)
+    for reader, readers, state, last, rest in positions[kind]:
+        if not (last and rest):
+            continue
+        stream = split_dataset_by_node(dataset, reader, readers)
+        stream.load_state_dict(upstream.before_last_row(state))
+        assert [row["text"] for row in stream] == last + rest, (reader, readers, state)
 
 
 def test_position_of_every_third_row_is_refused_where_it_cannot_be_read(saved):
@@ -61,7 +73,7 @@ def test_position_of_every_third_row_is_refused_where_it_cannot_be_read(saved):
 
 @pytest.mark.parametrize("name", ["c4", "c4_test"])
 @pytest.mark.parametrize("documents", [None, 16], ids=["packed by Grain", "packed by TorchTitan"])
-def test_loader_continues_with_the_next_document_of_0_3(saved, name, documents):
+def test_loader_continues_with_the_unfinished_document_of_0_3(saved, name, documents):
     folder, positions = saved
     dataset = datasets.packed(name, streams.path_of(folder, name))
     config = datasets.GrainDataLoader.Config(dataset=dataset, shuffle=False, max_num_documents=documents)

@@ -1,0 +1,117 @@
+"""The settings for ``torchtitan.model`` that follow its data: the length for chats, and the schedule of one pass.
+
+A new run measures its data. A resumed run takes the values of its checkpoint, so added files change nothing.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan import titan
+from monarch_titan.data.reading.sampling import Measured, measure
+from monarch_titan.data.reading.text_files import Corpus
+from monarch_titan.data.selection.inventory import take_inventory
+from monarch_titan.data.sources import readable
+from monarch_titan.errors import ConfigError
+from monarch_titan.resume.data import local_sources
+from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.stored_options import stored_value
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+NEGLIGIBLE = 0.01
+"""The share of the answers' tokens below which long chats are skipped."""
+
+SURE_ROWS = 10
+
+
+class DataFit:
+    """Measures the training data of a configuration, at most once.
+
+    Args:
+        stored: the ``config.toml`` of the checkpoint that the run resumes from; empty for a new run.
+    """
+
+    def __init__(self, config: MonarchTrainer.Config, stored: dict[str, Any]) -> None:
+        self._config = config
+        self._stored = stored
+        self.is_one_pass = not installed.titan_options(config).data.infinite
+
+    def kept(self, option: str) -> Any:
+        """Return the value with which a resumed run has trained, or None."""
+        return stored_value(self._stored, option)
+
+    def length(self, default: int, context: int) -> tuple[int, str] | None:
+        """Return a sequence length and its reason, if ``default`` does not do.
+
+        Raises ConfigError if too many chats are longer than ``context``, the model's limit.
+        """
+        if self._stored:
+            kept = self.kept("training.seq_len")
+            return None if kept in (None, default) else (kept, "as in the run so far")
+        chats = [each for each in self._documents if each.answers]
+        total = sum(each.weight * each.answers for each in chats)
+        length = default
+        while True:
+            longer = [each for each in chats if max(each.lengths) > length]
+            share = sum(each.weight * each.answers for each in longer) / max(1, total)
+            if share < NEGLIGIBLE or length >= context:
+                break
+            length = min(2 * length, context)
+        # A few rows of a sample may stand for far more tokens than the source has of their kind.
+        is_frequent = len(longer) >= SURE_ROWS and share >= 2 * NEGLIGIBLE
+        if is_frequent or sum(each.answers for each in longer) >= NEGLIGIBLE * total > 0:
+            longest = max(max(each.lengths) for each in longer)
+            ways = f"shorten them, take another model, or skip them with training.seq_len={context}"
+            value = f"{share:.0%} of the answers' tokens in chats of up to {longest:,} tokens: {ways}"
+            raise ConfigError.must(
+                "dataloader.dataset_path", f"hold chats that fit the model's {context:,} tokens", value
+            )
+        return None if length == default else (length, f"for the long chats; the model allows {context:,}")
+
+    def steps(self, config: MonarchTrainer.Config) -> int | None:
+        """Return the steps that one pass roughly takes with the batches of ``config``; None for other data."""
+        if self._stored:
+            return self.kept("lr_scheduler.total_steps")
+        options = installed.titan_options(config)
+        if not (sequences := _packed(self._documents, max(1, options.seq_len))):
+            return None
+        return math.ceil(sequences / max(1, options.step_batch * config.monarch.num_replicas))
+
+    @functools.cached_property
+    def _documents(self) -> list[Measured]:
+        config = self._config
+        section = installed.titan_options(config).data.section
+        try:
+            sources = next((each for dataset, each in local_sources(config) if dataset.section == section), [])
+            if not any(source.path for source in sources):
+                return []
+            inventory = take_inventory(sources)
+            corpora = inventory.chats
+            if self.is_one_pass:
+                listed = ((sources[each.number], each) for each in inventory.manifest if each.number is not None)
+                corpora = [Corpus.of(source.path, source.options, each) for source, each in listed if each.entries]
+            if not corpora or (tokenizer := titan.build_tokenizer(config)) is None:
+                return []
+            with readable(f"{section}.dataset_path"):
+                return [document for corpus in corpora for document in measure(corpus, tokenizer)]
+        except ConfigError:  # the checks of every command report it, with its file and line
+            return []
+
+
+def _packed(documents: list[Measured], length: int) -> float:
+    """Return the number of sequences that the documents fill. A text is cut anywhere, but a chat never."""
+    tokens = 0.0
+    free = 0
+    for document in documents:
+        if not document.answers:
+            tokens += document.weight * sum(document.lengths)
+        elif max(document.lengths) <= length:
+            for each in document.lengths:
+                padding, free = (free, length) if each > free else (0, free)
+                tokens += document.weight * (padding + each)
+                free -= each
+    return tokens / length

@@ -1,0 +1,108 @@
+"""The lengths of a source's documents: of all in a small source, and of a sample in a large one.
+
+The sample is the same in every call. Its cost does not grow with the source.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+import random
+import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from monarch_titan.data.chat.chats import IGNORED, chat_tokenizer, label_chat
+from monarch_titan.data.documents import Block, Chat, Document, Unusable
+from monarch_titan.data.files import File
+from monarch_titan.data.reading.long_documents import tokenize
+from monarch_titan.data.reading.packing import Tokenizer
+from monarch_titan.data.reading.text_files import Corpus
+
+TOKENIZED_BYTES = 2**21
+"""Stored bytes of a source that are tokenized."""
+
+READ_BYTES = 2**26
+"""Stored bytes up to which the sample is drawn from all rows. A larger source is read at ``PLACES``."""
+
+PLACES = 16
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Measured:
+    """One document."""
+
+    lengths: list[int]
+    """The tokens of a text, or of each sequence of a chat."""
+    answers: int
+    """The tokens of a chat that count in the loss; 0 for a text."""
+    weight: float
+    """The number of documents that it stands for."""
+
+
+def measure(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[Measured]:
+    """Yield the usable documents of the sample, in their order. Raises ConfigError and OSError."""
+    parts = list(_parts(corpus))
+    chance = random.Random(0)
+    for weight, size, blocks in parts:
+        share = TOKENIZED_BYTES / len(parts) / max(1, size)
+        count = 0
+        drawn = []
+        for block in blocks:
+            rows = (row for row in range(block.documents) if chance.random() < share or not count + row)
+            drawn += [_lengths(block.read(row), corpus, tokenizer) for row in rows]
+            count += block.documents
+        for lengths, answers in drawn:
+            if lengths:
+                yield Measured(lengths=lengths, answers=answers, weight=weight * count / len(drawn))
+
+
+def _parts(corpus: Corpus) -> Iterator[tuple[float, float, Iterable[Block]]]:
+    """Yield parts of a source: how many like it there are, its stored bytes, and its blocks."""
+    ends = list(itertools.accumulate(file.size for file in corpus.files))
+    has_texts = any(file.format == "text" for file in corpus.files)  # a few of them may be most of the source
+    if ends[-1] <= (TOKENIZED_BYTES if has_texts else READ_BYTES):
+        yield 1, ends[-1], itertools.chain.from_iterable(_blocks(corpus, file) for file in corpus.files)
+        return
+    spacing = ends[-1] / PLACES
+    places = Counter[tuple[File, int | None, float]]()
+    for offset in ((number + 0.5) * spacing for number in range(PLACES)):
+        index = bisect.bisect(ends, offset)
+        file = corpus.files[index]
+        if file.is_whole_text:
+            size = min(file.size, TOKENIZED_BYTES // PLACES)
+            places[File(file.path, size, file.format, file.start), None, size] += 1
+        elif blocks := corpus.open(file).blocks:
+            places[file, int(blocks * (1 - (ends[index] - offset) / file.size)), file.size / blocks] += 1
+        else:  # a stream is read from its start, and an Arrow file cannot be cut
+            size = file.size if file.format == "arrow" else min(file.size, READ_BYTES // PLACES)
+            places[File(file.path, size, file.format, file.start), None, size] += 1
+    for (file, block, size), count in places.items():
+        yield count * spacing / size, size, _blocks(corpus, file, None if block is None else [block])
+
+
+def _blocks(corpus: Corpus, file: File, numbers: Iterable[int] | None = None) -> Iterator[Block]:
+    opened = corpus.open(file)
+    for number in numbers or (itertools.count() if opened.blocks is None else range(opened.blocks)):
+        if (block := opened.block(number)) is None:
+            return
+        yield block
+
+
+def _lengths(document: Document, corpus: Corpus, tokenizer: Tokenizer) -> tuple[list[int], int]:
+    """Return ``Measured.lengths`` and ``Measured.answers``."""
+    if isinstance(document, str):
+        return [len(tokenize(lambda text: tokenizer.encode(text, add_bos=True, add_eos=True), document)) - 1], 0
+    if isinstance(document, list):
+        return [sum(max(0, len(ids) - 1) for ids in document)], 0
+    lengths = []
+    answers = done = 0
+    while isinstance(document, Chat) and corpus.options.chats and done < len(document.messages):
+        sequence = label_chat(document, chat_tokenizer(tokenizer, corpus.options), sys.maxsize, done)
+        if isinstance(sequence, Unusable):
+            break
+        lengths.append(len(sequence.inputs))
+        answers += int((sequence.labels != IGNORED).sum())
+        done = sequence.done
+    return lengths, answers

@@ -1,0 +1,115 @@
+"""The sequence length and the schedule that are chosen for a published model fit its data, and are chosen once."""
+
+import gzip
+import json
+import random
+
+import pyarrow
+import pyarrow.parquet
+import pytest
+
+from monarch_titan.config.checks import check
+from monarch_titan.config.writer import to_toml
+from monarch_titan.data.reading import sampling
+from monarch_titan.data.reading.text_files import Corpus
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
+from tests.support.chats import PLAIN, configured, write_rows
+from tests.support.checkpoints import seal
+from tests.support.published import edit_config, save_model
+from tests.support.text_loaders import TOKENIZER
+
+pytestmark = pytest.mark.slow
+
+ONE_PASS = "dataloader.infinite=false"
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    folder = save_model(tmp_path_factory.mktemp("model"), "llama_tied")
+    edit_config(folder, max_position_embeddings=1500)
+    (folder / "chat_template.jinja").write_text(PLAIN)
+    return folder
+
+
+@pytest.fixture
+def chosen(model, tmp_path):
+    """Return the options for chats whose answers have these lengths. A character is a token."""
+
+    def options(answers, *more):
+        path = write_rows(tmp_path / "a.jsonl", [{"prompt": "Q", "completion": "x" * each} for each in answers])
+        return installed.titan_options(configured(model, path, f"dump_folder={tmp_path}/run", *more))
+
+    return options
+
+
+@pytest.mark.parametrize(
+    ("answers", "length"),
+    [
+        ([20] * 5, 256),
+        ([20] * 12 + [420] * 8, 512),
+        ([200] * 300 + [700], 1024),
+        ([200] * 400 + [700], 256),
+        ([20, 1400], 1500),
+        ([200] * 1100 + [2000], 256),
+    ],
+)
+def test_length_leaves_out_less_than_a_hundredth_of_the_answers(chosen, answers, length):
+    assert chosen(answers).seq_len == length
+
+
+def test_chats_beyond_the_context_are_refused_unless_the_user_sets_the_length(chosen):
+    with pytest.raises(ConfigError, match=r"model's 1,500 tokens, got 8\d% .* training\.seq_len=1500"):
+        chosen([20] * 20 + [2000])
+    assert chosen([20] * 20 + [2000], "training.seq_len=64").seq_len == 64
+
+
+def test_schedule_of_one_pass_ends_with_the_data_but_the_run_may_go_on(chosen):
+    answers = [100] * 120  # two chats fill a sequence
+    options = chosen(answers, ONE_PASS, "monarch.num_replicas=2")
+    check(options.config)
+    assert (options.steps, options.schedule_steps, options.schedule.warmup_steps) == (1000, 30, 3)
+    assert options.schedule.min_lr_factor == 0.1
+    assert chosen(answers * 10, ONE_PASS).steps == 6000
+    assert chosen(answers, ONE_PASS, "lr_scheduler.total_steps=3000").steps == 3000
+    for more in ([], [ONE_PASS, "training.steps=20"], [ONE_PASS, "lr_scheduler.min_lr_factor=0"]):
+        assert chosen(answers, *more).schedule_steps is None
+
+
+@pytest.mark.parametrize(
+    ("first", "kept"),
+    [
+        ((), (512, 1000, 60, 6)),
+        (("training.seq_len=256", "training.steps=1000", "lr_scheduler.total_steps=null"), (256, 1000, None, 100)),
+    ],
+    ids=["chosen", "as 0.7.0 chose"],
+)
+def test_resumed_run_keeps_the_choice(chosen, tmp_path, first, kept):
+    text = to_toml(chosen([400] * 60, ONE_PASS, *first).config)
+    seal(step := tmp_path / "run/replica_0/checkpoint/step-5")
+    (step / "config.toml").write_text(text)
+    options = chosen([400] * 60 + [3000] * 60, ONE_PASS)
+    assert (options.seq_len, options.steps, options.schedule_steps, options.schedule.warmup_steps) == kept
+
+
+@pytest.mark.parametrize("read", [2**26, 2**21], ids=["all rows", "some places"])
+@pytest.mark.parametrize("suffix", ["jsonl", "jsonl.gz", "json", "parquet", "txt"])
+def test_sample_of_a_large_source_tells_its_tokens(tmp_path, monkeypatch, suffix, read):
+    monkeypatch.setattr(sampling, "TOKENIZED_BYTES", 2**19)
+    monkeypatch.setattr(sampling, "READ_BYTES", read)
+    monkeypatch.setattr(sampling, "PLACES", 4)
+    chance = random.Random(1)
+    tokens = 0
+    for number, count in enumerate([2000, 6000, 4000]):
+        texts = [chance.randbytes(chance.randrange(100, 200 * (number + 1))).hex() for _ in range(count)]
+        tokens += sum(map(len, texts))
+        rows = [{"text": text} for text in texts]
+        lines = "\n".join(map(json.dumps, rows)).encode()
+        content = {"jsonl": lines, "json": json.dumps(rows).encode(), "txt": "\n".join(texts).encode()}
+        path = tmp_path / f"{number}.{suffix}"
+        if suffix == "parquet":
+            pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path, row_group_size=500)
+        else:
+            path.write_bytes(content.get(suffix) or gzip.compress(lines, 1))
+    sample = list(sampling.measure(Corpus(str(tmp_path)), TOKENIZER))
+    assert sum(each.weight * sum(each.lengths) for each in sample) == pytest.approx(tokens, rel=0.1)
