@@ -14,13 +14,12 @@ from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
-from monarch_titan.titan.checks.weight_checks import EMBEDDING, HEAD
+from monarch_titan.titan.checks.weight_checks import EMBEDDING, HEAD, may_change_model
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.hugging_face import stop_tokens
 from monarch_titan.titan.hf.safetensors_folder import stored_tensors
-from monarch_titan.titan.model.trained_model import adapter_scales, own_parts
-from monarch_titan.titan.user_code.inspection import has_own_setup
+from monarch_titan.titan.model.trained_model import adapter_scales
 
 NORM = "model.norm.weight"
 WAYS = "start from an Instruct model, or train all weights with torchtitan.lora.rank=0"
@@ -50,7 +49,7 @@ def check_end_tokens(config: TrainerConfig, previous: ResumePoint, end_tokens: s
     rank = config.torchtitan.lora.rank
     if previous.step or not (rank and end_tokens):
         return
-    if has_own_setup(config) or own_parts(installed.titan_options(config).model)[0]:  # they may train that layer
+    if may_change_model(config):  # it may train that layer
         return
     if (layer := _output_layer(config)) is None:
         return

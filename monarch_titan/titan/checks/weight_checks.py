@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -219,9 +219,26 @@ def _dropped(
             "same torchtitan.lora to train them on or, to leave them out, load the weights that its run began with"
         )
         yield f"the LoRA adapters, such as {adapter}, would not be loaded" + ("" if is_resumed else f": {ways}")
-    # A user's code may add modules that only the ranks see.
-    if unused and not (has_own_setup(config) or own_parts(installed.titan_options(config).model)[0]):
+    if unused and not may_change_model(config):  # otherwise the ranks ask ``left_out``
         yield f"{unused[0]} would not be loaded" + ("" if is_resumed else f": {ONLY_A_PART}")
+
+
+def may_change_model(config: TrainerConfig) -> bool:
+    """Return whether a user's code may give the ranks another model than the one that the controller can build."""
+    return bool(has_own_setup(config) or own_parts(installed.titan_options(config).model)[0])
+
+
+def left_out(config: TrainerConfig, folder: str, model_parts: Sequence[torch.nn.Module]) -> list[str]:
+    """Return a folder's trained weights that are neither in a rank's model nor in the configured one.
+
+    Those of the configured model are in another pipeline stage, or the user's code has removed them on purpose.
+    """
+    own = {name for part in model_parts for name in part.state_dict()}
+    metadata = installed.checkpoint_reader(folder, model_parts).read_metadata()
+    if unused := [name for name in trained_weights(metadata) if name not in own]:
+        with torch.device("meta"), torch.random.fork_rng([]):
+            own = set(model_to_train(config).build().state_dict())
+    return [name for name in unused if name not in own]
 
 
 def _merged(model: torch.nn.Module, reader: Reader, folder: Path, *, is_resumed: bool) -> Iterator[str]:

@@ -10,11 +10,11 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import require
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.common_rules import uses_varlen
+from monarch_titan.titan.checks.weight_checks import may_change_model
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.hf.transformers_config import class_name
-from monarch_titan.titan.model.trained_model import own_parts
-from monarch_titan.titan.user_code.inspection import InspectionFailed, builds_stock, has_own_setup
+from monarch_titan.titan.user_code.inspection import InspectionFailed, builds_stock
 
 FULL_SIZE = 10**8
 """Parameters from which a model has its full size, unless it is a debug flavor. The sample corpus has 11 MB."""
@@ -57,7 +57,7 @@ def _check_frozen_weights(config: TrainerConfig) -> None:
     base = config.torchtitan
     if not base.lora.rank or titan.initial_weights(config) or (base.model and not base.train_from_scratch):
         return
-    if not (has_own_setup(config) or own_parts(installed.titan_options(config).model)[0]):
+    if not may_change_model(config):
         weights = f"name trained ones in torchtitan.model or {installed.option_name('checkpoint.initial_load_path')}"
         raise ConfigError.must(
             "torchtitan.lora.rank", "be 0 if the frozen weights are random", f"{base.lora.rank}: {weights}"

@@ -122,16 +122,21 @@ class ReplicaCheckpoints(titan.Checkpointer):
         layout: RankLayout = ONE_RANK,
         *,
         reports: bool = True,
+        check_weights: Callable[[str], None] = lambda folder: None,
     ) -> None:
         """Give the checkpointer the objects that it needs to load TorchTitan's state.
 
         They cannot be arguments of the constructor, because TorchTitan calls that with only its own arguments.
+
+        Args:
+            check_weights: all ranks call it with a folder of torch's format that they are about to load.
         """
         self.__context = context
         self.__clock = clock
         self.__changed_options = changed_options
         self.__layout = layout
         self.__reports = reports
+        self.__check_weights = check_weights
         self.__is_attached = True
         if self.__has_loaded_in_constructor and context.sources.load_step:
             context.report(CodeWarning(reason=EARLY_LOAD))
@@ -255,9 +260,12 @@ class ReplicaCheckpoints(titan.Checkpointer):
             return False
         chosen = self.__context.sources.load_step
         if not chosen:
+            if self.initial_load_path and not self.initial_load_in_hf:
+                self.__check_weights(self.initial_load_path)
             return super()._load()
         folder = step_folder(Path(self.folder), chosen)
         verify_checkpoint(folder, self.__context.progress)
+        self.__check_weights(str(folder))
         self.__changed_options.stored = read_options(folder).get("optimizer", {})
         # exclude_from_loading applies to the checkpoint that this start resumed from, not to those that it wrote.
         if read_manifest(folder, 0).start == self.__context.start:

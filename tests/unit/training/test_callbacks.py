@@ -12,7 +12,7 @@ from monarch_titan.actors.rank_runner import cause_of
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import callback_notes
 from monarch_titan.control.events import CodeWarning, Metrics, ReplicaFailed, ReplicaFinished
-from monarch_titan.errors import CallbackFailed
+from monarch_titan.errors import CallbackFailed, ConfigError, RunFailed
 from monarch_titan.training.callbacks import call
 from monarch_titan.training.state.erased import erased, values_of
 from tests.support.threads.actions import kill
@@ -240,3 +240,28 @@ def test_error_names_the_users_line_and_the_log_ends_with_its_traceback(capsys):
     assert text.startswith("mine.Habit.on_step raised RuntimeError: shape") and text.endswith(place)
     assert "view(3)" in "".join(capsys.readouterr().err.splitlines()[-4:])
     assert cause_of(wrapped.value.__cause__).text.endswith(place), "as from a trainer or a loss"
+
+
+class AddsModule(Callback):
+    def on_setup(self):
+        self.trainer.model_parts[0].value = torch.nn.Linear(1, 1).requires_grad_(False)
+        torch.nn.init.ones_(self.trainer.model_parts[0].value.weight)
+
+
+class AddsNothing(Callback):
+    def on_setup(self):
+        pass
+
+
+@pytest.mark.parametrize("is_resumed", [True, False], ids=["resume", "initial weights"])
+def test_ranks_drop_no_weight_that_a_callback_has_added_before(run, is_resumed):
+    job = [CHECKPOINTS, *WITHOUT_PEERS, "training.steps=4"]
+    run.train(*job, chosen(AddsModule))
+    job[-1] = "training.steps=8"
+    if not is_resumed:
+        job.append(f"checkpoint.initial_load_path='{run.checkpoint(4)}'")
+        run.folder = run.folder.with_name("second")
+    with pytest.raises(RunFailed, match=r"the model has no place for value\.bias of"):
+        run.train(*job, chosen(AddsNothing), survives=ConfigError)
+    run.train(*job, chosen(AddsModule))
+    assert run.replicas[0].trainer.step == 8
