@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 
 import torch
-from torch.distributed.checkpoint import Metadata, TensorStorageMetadata
+from torch.distributed.checkpoint import CheckpointException, Metadata, TensorStorageMetadata
 
 from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
 
@@ -39,6 +39,19 @@ def trained_weights(metadata: Metadata) -> list[str]:
 
 def have_equal_values(reader: Reader, names: Sequence[str]) -> bool:
     """Read some stored tensors of one shape, and return whether they are equal. Raises CheckpointException."""
+    first, *others = _read(reader, names)
+    return all(torch.equal(first, other) for other in others)
+
+
+def is_trained(folder: str) -> bool:
+    """Return whether a folder's last norm has moved from its initial ones, unlike that of a seed checkpoint."""
+    try:
+        return not _read(Reader(folder), ["norm.weight"])[0].eq(1).all()
+    except (Exception, CheckpointException):  # another kind of model, or damage that check_weights reports
+        return False
+
+
+def _read(reader: Reader, names: Sequence[str]) -> list[torch.Tensor]:
     entries = reader.read_metadata().state_dict_metadata
     tensors = {}
     for name in names:
@@ -46,5 +59,4 @@ def have_equal_values(reader: Reader, names: Sequence[str]) -> bool:
         assert isinstance(entry, TensorStorageMetadata)
         tensors[name] = torch.empty(entry.size, dtype=entry.properties.dtype)
     load_alone(tensors, reader)
-    first, *others = tensors.values()
-    return all(torch.equal(first, other) for other in others)
+    return list(tensors.values())

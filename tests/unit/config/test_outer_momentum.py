@@ -1,6 +1,8 @@
-"""A run that can have only one replica has no outer momentum, unless the user or its checkpoint asks for it."""
+"""One replica, and trained weights, have no outer momentum, unless the user or a checkpoint asks for it."""
 
 import pytest
+import torch
+import torch.distributed.checkpoint as dcp
 
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config.loader import find, load, load_given
@@ -51,3 +53,34 @@ def test_recipe_and_program_follow_the_same_rule():
 def test_resumed_run_keeps_its_outer_optimizer(tmp_path, began, expected):
     (file := tmp_path / "config.toml").write_text(to_toml(resolve(job(began)).config))
     assert outer(job("monarch.num_replicas=1"), ResumePoint(step=20, config_file=file)) == expected
+
+
+def from_weights(folder, norm=0.5, *options):
+    if not (folder / ".metadata").exists():
+        dcp.save({"norm.weight": torch.full([4], norm)}, checkpoint_id=folder, no_dist=True)
+    return job("monarch.num_replicas=2", f"checkpoint.initial_load_path={folder}", *options)
+
+
+@pytest.mark.parametrize(
+    ("folder", "norm", "option", "expected"),
+    [
+        ("converted", 0.5, "fault_tolerance.sync_steps=10", PLAIN),
+        ("published", 1.0, "checkpoint.initial_load_in_hf=true", PLAIN),
+        ("converted", 0.5, "fault_tolerance.outer_optimizer.lr=0.7", DILOCO),
+        ("converted", 0.5, "checkpoint.initial_load_model_only=false", DILOCO),
+        ("seed", 1.0, "debug.seed=0", DILOCO),
+        ("run/replica_0/model/step-9", 0.5, "debug.seed=0", DILOCO),
+    ],
+)
+def test_new_run_on_trained_weights_has_no_momentum(tmp_path, folder, norm, option, expected):
+    assert outer(from_weights(tmp_path / folder, norm, option)) == expected
+
+
+@pytest.mark.parametrize(("norm", "expected"), [(0.5, PLAIN), (1.0, DILOCO)])
+def test_resume_and_later_phase_keep_the_outer_optimizer(tmp_path, norm, expected):
+    text = to_toml(resolve(from_weights(tmp_path / "first", norm)).config)
+    later = from_weights(tmp_path / "step-20")
+    (file := tmp_path / "step-20/config.toml").write_text(text)
+    assert outer(later) == expected
+    for config in (from_weights(tmp_path / "trained"), job("monarch.num_replicas=2")):
+        assert outer(config, ResumePoint(step=20, config_file=file)) == expected
