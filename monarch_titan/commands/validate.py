@@ -243,6 +243,9 @@ def _check_and_measure(
         with located(rows, source):
             check(config, files=False)
             check_start(config, previous)
+            step = previous.step_dir if previous.plain is None else None
+            if step is not None and (step / ".metadata").exists():  # it may still be in the bucket
+                titan.check_resumed(config, step)
             require_packable(config)
             notes += require_same_vocabulary(config, previous) + template_notes(config, previous)
             notes += plain_notes(config, previous)

@@ -1,6 +1,6 @@
 """The settings for ``torchtitan.model`` that follow its data: the length for chats, and the schedule of one pass.
 
-A new run measures its data. A resumed run takes the values of its checkpoint, so added files change nothing.
+A new run measures its data. A resumed run takes the values of its checkpoint, so added files only raise its limit.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ class DataFit:
 
         Raises ConfigError if too many chats are longer than ``context``, the model's limit.
         """
-        if self._stored:
-            kept = self.kept("training.seq_len")
-            return None if kept in (None, default) else (kept, "as in the run so far")
+        kept = self.kept("training.seq_len")
+        if kept and installed.titan_options(self._config).loads_data_position:
+            return kept, "as in the run so far"
         chats = [each for each in self._documents if each.answers]
         total = sum(each.weight * each.answers for each in chats)
-        length = default
+        length = kept or default
         while True:
             longer = [each for each in chats if max(each.lengths) > length]
             share = sum(each.weight * each.answers for each in longer) / max(1, total)
@@ -74,8 +74,6 @@ class DataFit:
 
     def steps(self, config: MonarchTrainer.Config) -> int | None:
         """Return the steps that one pass roughly takes with the batches of ``config``; None for other data."""
-        if self._stored:
-            return self.kept("lr_scheduler.total_steps")
         options = installed.titan_options(config)
         if not (sequences := _packed(self._documents, max(1, options.seq_len))):
             return None

@@ -32,12 +32,8 @@ def drop_outer_momentum(config: MonarchTrainer.Config, chosen: Collection[str], 
     """
     section = config.fault_tolerance
     is_set = any(is_within(each, "fault_tolerance.outer_optimizer") for each in chosen)
-    if (
-        not section.enable
-        or section.semi_sync_method != "diloco"
-        or is_set
-        or section.outer_optimizer != OuterOptimizer()
-    ):
+    is_diloco = section.enable and section.semi_sync_method == "diloco"
+    if not is_diloco or is_set or section.outer_optimizer != OuterOptimizer():
         return
     is_alone = config.monarch.data_shards == 1 and not any(is_within(each, "fault_tolerance") for each in chosen)
     if previous.step and previous.plain is None:

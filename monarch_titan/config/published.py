@@ -107,7 +107,9 @@ def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.C
 
     config = build(given)
     cpu = config.monarch.scheduler == "local" and not config.monarch.target_gpu and upstream.accelerator() is None
-    data = DataFit(config, _stored(config, given))
+    stored = _stored(config, given)
+    saving = with_settings(given, [_row(("checkpoint.enable", True, ""))])  # 0.4 has no checkpoint options before that
+    data = DataFit(build(saving) if stored else config, stored)
     offered = [*_training(config, given, data, cpu=cpu), *_saving(config, given, cpu=cpu), *_replicas(config, cpu=cpu)]
     if cpu:
         offered += _copies(config, given)
@@ -189,7 +191,7 @@ def _training(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit,
     if cpu and length * (options.local_batch if _is_set(given, "training.local_batch_size") else batch) <= file.dim:
         yield "loss.num_chunks", 1, "the logits are smaller than the gradient that each chunk computes"
     if not any(_is_set(given, option) for option in ("dataloader.dataset_path", "dataloader.sources", "data")):
-        yield "dataloader.dataset", "local_text", "the sources of Python's standard library; --data selects your text"
+        yield "dataloader.dataset", "local_text", "the files that --data names"
 
 
 def _warmup(config: MonarchTrainer.Config, steps: int) -> Setting:
@@ -200,10 +202,15 @@ def _warmup(config: MonarchTrainer.Config, steps: int) -> Setting:
 def _one_pass(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit) -> Iterator[Setting]:
     """Yield a schedule that ends with the data. Failures and uneven documents take more steps, which must train too."""
     options = installed.titan_options(config)
-    steps = data.steps(config)
-    if not steps or (_is_set(given, "training.steps") and options.steps <= steps and not data.kept(TOTAL_STEPS)):
+    kept = data.kept(TOTAL_STEPS)
+    if not kept and data.kept("training.steps") == STEPS:  # its schedule ends there, and a longer one would jump
         return
-    yield "training.steps", max(STEPS, SPARE_STEPS * steps), "a limit: the run ends with its data"
+    estimate = data.steps(config) or 0
+    steps = kept or estimate
+    if not steps or (_is_set(given, "training.steps") and options.steps <= steps and not kept):
+        return
+    limit = max(STEPS, SPARE_STEPS * estimate, data.kept("training.steps") or 0, SPARE_STEPS * steps)
+    yield "training.steps", limit, "a limit: the run ends with its data"
     yield _warmup(config, steps)
     if options.schedule.min_lr_factor or not _is_set(given, FLOOR):  # a rate of 0 would not train the rest
         yield TOTAL_STEPS, steps, "about one pass over the data"

@@ -18,7 +18,7 @@ from monarch_titan.data.chat.chat_rows import (
     read_chat,
 )
 from monarch_titan.data.chat.messages import NotForTraining
-from monarch_titan.data.formats.content import UTF_8, bom_encoding
+from monarch_titan.data.formats.content import MAX_BAD_SHARE, REPLACEMENT, UTF_8, bom_encoding
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -40,10 +40,6 @@ MIN_DOCUMENTS = 1000
 MAX_WARNINGS = 64
 """The maximum number of distinct warnings that are reported about the rows of a source."""
 
-REPLACEMENT = "\ufffd"
-
-MAX_BAD_SHARE = 0.01
-"""The share of a plain text's characters that may be bad bytes."""
 
 LONGEST_DOCUMENT = 2**28
 """Bytes of a line of JSON, or characters in a row of a table, above which a document is unusable."""

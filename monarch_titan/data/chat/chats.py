@@ -91,10 +91,10 @@ class _TooLong(Unfit):
         super().__init__(f"is a chat of {tokens} tokens, longer than training.seq_len ({seq_len})")
 
 
-def chat_tokenizer(tokenizer: object, options: ReadOptions) -> ChatTokenizer:
+def chat_tokenizer(tokenizer: object, options: ReadOptions, where: str = "") -> ChatTokenizer:
     """Return the tokenizer if it can render chats. Raises ConfigError."""
     if not (isinstance(tokenizer, ChatTokenizer) and tokenizer.has_chat_template):
-        rule = f"hold a tokenizer with a chat template, for the chats of {options.option}"
+        rule = f"hold a tokenizer with a chat template, for the chats of {where or options.option}"
         raise ConfigError.must("hf_assets_path", rule, f"none: name a Jinja file in {CHAT_TEMPLATE}")
     return tokenizer
 

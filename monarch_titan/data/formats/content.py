@@ -16,6 +16,13 @@ from monarch_titan.data.files import File, suffixes
 
 UTF_8 = "utf-8"
 
+REPLACEMENT = "\ufffd"
+
+MAX_BAD_SHARE = 0.01
+"""The share of a plain text's characters that may be bad bytes."""
+
+FEW_BAD_BYTES = 2
+
 PART = 2**16
 """Bytes per read of a stream. A fixed size makes a damaged stream end at the same byte in every process."""
 
@@ -135,10 +142,10 @@ class Content:
             chunk = stream.read(PART)
             decoder = _decoder(chunk, encoding)
             encoding = bom_encoding(chunk) or encoding
+            if decoder and has_few_bad_bytes(chunk, encoding):
+                decoder.errors = "replace"
             while chunk:
                 yield decoder.decode(chunk).encode() if decoder else chunk
-                if decoder:  # the start has shown that the encoding is right, so a bad byte must not end the file
-                    decoder.errors = "replace"
                 used = stored.offset
                 chunk = stream.read(PART)
             if decoder:
@@ -158,3 +165,14 @@ class Content:
 def _decoder(start: bytes, encoding: str) -> codecs.IncrementalDecoder | None:
     codec = codecs.lookup(bom_encoding(start) or encoding)
     return None if codec.name in (UTF_8, "utf-8-sig") else codec.incrementaldecoder()
+
+
+def has_few_bad_bytes(start: bytes, encoding: str) -> bool:
+    """Return whether the start of a text is in an encoding, except for some damage.
+
+    A text in cp1252 may have few accents, but then none of them is valid UTF-8.
+    """
+    text = codecs.getincrementaldecoder(bom_encoding(start) or encoding)("replace").decode(start, len(start) < PART)
+    rest = text.replace(REPLACEMENT, "").replace("\0", "")
+    bad = len(text) - len(rest)
+    return bad <= MAX_BAD_SHARE * len(text) and (bad <= FEW_BAD_BYTES or not rest.isascii())

@@ -22,7 +22,7 @@ from monarch_titan.data.documents import (
     read_text,
 )
 from monarch_titan.data.files import WHOLE_TEXT, File
-from monarch_titan.data.formats.content import PART, UTF_8, Content, read_range
+from monarch_titan.data.formats.content import PART, UTF_8, Content, has_few_bad_bytes, read_range
 
 TEXT_BLOCK = 2**18
 """Approximate bytes of the documents into which a longer text is cut."""
@@ -59,7 +59,7 @@ class WholeText:
     def check(self) -> None:
         start = read_range(self._file, 0, PART)
         text = decode(start, self._options.encoding, repr(self._file.path), whole=len(start) < PART)
-        if isinstance(text, Unusable):
+        if isinstance(text, Unusable) and not has_few_bad_bytes(start, self._options.encoding):
             raise self._options.error("hold text", text)
 
 
@@ -107,8 +107,8 @@ class CutText:
         start = self._content.read(0, PART)
         text = decode(start, UTF_8, self._where, whole=len(start) < PART)
         if self._content.damage:
-            text = Unusable(self._where, self._content.damage)
-        if isinstance(text, Unusable):
+            raise self._options.error("hold text", Unusable(self._where, self._content.damage))
+        if isinstance(text, Unusable) and not has_few_bad_bytes(start, UTF_8):
             raise self._options.error("hold text", text)
 
 

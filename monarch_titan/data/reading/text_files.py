@@ -23,11 +23,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
-from monarch_titan.data.documents import TO_CHANGE_DATA, Block, Chat, DataFile, Document, ReadOptions, Unusable
+from monarch_titan.data.documents import TO_CHANGE_DATA, Block, Chat, DataFile, Document, ReadOptions
 from monarch_titan.data.files import File, fingerprint
 from monarch_titan.data.formats import table_formats, text_formats
 from monarch_titan.data.formats.content import UTF_8
-from monarch_titan.data.formats.json_array import JsonArray, is_json_array
+from monarch_titan.data.formats.rows import is_chat, open_rows
 from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import list_files
 from monarch_titan.data.selection.manifest import ListedSource, probe
@@ -202,7 +202,7 @@ class Corpus:
         if isinstance(file := self.open(self.files[0]), table_formats.Parquet) and file.holds_text:
             return False
         first = (document for _, document in itertools.islice(self.read(Cursor()), text_formats.CHECKED_LINES))
-        kinds = Counter(Chat if isinstance(each, Unusable) and each.is_chat else type(each) for each in first)
+        kinds = Counter(Chat if is_chat(each) else type(each) for each in first)
         return kinds[Chat] > kinds[str]
 
     def unused_keys(self) -> list[str]:
@@ -260,10 +260,7 @@ class Corpus:
             return TokenArray(file, self.options)
         if file.format == "text":
             return (text_formats.WholeText if file.is_whole_text else text_formats.CutText)(file, self.options)
-        if is_json_array(file):
-            return JsonArray(file, self.options)
-        readers = {"jsonl": text_formats.JsonLines, "parquet": table_formats.Parquet, "arrow": table_formats.Arrow}
-        return readers[file.format](file, self.options)
+        return open_rows(file, self.options)
 
     def count(self, limit: int) -> int:
         """Count the documents that the run began with, including unusable ones, up to a limit.

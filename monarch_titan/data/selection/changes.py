@@ -11,6 +11,7 @@ from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
 from monarch_titan.data.files import File, first_bytes
 from monarch_titan.data.formats.content import bom_encoding
 from monarch_titan.data.formats.json_array import is_json_array
+from monarch_titan.data.formats.rows import first_row, is_chat
 from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import Listing, Reason, list_files, without_compression
 from monarch_titan.data.selection.manifest import Entry, ListedSource, probe
@@ -106,7 +107,13 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     listing = list_files(path, options, tokens=old_files[0].has_tokens)
     paths, edited = _locate(before, path, listing, options)
     entries = [_as_found(entry, paths[entry.name], listing, edited=entry.name in edited) for entry in before.entries]
-    new = _finished([*_appended(entries, listing, options), *_new_files(before, {*paths.values()}, listing)], listing)
+    # A JSON array was once ignored in a folder, so it may be new to a run whose tokenizer cannot render chats.
+    known = {*paths.values()}
+    arrays = [file for file in listing.files if file.path not in known and is_json_array(file)]
+    first = File(paths[before.entries[0].name], *old_files[0][1:])
+    if arrays and not is_chat(first_row(first, options)):
+        listing.ignore(Reason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
+    new = _finished([*_appended(entries, listing, options), *_new_files(before, known, listing)], listing)
     if before.indexed:
         listing.ignored |= {file.path: (Reason.EARLIER, file.size) for file in new}
         new = []

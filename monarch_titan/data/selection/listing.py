@@ -17,8 +17,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.files import File, first_bytes, format_of, is_json_lines, suffixes
+from monarch_titan.data.files import File, Format, first_bytes, format_of, is_json_lines, suffixes
 from monarch_titan.data.formats.json_array import JsonArray, is_json_array
+from monarch_titan.data.formats.rows import have_same_first_row
 from monarch_titan.data.selection.search import Found, search
 from monarch_titan.data.selection.splits import find_splits, is_script
 from monarch_titan.errors import ConfigError
@@ -43,8 +44,14 @@ NOT_IDS = re.compile(r"(.*[._-])?(masks?|labels|position_ids|token_type_ids|offs
 LFS_POINTER = re.compile(rb"version https://git-lfs\S+\s+oid \S+\s+size (\d+)\s*")
 
 
-CONVERTED = (".jsonl", ".jsonl.gz", ".jsonl.zst", ".ndjson", ".parquet")
-"""A JSON array beside a file of its name with such an ending has the same rows."""
+CONVERTED: dict[str, Format] = {
+    ".jsonl": "jsonl",
+    ".jsonl.gz": "jsonl",
+    ".jsonl.zst": "jsonl",
+    ".ndjson": "jsonl",
+    ".parquet": "parquet",
+}
+"""A JSON array beside a file of its name with such an ending is a copy, if they begin alike."""
 
 
 class Reason(enum.StrEnum):
@@ -63,6 +70,7 @@ class Reason(enum.StrEnum):
     NOT_IDS = "not token ids"
     TOKENS = "tokens beside text"
     TEXT = "text beside tokens"
+    CHATS = "chats beside text"
     SPLIT = "another split"
     APPENDED = "appended to a file that cannot grow"
     UNFINISHED = "an unfinished last line"
@@ -133,8 +141,10 @@ def _reason_for_json(file: File, options: ReadOptions) -> Reason | None:
     """Return why a ``.json`` file in a folder is no data, or None if it has rows in its lines or in an array."""
     if not is_json_array(file):
         return None if is_json_lines(file.path, options.text_field) else Reason.NOT_LINES
-    if any(os.path.isfile(os.path.splitext(file.path)[0] + ending) for ending in CONVERTED):
-        return Reason.COPY
+    for ending, kind in CONVERTED.items():
+        other = os.path.splitext(file.path)[0] + ending
+        if os.path.isfile(other) and have_same_first_row([file, File(other, os.path.getsize(other), kind)], options):
+            return Reason.COPY
     try:
         JsonArray(file, options).check()
     except ConfigError:  # an index of files, for example

@@ -24,7 +24,7 @@ from monarch_titan.titan.hf.safetensors_folder import DOWN, SINGLE, Stored, inde
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.model.routing import check_routing
-from monarch_titan.titan.model.trained_model import RECORD, changed_fields, model_record, own_parts
+from monarch_titan.titan.model.trained_model import RECORD, adapter_scales, changed_fields, model_record, own_parts
 from monarch_titan.titan.saving.checkpoint_reader import Reader, has_installed_layout, written_by
 from monarch_titan.titan.saving.stored_weights import have_equal_values, optimized_weights, trained_weights
 from monarch_titan.titan.user_code.inspection import InspectionFailed, has_own_setup, inspecting
@@ -83,6 +83,11 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
                 f": export the checkpoint, and load the export with {option_name('checkpoint.initial_load_in_hf')}"
             )
         raise ConfigError.must(option, f"hold the weights of {model}", f"{folder!r}, where {difference}")
+    if (before := lookup(read_options(Path(folder)), RECORD)) and before["adapters"]:
+        then, now = (sorted({*each.values()}) for each in (before["adapters"], adapter_scales(model_to_train(config))))
+        if now and then != now:
+            rule = f"give the scale with which the adapters of {folder!r} were trained, alpha / rank = {then[0]:g}"
+            raise ConfigError.must("torchtitan.lora.alpha", rule, f"{now[0]:g}")
 
 
 def check_resumed(config: TrainerConfig, step: Path) -> None:
@@ -157,7 +162,8 @@ def _require_same_changes(config: TrainerConfig, options: Mapping[str, Any], ste
     if before["change"] and not now["change"] and has_installed_layout(options):
         raise ConfigError(f"the model must {rule}, where {before['change']}, got the stock model: {remedy}.")
     if before["adapters"].keys() != now["adapters"].keys():
-        counts = f"which has {len(before['adapters'])} LoRA adapters, got {len(now['adapters'])} on other layers"
+        found = f"{len(now['adapters'])} on other layers" if now["adapters"] else "none"
+        counts = f"which has {len(before['adapters'])} LoRA adapters, got {found}"
         raise ConfigError(f"the model must {rule}, {counts}: {remedy}.", related=["torchtitan.lora"])
 
 
@@ -215,8 +221,9 @@ def _dropped(
     unused = [name for name in trained if name not in expected]
     if adapter := next((name for name in unused if name.endswith(DOWN)), None):
         ways = (
-            f"export that checkpoint and load the export with {option_name('checkpoint.initial_load_in_hf')}, set the "
-            "same torchtitan.lora to train them on or, to leave them out, load the weights that its run began with"
+            "to train them further, set the same torchtitan.lora; to merge them, export that checkpoint and load the "
+            f"export with {option_name('checkpoint.initial_load_in_hf')}; to leave them out, load the weights that "
+            "their run began with"
         )
         yield f"the LoRA adapters, such as {adapter}, would not be loaded" + ("" if is_resumed else f": {ways}")
     if unused and not may_change_model(config):  # otherwise the ranks ask ``left_out``

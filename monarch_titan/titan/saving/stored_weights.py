@@ -47,7 +47,7 @@ def is_trained(folder: str) -> bool:
     """Return whether a folder's last norm has moved from its initial ones, unlike that of a seed checkpoint."""
     try:
         return not _read(Reader(folder), ["norm.weight"])[0].eq(1).all()
-    except (Exception, CheckpointException):  # another kind of model, or damage that check_weights reports
+    except (Exception, CheckpointException):  # noqa: BLE001 (another kind of model, or damage that is reported later)
         return False
 
 

@@ -138,7 +138,7 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         ("monarch.procs_per_host=0", "monarch.procs_per_host must be at least 1, got 0."),
         (
             "training.steps=100 lr_scheduler.total_steps=60",
-            "lr_scheduler.total_steps must be at least training.steps (100), or the learning rate falls below zero, "
+            "lr_scheduler.total_steps must be at least training.steps (100), so that the schedule covers the run, "
             "got 60.",
         ),
         ("monarch.hosts_per_replica=0", "monarch.hosts_per_replica must be at least 1, got 0."),

@@ -113,3 +113,24 @@ def test_sample_of_a_large_source_tells_its_tokens(tmp_path, monkeypatch, suffix
             path.write_bytes(content.get(suffix) or gzip.compress(lines, 1))
     sample = list(sampling.measure(Corpus(str(tmp_path)), TOKENIZER))
     assert sum(each.weight * sum(each.lengths) for each in sample) == pytest.approx(tokens, rel=0.1)
+
+
+def saved(options, tmp_path):
+    seal(step := tmp_path / "run/replica_0/checkpoint/step-3")
+    (step / "config.toml").write_text(to_toml(options.config))
+
+
+def test_no_earlier_estimate_cuts_a_pass_short(chosen, tmp_path):
+    saved(chosen([200] * 12, ONE_PASS), tmp_path)
+    options = chosen([200] * 1200, ONE_PASS)
+    assert (options.steps, options.schedule_steps) == (12_000, 12)
+
+
+def test_pass_after_a_short_trial_is_measured(chosen, tmp_path):
+    saved(chosen([200] * 1200, ONE_PASS, "training.steps=3"), tmp_path)
+    assert chosen([200] * 1200, ONE_PASS).schedule_steps == 1200
+
+
+def test_other_data_in_a_resumed_run_gets_its_length(chosen, tmp_path):
+    saved(chosen([20] * 12), tmp_path)
+    assert chosen([400] * 12, "checkpoint.exclude_from_loading=[dataloader]").seq_len == 512

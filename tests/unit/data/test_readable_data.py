@@ -7,7 +7,10 @@ import pytest
 
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
+from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.data.selection.changes import list_again, list_new
+from monarch_titan.data.selection.listing import list_files
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from tests.support.data_files import check_files, jsonl
@@ -28,6 +31,38 @@ def test_bad_byte_in_a_text_costs_one_character(tmp_path, bad, name, books):
     (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
     check_files(tmp_path)
     assert "".join(documents(tmp_path)) == f"{BOOK.decode() * books}caf\ufffd The end."
+
+
+@pytest.mark.parametrize("name", ["a.txt", "a.txt.gz"])
+def test_early_bad_byte_is_no_other_encoding_but_a_few_accents_are(tmp_path, name):
+    pack = gzip.compress if name.endswith(".gz") else bytes
+    (tmp_path / name).write_bytes(pack(b"\xff" + BOOK))
+    check_files(tmp_path)
+    (tmp_path / name).write_bytes(pack(b"caf\xe9 " * 5 + BOOK))
+    with pytest.raises(ConfigError, match="name its encoding"):
+        check_files(tmp_path)
+
+
+def test_half_a_character_in_utf_16_costs_one_character(tmp_path):
+    rows = jsonl(f"row {number}" for number in range(100)).decode().replace("row 9", "row \ud800", 1)
+    (tmp_path / "a.jsonl").write_bytes(rows.encode("utf-16", "surrogatepass"))
+    check_files(tmp_path)
+    assert documents(tmp_path)[9:11] == ["row \ufffd", "row 10"]
+
+
+def test_array_with_the_name_of_other_rows_is_read(tmp_path):
+    (tmp_path / "a.jsonl").write_bytes(jsonl(["one"]))
+    (tmp_path / "a.json").write_text(json.dumps([{"text": "two"}]))
+    assert documents(tmp_path) == ["two", "one"]
+
+
+def test_resumed_run_on_text_gains_arrays_of_text_but_not_of_chats(tmp_path):
+    (tmp_path / "a.txt").write_text("one")
+    options = ReadOptions()
+    before = list_new(str(tmp_path), list_files(str(tmp_path), options), options).source
+    (tmp_path / "b.json").write_text(json.dumps([{"text": "two"}]))
+    (tmp_path / "c.json").write_text(json.dumps([{"prompt": "Three?", "completion": "Yes."}]))
+    assert [each.name for each in list_again(before, str(tmp_path), options).source.entries] == ["a.txt", "b.json"]
 
 
 def test_bad_byte_is_reported_but_a_text_in_another_encoding_is_not_trained(tmp_path):

@@ -64,7 +64,7 @@ def test_initial_load_drops_no_adapter_and_no_head(model, tmp_path, record):
     lora = "torchtitan.lora.rank=4"
     save(configured(model, lora), tmp_path / "lora", record=record, optimizer=record)
     with pytest.raises(
-        ConfigError, match=r"LoRA adapters, such as \S+, would not be loaded: export .* to leave them out"
+        ConfigError, match=r"LoRA adapters, such as \S+, would not be loaded: .* export .* to leave them out"
     ):
         load_initially(model, tmp_path / "lora")
     load_initially(model, tmp_path / "lora", lora)
@@ -74,6 +74,14 @@ def test_initial_load_drops_no_adapter_and_no_head(model, tmp_path, record):
         load_initially(model, tmp_path / "untied")
     save(configured(model), tmp_path / "tied", record=record, optimizer=record)
     load_initially(model, tmp_path / "tied")
+
+
+def test_initial_load_does_not_rescale_adapters(model, tmp_path):
+    lora = "torchtitan.lora.rank=4", "torchtitan.lora.alpha=64"
+    save(configured(model, *lora), tmp_path / "lora")
+    with pytest.raises(ConfigError, match=r"alpha must give the scale .* alpha / rank = 16, got 2"):
+        load_initially(model, tmp_path / "lora", lora[0])
+    load_initially(model, tmp_path / "lora", *lora)
 
 
 def test_further_layers_are_refused_until_the_manuals_program_has_cut_them(model, tmp_path, monkeypatch):

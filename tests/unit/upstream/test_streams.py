@@ -32,9 +32,9 @@ def test_datasets_5_reads_a_position_of_datasets_4_only_with_the_patch(tmp_path,
         (tmp_path / f"{first}.json").write_text("\n".join(json.dumps({"number": first + row}) for row in range(6)))
     whole = datasets.load_dataset("json", data_files=str(tmp_path / "*.json"), split="train", streaming=True)
 
-    def rest():
+    def rest(position=POSITION):
         stream = split_dataset_by_node(whole, 1, 3)
-        stream.load_state_dict(POSITION)
+        stream.load_state_dict(position)
         return [row["number"] for row in stream]
 
     if not datasets.__version__.startswith("4."):
@@ -42,3 +42,4 @@ def test_datasets_5_reads_a_position_of_datasets_4_only_with_the_patch(tmp_path,
             rest()
     upstream.install_stream_migration()
     assert rest() == [4, 7, 10]
+    assert rest(upstream.before_last_row(POSITION)) == [1, 4, 7, 10]

@@ -208,10 +208,11 @@ def test_users_code_after_a_checkpoint_changes_only_the_copy_that_follows(host, 
 
 def test_copies_leave_no_garbage(host):
     gc.collect()
+    of_other_tests = [each for each in gc.get_objects() if type(each) is Written]
     gc.disable()  # as TorchTitan does
     try:
         rank = Rank().train(20)
-        assert sum(type(each) is Written for each in gc.get_objects()) <= 2 and rank.step == 20
+        assert sum(type(each) is Written for each in gc.get_objects()) <= len(of_other_tests) + 2 and rank.step == 20
     finally:
         gc.enable()
 
