@@ -78,7 +78,7 @@ DEMO_READY := $(if $(filter $(TITAN),$(DEFAULT)),$(READY:%=%-demo),$(READY))
 .PHONY: help demo test test-all test-slow test-runs test-others test-adapter test-installed test-parallelism check-gpu \
 	soak-simulation test-newest wheel lint picture test-kubernetes kubernetes-programs types bench case-study soak venv \
 	clean test-nccl soak-nccl test-skypilot test-next test-pip-lines test-kernels test-recipes environments programs \
-	constraints python soak-histories test-histories
+	constraints python soak-histories test-histories test-oldest-torch
 
 demo: $(DEMO_READY)  ## train 3 small replicas, and kill one process
 	$(BIN)/monarch-titan demo
@@ -118,6 +118,12 @@ test-runs: $(WITH_EARLIER) kubernetes-programs
 
 # What CI runs on each release but the default.
 test-others: $(OTHERS:%=test-adapter-%)
+
+# The release's oldest torch, if its own environment has a newer one. The vendors' images have that of the default release.
+OLDEST_TORCH = $(call row,$(TITAN),oldest_torch).0
+test-oldest-torch:
+	[ $(OLDEST_TORCH) = $(call torch,$(TITAN)) ] || \
+		$(MAKE) --keep-going VENV=.venv-torch$(OLDEST_TORCH) TORCH=$(OLDEST_TORCH) test test-nccl test-recipes
 
 test-adapter-%:
 	$(MAKE) TITAN=$* TORCH= test-adapter

@@ -31,7 +31,6 @@ def load(file: str) -> ModuleType:
 
 
 kernels = load("kernels/build.py")
-releases = load("monarch_titan/titan_releases.py")
 
 
 def has_compiler() -> bool:
@@ -42,14 +41,18 @@ def has_compiler() -> bool:
     return True
 
 
-def installed_version(name: str) -> str | None:
-    """Return the version of a package in the environment that pip installs into.
+def in_environment(code: str) -> str:
+    """Return the last line that Python code prints in the environment that pip installs into.
 
     pip builds with that environment's interpreter, and hides its packages by variables, which ``-E`` ignores.
     """
-    code = f"import importlib.metadata as m; print(*(each.version for each in m.distributions(name={name!r})))"
     output = subprocess.run([sys.executable, "-E", "-P", "-c", code], capture_output=True, text=True, check=True).stdout
-    return next(iter(output.splitlines()[-1].split()), None)
+    return output.splitlines()[-1]
+
+
+def installed_version(name: str) -> str | None:
+    code = f"import importlib.metadata as m; print(*(each.version for each in m.distributions(name={name!r})))"
+    return next(iter(in_environment(code).split()), None)
 
 
 def for_this_environment(requirements: list[str]) -> list[str]:
@@ -59,7 +62,8 @@ def for_this_environment(requirements: list[str]) -> list[str]:
         result.append(f"torch=={torch}")  # or the range of another dependency could replace it
     # An installed TorchTitan is not named at all. If it lacks one of its own pins, pip would look for another release.
     if not installed_version("torchtitan"):
-        result.append(releases.titan_requirement(torch))
+        table = f"runpy.run_path({str(Path(__file__).parent / 'monarch_titan/titan_releases.py')!r})"
+        result.append(in_environment(f"import runpy; print({table}['titan_requirement']({torch!r}))"))
     return result
 
 

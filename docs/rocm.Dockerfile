@@ -1,6 +1,6 @@
 # For clusters of AMD's GPUs:
 #   docker build --file docs/rocm.Dockerfile --tag ours/monarch-titan:1 .
-ARG BASE=rocm/pytorch:rocm10.0_ubuntu24.04_py3.12_pytorch_release_2.13.0
+ARG BASE=rocm/pytorch:rocm10.2.0_ubuntu24.04_py3.12_pytorch_release_2.15.0
 FROM $BASE
 # Without libibverbs, RCCL falls back to TCP between hosts.
 RUN apt-get update && apt-get install --yes --no-install-recommends libibverbs1 ibverbs-providers librdmacm1 \

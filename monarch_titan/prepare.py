@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import shutil
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -171,6 +172,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         _write_config(text, folder.started_config)
         _write_config(text, folder.config)
         folder.last_failure.unlink(missing_ok=True)
+        shutil.rmtree(folder.hub_answers, ignore_errors=True)
         if options.bucket:  # replace the URL with the local folder, because trainers write only there
             options.checkpoint_location = options.checkpoint_folder
         started = _run_started(config, saved, data, start_notes, exportable=exportable)

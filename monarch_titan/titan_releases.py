@@ -3,6 +3,7 @@
 setup.py and the Makefile read this file by its path before anything is installed, so it imports only Python's modules.
 """
 
+import pkgutil
 import re
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -20,6 +21,8 @@ class Release(NamedTuple):
     tested_torch: str
     weights: int
     """The layout of its checkpoints: the first minor version with these names and shapes."""
+    needs: str = ""
+    """The newest name that it takes from torch. A vendor's build between two releases may lack it."""
     moved_options: Mapping[str, str] = {}
     """Path in the previous release -> path in this one. An adapter's first release has its translation as code."""
     moved_names: Mapping[str, str] = {}
@@ -39,19 +42,32 @@ class Release(NamedTuple):
         return f"pip install 'torchtitan=={self.version}'"
 
     def runs_on(self, torch: str) -> bool:
-        """Return whether a version of torch is new enough. A vendor's 2.15.0a0 counts as 2.15."""
-        return _major_and_minor(torch) >= _major_and_minor(self.oldest_torch)
+        """Return whether the installed torch, of this version, is new enough. It may import torch.
+
+        A vendor's 2.15.0a0 is some state between 2.14 and 2.15, so it has to show what it has.
+        """
+        own, oldest = _major_and_minor(torch), _major_and_minor(self.oldest_torch)
+        is_vendors = not re.fullmatch(r"[\d.]+", torch)
+        return own > oldest or (own == oldest and not (is_vendors and self.needs and lacks(self.needs)))
 
 
 RELEASES = (
     Release(version="0.3.0", adapter="v3", oldest_torch="2.13", tested_torch="2.13.0", weights=3),
-    Release(version="0.4.0", adapter="v4", oldest_torch="2.15", tested_torch="2.16.0", weights=4),
+    Release(
+        version="0.4.0",
+        adapter="v4",
+        oldest_torch="2.15",
+        tested_torch="2.16.0",
+        weights=4,
+        needs="torch.distributed.pipelining.analyze_pipeline_activation_liveness",
+    ),
     Release(
         version="0.5.0",
         adapter="v4",
         oldest_torch="2.16",
         tested_torch="2.16.0",
         weights=4,
+        needs="torch.optim.preserve_state_dtype_on_load",
         moved_options={
             "training.max_context_length": "model.max_context_length",
             "training.dtype": "precision.dtype",
@@ -102,6 +118,17 @@ BY_MINOR = {release.minor: release for release in RELEASES}
 
 DEFAULT = BY_MINOR[4]
 """The newest release that pip installs with its own pins. The demo, the tests and the benchmarks use it."""
+
+
+def lacks(name: str) -> bool:
+    """Return whether the installed torch surely lacks a dotted name."""
+    try:
+        pkgutil.resolve_name(name)
+    except AttributeError:
+        return True
+    except (ImportError, OSError):  # as on a host that builds an image, and has no driver
+        pass
+    return False
 
 
 def newest_for(torch: str | None) -> Release:

@@ -103,6 +103,11 @@ class ProcessExits:
             raise ActorDied(last_line if code is None else describe_exit(code)) from error
         raise ActorDied((await self.exit_of(DeadProcess(pid=pid), hosts)).cause)
 
+    async def first_exit(self, start: str, hosts: MeshAllocation) -> str:
+        """Wait until a process of a replica's start has ended, which needs no process id, and return how."""
+        parent = hosts if self._local is None else self._local.fork_server
+        return describe_exit(await parent.first_exit(start))
+
     def obstacle(self) -> str:
         """Return the reason why a local run can start no process, if one can be seen."""
         return "" if self._local is None else self._local.obstacle()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import secrets
 import signal
 from collections.abc import Callable
 from typing import Any
@@ -21,6 +22,7 @@ from monarch_titan.actors.replica import ReplicaActor, RootCause
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import Failure, Launch, Order, RankDied
+from monarch_titan.host.forkserver import START_VARIABLE
 from monarch_titan.host.processes import HUNG
 from monarch_titan.launch.contracts import MeshAllocation
 from monarch_titan.runtime.tasks import cancel, first_result
@@ -66,9 +68,11 @@ class ReplicaProcesses:
         self._proc: Any = None
         self._actor: Any = None
         self._stopped = asyncio.Event()
+        self._start = secrets.token_hex(8)
 
     async def start(self, command: Any, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
         """Start the processes with a bootstrap command; ``launch`` is None for a spare. Training begins in ``run``."""
+        command = command.with_env({START_VARIABLE: self._start})
         mesh = self._hosts.hosts
         per_host = {"gpus": self._procs_per_host}
         name = f"spare{setup.spare}" if launch is None else f"replica{launch.replica}"
@@ -85,14 +89,19 @@ class ReplicaProcesses:
 
     async def _wait_for_processes(self) -> None:
         """Wait within our own limit. Monarch 0.7 misses processes that start while the controller is suspended."""
+        started = asyncio.gather(self._trainers.initialized, self._proc.initialized)
         try:
-            await asyncio.wait_for(asyncio.gather(self._trainers.initialized, self._proc.initialized), START_SECONDS)
+            if isinstance(death := await asyncio.wait_for(first_result(started, self._died()), START_SECONDS), str):
+                raise ChildProcessError(death)
         except TimeoutError:
             raise TimeoutError(NOT_STARTED) from None
         except Exception as error:
-            if reason := self._exits.obstacle():  # Monarch's message has only the exit code
+            if reason := self._exits.obstacle():  # the error has only the exit code
                 raise RuntimeError(f"no process can start, because {reason}") from error
             raise
+
+    async def _died(self) -> str:
+        return f"{await self._exits.first_exit(self._start, self._hosts)} while it started"
 
     async def run(self) -> Failure | None:
         """Train. Return None once all ranks are released, or why the replica failed."""
@@ -157,8 +166,10 @@ class ReplicaProcesses:
     async def _never_started(self) -> Failure:
         """Detect a process that dies or freezes before its id is known. Monarch notices that only when it polls."""
         with contextlib.suppress(Exception):  # _run() reports the failure
+            known = awaited(self._actor.remote_pids.call_one())
             try:
-                await asyncio.wait_for(awaited(self._actor.remote_pids.call_one()), START_SECONDS)
+                if isinstance(death := await asyncio.wait_for(first_result(known, self._died()), START_SECONDS), str):
+                    return Failure(cause=death)
             except TimeoutError:
                 return Failure(cause=NOT_ANSWERED)
         return await asyncio.Future()  # waits forever

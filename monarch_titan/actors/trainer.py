@@ -137,6 +137,7 @@ class TrainerActor(Actor):
 
     def _build(self, folder: Path) -> Any:
         import monarch_titan.host.preload  # noqa: F401
+        from monarch_titan.titan.hf.hub_requests import share_hub_requests
         from monarch_titan.titan.stepping.observability import limit_structured_log, number_traces_by
         from monarch_titan.titan.user_code.agreement import FileScan
         from monarch_titan.titan.user_code.calls import ELASTIC
@@ -156,6 +157,9 @@ class TrainerActor(Actor):
         stamp_in_utc()
         limit_structured_log(self.setup.log_bytes)
         shared_files.refresh_from_root(RunFolder(self.setup.dump_folder).assets)
+        share_hub_requests(
+            RunFolder(self.setup.dump_folder).hub_answers, lambda why: self._report(CodeWarning(reason=why))
+        )
         try:
             config = unpack(self.setup.config, self.setup.dump_folder, self._agree, self._warn)
         except FolderDeleted as error:

@@ -243,7 +243,7 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
     rates = Rates()
     steps = 1 if section.semi_sync_method == "none" else section.sync_steps
     seconds = exchange.transfer_seconds(rates.gloo, rates)
-    remedy = "torch 2.16 can use NCCL" if upstream.nccl_abort_may_exit() else 'process_group = "nccl" is faster'
+    remedy = 'process_group = "nccl" is faster'
     return [
         f"fault_tolerance.process_group: gloo sends {exchange.sent / 1e9:.3g} GB per GPU through host memory, which "
         f"takes about {seconds:.2g} s in every {'step' if steps == 1 else f'{steps} steps'}; {remedy}"

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.options.given import is_within, lookup
 from monarch_titan.options.sections import OuterOptimizer
 from monarch_titan.stored.config import read_config
@@ -52,7 +53,7 @@ def _tunes_weights(config: MonarchTrainer.Config) -> bool:
     folder = Path(weights)
     if stored := read_config(folder / CONFIG):
         return _is_tuned_without_momentum(stored)
-    if any(each.name.startswith("replica_") for each in folder.absolute().parents[:3]):  # a run's last model
+    if RunFolder.of_step_dir(folder) is not None:  # a run's last model
         return False
     loading = installed.checkpoint_format(config).options
     return loading.initial_load_in_hf or (loading.initial_load_model_only and titan.is_trained(weights))

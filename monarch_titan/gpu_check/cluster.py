@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import os
 import shutil
@@ -98,8 +99,25 @@ class _ClusterCheck:
     async def run(self, folder: Path, needs: dict[str, Any]) -> None:
         raise_open_file_limit()
         upstream.set_monarch_environment()
-        async with launcher(self._monarch, folder, needs, self._on_event) as hosts:
+        monarch = self._monarch
+        if monarch.scheduler == "slurm" and monarch.num_replicas * monarch.hosts_per_replica > 1:
+            await self._try_one_host(folder / "one_host", needs)
+        if any(finding.wrong for finding in self.findings):
+            return
+        self.findings.clear()  # the test of all hosts repeats them
+        async with launcher(monarch, folder, needs, self._on_event) as hosts:
             await interruptible(self._test(cast("AgentLauncher", hosts)), lambda _: False)
+
+    async def _try_one_host(self, folder: Path, needs: dict[str, Any]) -> None:
+        """Find a wrong image, version or path with a job that does not wait long in the queue."""
+        folder.mkdir()
+        alone = dataclasses.replace(self._monarch, num_replicas=1, hosts_per_replica=1, spares=0, extra_hosts=0)
+        async with launcher(alone, folder, needs, self._on_event) as hosts:
+            await interruptible(self._allocate_once(cast("AgentLauncher", hosts)), lambda _: False)
+
+    async def _allocate_once(self, hosts: AgentLauncher) -> None:
+        if (loss := await self._allocate(hosts, "replica0")) is not None:
+            await cancel(loss)
 
     def _on_event(self, event: Event) -> None:
         match event:

@@ -43,6 +43,8 @@ SOCKET_VARIABLE = "MONARCH_TITAN_FORK_SERVER"
 """Environment variable with the server's socket: each host has its own server, but all hosts get the same command."""
 MODULE_VARIABLE = "MONARCH_TITAN_FORKED_MODULE"
 """Environment variable with a module that the fork runs like ``python -m``, instead of Monarch's main."""
+START_VARIABLE = "MONARCH_TITAN_START"
+"""Environment variable with a word that all procs of one start of a replica share. The server reports it at an exit."""
 READY = b"ready"
 
 
@@ -127,6 +129,15 @@ class ForkServer:
             await asyncio.sleep(0.02)
         return None
 
+    async def first_exit(self, start: str) -> int:
+        """Wait until a proc with this value of ``START_VARIABLE`` has exited, and return its exit code."""
+        while True:
+            if self._ready and self._server is not None:  # before that, the socket's next message is for ``ready``
+                self._server.exit_codes()
+                if (code := self._server.first_exits.get(start)) is not None:
+                    return code
+            await asyncio.sleep(0.1)
+
     def stop(self) -> None:
         """Kill the server and all its procs, and wait until they have exited."""
         self._ready = False
@@ -166,6 +177,7 @@ class _ServerProcess:
             )
         self.pid = self.process.pid
         self._exit_codes: dict[int, int] = {}
+        self.first_exits: dict[str, int] = {}
         self._unread = b""
 
     def exit_codes(self) -> dict[int, int]:
@@ -174,7 +186,9 @@ class _ServerProcess:
             while received := self.lifeline.recv(65536):
                 self._unread += received
         *lines, self._unread = self._unread.split(b"\n")
-        self._exit_codes |= {int(pid): int(code) for pid, code in map(bytes.split, lines)}
+        for pid, code, start in (line.decode().split(" ") for line in lines):
+            self._exit_codes[int(pid)] = int(code)
+            self.first_exits.setdefault(start, int(code))
         return self._exit_codes
 
     @property

@@ -31,7 +31,7 @@ from setproctitle import getproctitle
 
 from monarch_titan import upstream
 from monarch_titan.errors import message_of
-from monarch_titan.host.forkserver import MODULE_VARIABLE, READY, ForkServerError
+from monarch_titan.host.forkserver import MODULE_VARIABLE, READY, START_VARIABLE, ForkServerError
 from monarch_titan.host.forkserver_client import POLL_SECONDS, Leftovers, send_number
 from monarch_titan.host.processes import end_with_parent
 from monarch_titan.runtime import stop_signals
@@ -92,6 +92,8 @@ class Proc:
     pidfd: FileIO
     """Becomes readable when the proc exits."""
     client: socket.socket
+    start: str
+    """Its value of ``START_VARIABLE``."""
     reaped: bool = False
 
 
@@ -149,7 +151,8 @@ class Server:
                 become_proc(request, self)
         finally:
             close_all(request.streams)
-        return Proc(pid=pid, pidfd=FileIO(upstream.pidfd_open(pid)), client=client)
+        start = request.environment.get(START_VARIABLE.encode(), b"").decode()
+        return Proc(pid=pid, pidfd=FileIO(upstream.pidfd_open(pid)), client=client, start=start)
 
     def _proc_exited(self, proc: Proc) -> None:
         """Kill what a proc has started, reap it, and send its exit code to its client and to the owner."""
@@ -162,7 +165,7 @@ class Server:
         code = os.waitstatus_to_exitcode(status)
         send_number(proc.client, code)
         with contextlib.suppress(OSError):  # never block on an owner that does not read
-            self.lifeline.send(f"{proc.pid} {code}\n".encode(), socket.MSG_DONTWAIT)
+            self.lifeline.send(f"{proc.pid} {code} {proc.start}\n".encode(), socket.MSG_DONTWAIT)
 
     def _forward_signals(self, proc: Proc) -> None:
         """Forward a client's signals to its proc, and kill the proc if the client has died."""

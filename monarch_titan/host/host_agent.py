@@ -54,7 +54,14 @@ from monarch_titan.runtime import shared_files, stop_signals
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.files import lossy, raise_open_file_limit
 from monarch_titan.runtime.tasks import first_result
-from monarch_titan.runtime.timeouts import CONTROLLER_WAIT_SECONDS, RETEST_SECONDS, RUN_OVER_SECONDS, SILENCE_SECONDS
+from monarch_titan.runtime.timeouts import (
+    CONTROLLER_WAIT_SECONDS,
+    RETEST_SECONDS,
+    RUN_OVER_SECONDS,
+    SILENCE_SECONDS,
+    START_SECONDS,
+)
+from monarch_titan.versions import running
 
 TOO_SMALL = "OOMKilled: the memory limit of its container is too small even to load the libraries"
 
@@ -225,6 +232,7 @@ class HostAgent:
             cards = await asyncio.to_thread(rdma_fault) if devices else ""
             with ProbeServer(connection.local_address, request["network"]) as server:
                 ready = {"start": start, "devices": devices, "probe": server.probe, "rdma_fault": cards}
+                ready["torch"] = running("torch")
                 server.offer_sums(environment := environment | server.environment, start)
                 return await self._run_session(connection, endpoint, request, environment, ready)
         except NoInterface as error:
@@ -353,6 +361,8 @@ class HostAgent:
                     reporters = [task for task in reporters if not task.done()]
                     if "watch" in order:
                         reporters.append(asyncio.create_task(self._report_exit(connection, order["watch"])))
+                    if "start" in order:
+                        reporters.append(asyncio.create_task(self._report_first_exit(connection, order["start"])))
                     if "check" in order:
                         reporters.append(asyncio.create_task(check()))
                     if "move" in order:
@@ -369,6 +379,12 @@ class HostAgent:
         with watched(pid) as ended:
             await ended.wait()
         connection.send(pid=pid, code=await self._services.exit_code(pid))
+
+    async def _report_first_exit(self, connection: Session, start: str) -> None:
+        """Send the exit code if a process of a replica's start ends within the time that a start may take."""
+        with contextlib.suppress(TimeoutError):
+            code = await asyncio.wait_for(self._fork_server.first_exit(start), 2 * START_SECONDS)
+            connection.send(failed_start=start, code=code)
 
     def close(self) -> None:
         """Stop the fork server and its processes, and free the copies."""

@@ -119,7 +119,12 @@ def unmet_requirement(files: list[str], versions: dict[str, str]) -> str | None:
         if not Path(file).exists():
             return f"it cannot find {file}"
     for package, version in versions.items():
-        if (own := running(package)) != version:
+        if (own := running(package)) is None or _release(package, own) != _release(package, version):
             has = f"{package} {own}" if own else f"no {package}"
             return f"it has {has}, but the controller has {version}"
     return None
+
+
+def _release(package: str, version: str) -> str:
+    """Return what a host's version must share with the controller's, which computes nothing with torch."""
+    return ".".join(version.split(".")[:2]) if package == "torch" else version.partition("+")[0]

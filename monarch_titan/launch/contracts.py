@@ -190,6 +190,9 @@ class MeshAllocation(Allocation, Protocol):
     async def wait_for_exit(self, host: int, pid: int) -> None:
         """Wait until the agent of the host with this index reports the exit of a process."""
 
+    async def first_exit(self, start: str) -> int:
+        """Wait until an agent reports the exit of a process of a replica's start, and return its exit code."""
+
     async def exit_code(self, pid: int) -> int | None:
         """Return the exit code of a dead process, or None if no agent knows it."""
 

@@ -147,6 +147,10 @@ class LocalHost(Allocation):
         """Never returns: this host has no agent, and callers watch its processes directly."""
         await self.lost()
 
+    async def first_exit(self, start: str) -> int:
+        """Never returns: the controller asks its own fork server."""
+        return await asyncio.get_running_loop().create_future()
+
     async def exit_code(self, pid: int) -> int | None:
         """Return None: this host has no agent."""
         return None

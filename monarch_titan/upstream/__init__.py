@@ -40,6 +40,7 @@ from monarch_titan.upstream.distributed import (
     stored_at,
     sums_in_rank_order,
 )
+from monarch_titan.upstream.environment import make_setenv_safe
 from monarch_titan.upstream.forks import can_be_forked, fork_computes_on_gpu, gpu_described_as, gpus_counted_in_a_fork
 from monarch_titan.upstream.interpreter import forget_thread_pools, signal_handlers_skipped, variables_read_through
 from monarch_titan.upstream.iteration import MakeIterator, iterating_with, sampling_shard
@@ -67,7 +68,6 @@ from monarch_titan.upstream.nccl import (
     connect_nccl,
     disable_nccl_monitor,
     limit_nccl_connecting,
-    nccl_abort_may_exit,
     nonfatal_nccl_errors,
     wait_on_stream,
 )
@@ -140,10 +140,10 @@ __all__ = [
     "key_compile_caches_by",
     "limit_nccl_connecting",
     "listen_with_tls",
+    "make_setenv_safe",
     "memfd_create",
     "monarch_bootstrap_main",
     "monarch_run_timeouts",
-    "nccl_abort_may_exit",
     "nested",
     "nonfatal_nccl_errors",
     "on_compilation",

@@ -56,13 +56,13 @@ class FsdpGroup:
         """Return the current size of each parameter in a rank's slice of a message, in elements, including padding.
 
         The sizes change for the all-gather after a forward pass that resharded over fewer ranks. They do not match the
-        message if :attr:`transforms` is true.
+        message if :attr:`transforms` is true. They are the same on all ranks, unlike those of the stored shards.
         """
-        resharded = [getattr(param, "_sharded_post_forward_param_data", None) for param in self._group.fsdp_params]
-        kept = [param._sharded_param_data for param in self._group.fsdp_params]
+        params = self._group.fsdp_params
+        resharded = [getattr(param, "_sharded_post_forward_param_data", None) for param in params]
         return [
-            (shard if post_forward is None else post_forward).numel()
-            for shard, post_forward in zip(kept, resharded, strict=True)
+            (param.padded_sharded_param_size if post_forward is None else post_forward).numel()
+            for param, post_forward in zip(params, resharded, strict=True)
         ]
 
     @property

@@ -13,6 +13,7 @@ import socket
 import sys
 import tempfile
 
+from monarch_titan.upstream.environment import make_setenv_safe
 from monarch_titan.upstream.torchft import TORCHFT_ENVIRONMENT
 
 MONARCH_POLL = "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"
@@ -76,6 +77,7 @@ def set_monarch_environment(*, forks: bool = False) -> None:
     Args:
         forks: whether a fork server starts all processes and reports their exits, as in a training run.
     """
+    make_setenv_safe()
     for name in TORCHFT_ENVIRONMENT:
         os.environ.pop(name, None)
     # Torch's default check for NVIDIA GPUs makes them unusable in forks, including the fork server's trainers.
@@ -154,6 +156,7 @@ def monarch_bootstrap_main() -> None:
     Monarch 0.7 starts its processes with ``python -m``; the fork server needs the same function without a new
     interpreter, and Monarch has no public name for it.
     """
+    make_setenv_safe()
     from monarch._src.actor.bootstrap_main import invoke_main
 
     invoke_main()

@@ -12,20 +12,12 @@ from datetime import timedelta
 from typing import Any
 
 
-def nccl_abort_may_exit() -> bool:
-    """Return whether this is torch 2.15, the first with the rewritten NCCL backend, whose abort may end the process.
-
-    From 2.16 on, the backend promises that it does not.
-    """
-    import torch
-    from packaging.version import Version
-
-    return Version(torch.__version__).release[:2] == (2, 15)
-
-
 @functools.cache
 def _nccl_is_rewritten() -> bool:
-    """Return whether torch has the NCCL backend of 2.16, which binds a group to a GPU and locks each call of NCCL."""
+    """Return whether ``ProcessGroupNCCL`` is that of 2.16, which binds a group to a GPU and locks each call of NCCL.
+
+    Torch 2.15 has that backend under the name "nccl", but this class is still the old one there.
+    """
     import torch
 
     dist: Any = torch.distributed

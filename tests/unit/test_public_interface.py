@@ -217,7 +217,7 @@ RECIPES = """deepseek_v3_16b_float8 deepseek_v3_671b_float8 deepseek_v3_debug de
     gpt_oss_120b_diloco gpt_oss_20b_diloco gpt_oss_debug llama3_405b llama3_70b_diloco llama3_8b_diloco
     llama3_debug qwen3_30b_a3b_diloco qwen3_32b_diloco qwen3_debug qwen3_moe_debug smollm2_135m
     deepseek_v3_671b_float8_1024 deepseek_v3_16b_float8_mi325x llama3_8b_mi325x llama3_8b_faults_mi300x
-    llama3_8b_faults_mi355x"""
+    llama3_8b_faults_mi355x deepseek_v3_671b_float8_1024_sync"""
 
 
 @pytest.mark.parametrize("module", NAMES)

@@ -8,8 +8,9 @@ from email.message import Message
 
 import pytest
 
-from monarch_titan import cli, stock, version, versions
+from monarch_titan import cli, stock, titan_releases, version, versions
 from monarch_titan.config import loader
+from monarch_titan.errors import ConfigError
 from monarch_titan.titan import moves
 from monarch_titan.titan_releases import RELEASES
 
@@ -97,7 +98,8 @@ def test_a_clone_on_the_path_has_no_ranges(monkeypatch):
         ("0.5.2", "2.17.0", 5, False),
     ],
 )
-def test_port_follows_the_installed_torchtitan(installed, titan, torch, chosen, is_tested):
+def test_port_follows_the_installed_torchtitan(installed, monkeypatch, titan, torch, chosen, is_tested):
+    monkeypatch.setattr(titan_releases, "lacks", lambda name: False)
     installed.update(torchtitan=titan, torch=torch)
     assert versions.torchtitan() == chosen
     starts = [note.partition(". ")[0] for note in versions.torchtitan_notes()]
@@ -119,6 +121,20 @@ def test_torchtitan_that_cannot_run_here_is_one_line(installed, monkeypatch, cap
     assert cli.main(["train", "llama3_debug"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.endswith(f"{problem}: pip install 'torchtitan{advised}'")
+
+
+def test_vendors_torch_is_judged_by_what_it_has(installed, monkeypatch):
+    installed.update(torchtitan="0.5.0", torch="2.16.0a0+rocm10.2")
+    monkeypatch.setattr("torch.optim.preserve_state_dtype_on_load", object(), raising=False)
+    assert versions.torchtitan() == 5
+    monkeypatch.delattr("torch.optim.preserve_state_dtype_on_load")
+    with pytest.raises(ConfigError, match=r"has torch\.optim\.preserve_state_dtype_on_load, .* 'torchtitan==0.4.0'"):
+        versions.torchtitan()
+
+
+def test_installed_torch_has_what_its_torchtitan_needs():
+    needs = moves.release().needs
+    assert not (needs and titan_releases.lacks(needs)) and titan_releases.lacks("torch.optim.no_such_name")
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)

@@ -104,6 +104,11 @@ class RunFolder:
         return self.path / DATA_MANIFESTS
 
     @property
+    def hub_answers(self) -> Path:
+        """The Hugging Face Hub's descriptions of streamed datasets, which the ranks of one start share."""
+        return self.path / "hub_answers"
+
+    @property
     def transfers(self) -> Path:
         """The temporary files of uploads and downloads."""
         return self.path / "transfers"
@@ -152,7 +157,7 @@ class RunFolder:
         configs = (self.config, self.started_config, self.config_of_older_steps)
         files = (*configs, self.starts, self.last_failure, self.handed_over)
         logs = (self.events, self.controller_log, self.fork_server_log)
-        folders = (self.first_model, self.assets, self.data_manifests, self.transfers)
+        folders = (self.first_model, self.assets, self.data_manifests, self.hub_answers, self.transfers)
         return self.path / name in (*files, *logs, *folders) or bool(OTHER_ENTRIES.fullmatch(name))
 
     # Files of replicas -----------------------------------------------------------------------------------------------

@@ -73,6 +73,9 @@ class LentHosts:
     async def wait_for_exit(self, host: int, pid: int) -> None:
         await asyncio.shield(self.members[host].watch(pid))  # exit_code() needs the result later
 
+    async def first_exit(self, start: str) -> int:
+        return await first_result(*(host.first_exit(start) for host in self.members))
+
     async def exit_code(self, pid: int) -> int | None:
         live = [host for host in self.members if not host.lost.done()]
         reported = [host for host in live if pid in host.exits and host.exits[pid].done()]

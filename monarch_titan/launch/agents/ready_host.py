@@ -47,6 +47,8 @@ class Host:
     """Set when its agent has had SIGTERM and stays for a checkpoint."""
     exits: dict[int, asyncio.Future[int | None]] = field(default_factory=dict)
     """Process id -> exit code, set when the agent reports the exit."""
+    starts: dict[str, asyncio.Future[int]] = field(default_factory=dict)
+    """A start of a replica -> the exit code of its first process that ends."""
     moves: dict[str, asyncio.Future[TransferResult]] = field(default_factory=dict)
     """File of a share -> its outcome, set when the agent reports it."""
     checked: asyncio.Future[str] | None = None
@@ -79,6 +81,19 @@ class Host:
         exited = self.exits[pid] = asyncio.get_running_loop().create_future()
         self.connection.send(watch=pid)
         return exited
+
+    async def first_exit(self, start: str) -> int:
+        """Wait until the agent reports that a process of a start has ended, and return its exit code."""
+        self.starts[start] = asyncio.get_running_loop().create_future()
+        try:
+            self.connection.send(start=start)
+            return await self.starts[start]
+        finally:
+            del self.starts[start]
+
+    def record_first_exit(self, failed_start: str, code: int) -> None:
+        if (exited := self.starts.get(failed_start)) is not None and not exited.done():
+            exited.set_result(code)
 
     def record_exit(self, pid: int, code: int | None) -> None:
         if (exited := self.exits.get(pid)) is not None and not exited.done():

@@ -194,6 +194,7 @@ def main(folder: str, name: str, factory: str = "", hosts: str = "", *command: s
     record = Record(Path(folder), name)
     if len(tempfile.gettempdir()) > LONGEST_TEMPORARY_PATH:
         tempfile.tempdir = "/tmp"
+    upstream.make_setenv_safe()
     sockets = os.environ["XDG_RUNTIME_DIR"] = upstream.socket_folder()  # the controller deletes its own at exit
     code = keep(record, factory, int(hosts), command) if factory else kill(record)
     shutil.rmtree(sockets, ignore_errors=True)

@@ -96,7 +96,7 @@ def fetch(base: Base, *, weights: bool, shared: Path | None = None) -> Path:
     return folder
 
 
-def _http_error() -> type[Exception]:
+def http_error() -> type[Exception]:
     """Return the base of the errors of the Hub's client: that of httpx in version 1, and of httpx2 in version 2."""
     from huggingface_hub.errors import HfHubHTTPError
 
@@ -107,7 +107,7 @@ def _missing(model: str, commit: str, name: str) -> ConfigError:
     """Return the error for a file of weights that no download has brought."""
     from huggingface_hub import HfApi
 
-    with contextlib.suppress(OSError, _http_error()):
+    with contextlib.suppress(OSError, http_error()):
         if not HfApi().file_exists(model, name, revision=commit):
             remedy = "convert it with from_pretrained and save_pretrained of transformers, and name that folder"
             return ConfigError.must(OPTION, "have weights in safetensors", f"{model!r} without {name}: {remedy}")
@@ -156,7 +156,7 @@ def _download(model: str, revision: str, files: Sequence[str], folder: Path | No
     except (errors.RepositoryNotFoundError, errors.HFValidationError) as error:
         rule = "be a folder or a model on the Hugging Face Hub"
         raise ConfigError.must(OPTION, rule, f"{model!r}; a private model needs HF_TOKEN") from error
-    except (OSError, RuntimeError, _http_error()) as error:  # the Xet client raises RuntimeError
+    except (OSError, RuntimeError, http_error()) as error:  # the Xet client raises RuntimeError
         if _is_denied(error):
             remedy = "check HF_TOKEN and its permission to read this model, or run `hf auth login`"
             raise ConfigError.must(OPTION, "be a model that your token may read", f"{model!r}: {remedy}") from error

@@ -313,7 +313,7 @@ def backend_of(config: FaultTolerance, *, on_gpus: bool) -> str:
     """Return the backend between replicas, given whether the exchanged buffers are on CUDA or ROCm GPUs."""
     if config.process_group != "auto":
         return config.process_group
-    return "nccl" if on_gpus and not config.replicas_per_region and not upstream.nccl_abort_may_exit() else "gloo"
+    return "nccl" if on_gpus and not config.replicas_per_region else "gloo"
 
 
 def process_group(

@@ -52,6 +52,10 @@ EXPORT int cudaGetDriverEntryPointByVersion(const char* name, void** out, unsign
     return CUDA_SUCCESS;
 }
 
+CUresult cuMemGetAllocationGranularity(size_t* out, const CUmemAllocationProp*, CUmemAllocationGranularity_flags) {
+    return *out = 1 << 21, CUDA_SUCCESS;
+}
+
 // The package's kernels -----------------------------------------------------------------------------------------------
 
 CUresult cuModuleLoadData(CUmodule* out, const void*) {

@@ -28,7 +28,7 @@ struct Function {
 };
 
 std::map<int, Function>& functions = *new std::map<int, Function>;
-bool has_wide_offsets;
+bool has_wide_offsets, has_padded_collectives;
 
 // One slice of a message: it is received, combined with `input`, stored in `output` and sent, as far as those are set.
 struct Move {
@@ -208,12 +208,19 @@ std::vector<Work> works_of(const Arguments& arguments, const Batch& batch) {
     return works;
 }
 
+std::vector<Collective> collectives_of(const Arguments& arguments, const Batch& batch) {
+    if (!has_padded_collectives) return works_of<Collective>(arguments, batch);
+    const auto padded = works_of<PaddedCollective>(arguments, batch);
+    return {padded.begin(), padded.end()};
+}
+
 }  // namespace
 
 // The table has a row for each collective, reduction, type, algorithm and protocol, in this order.
 void use_nccl(int version, const int* function_ids) {
     if (std::ranges::count(kVersions, version) == 0) fail("nccl_layout.h does not know this version of NCCL");
-    has_wide_offsets = version > kVersions[0];
+    has_wide_offsets = version > kVersions[1];
+    has_padded_collectives = version == kVersions[1];
     constexpr int kProtocols = 3, kSimple = 2, kReductions = int(Reduction::kOperators) * Reduction::kTypes;
     const int* row = function_ids + 1;  // after that of sends and receives
     const auto take = [&](Kind kind, int reductions, int algorithms, int ring) {
@@ -236,7 +243,7 @@ void run_nccl_kernel(const char* bytes) {
     for (const Batch* batch = reinterpret_cast<const Batch*>(&arguments + 1);; batch += batch->next) {
         if (batch->is_collective) {
             if (!functions.contains(batch->function)) fail("a collective is not one of the ring with the protocol Simple");
-            for (const Collective& work : works_of<Collective>(arguments, *batch))
+            for (const Collective& work : collectives_of(arguments, *batch))
                 if (!run({Ring(communicator, work, functions.at(batch->function)).plan()}, communicator)) return;
         } else {
             for (const Messages& work : works_of<Messages>(arguments, *batch)) plan_messages(communicator, work, messages);

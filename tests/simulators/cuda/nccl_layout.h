@@ -1,12 +1,12 @@
 // The memory that NCCL's host code shares with its kernels, as far as the ring and the protocol "Simple" use it.
 //
-// The offsets are the same in NCCL 2.29.7 and 2.32.3, except in Slot. For another version, compare them with
-// `gdb -batch -ex 'ptype /o struct NAME' libnccl.so.2`.
+// The offsets are the same in NCCL 2.29.7, 2.30.7 and 2.32.3, except in Slot and Collective. For another version,
+// compare them with `gdb -batch -ex 'ptype /o struct NAME' libnccl.so.2`.
 #pragma once
 #include <cstddef>
 #include <cstdint>
 
-constexpr int kVersions[] = {22907, 23203};
+constexpr int kVersions[] = {22907, 23007, 23203};
 
 // Steps in the buffer of a connection.
 constexpr uint64_t kSteps = 8;
@@ -81,6 +81,19 @@ struct Collective {
     uint64_t argument;
 };
 
+// The same in 2.30.7.
+struct PaddedCollective {
+    uint32_t flags, root;
+    char padding[16];
+    char *output, *input;
+    char unused[40];
+    size_t count, other_counts[2];
+    uint64_t chunk_grains : 21;
+    uint64_t argument, more_padding;
+
+    operator Collective() const { return {flags, root, output, input, {}, count, {}, chunk_grains, argument}; }
+};
+
 // ncclDevWorkP2p: a send and a receive.
 struct Messages {
     char *input, *output;
@@ -90,4 +103,4 @@ struct Messages {
 };
 
 static_assert(sizeof(Connection) == 152 && offsetof(Communicator, aborted) == 48 && sizeof(Arguments) == 32);
-static_assert(sizeof(Collective) == 96 && sizeof(Messages) == 48);
+static_assert(sizeof(Collective) == 96 && sizeof(PaddedCollective) == 128 && sizeof(Messages) == 48);

@@ -18,7 +18,17 @@ from dataclasses import dataclass
 from monarch_titan.gpu_check.nccl import new_store
 from monarch_titan.training.sync.process_groups import member_name
 from tests.simulators.cuda.rocm_faults import BEHAVIOURS
-from tests.support.nccl.peers import CONNECTING, FIRST_SUM, KINDS, LATER_SUM, MOMENTS, OVERLAPPED, Peer, PeerResult
+from tests.support.nccl.peers import (
+    CONNECTING,
+    FIRST_SUM,
+    HELD_BYTES,
+    KINDS,
+    LATER_SUM,
+    MOMENTS,
+    OVERLAPPED,
+    Peer,
+    PeerResult,
+)
 
 LIMIT_SECONDS = 15.0
 """From the moment at which a failure is known until the last survivor can vote: half of a peer's timeout."""
@@ -85,7 +95,7 @@ def play(failure: Failure, peers: list[Peer], store: str) -> tuple[list[Peer], f
 def check(outcomes: list[PeerResult]) -> None:
     assert not any(outcome.wrong for outcome in outcomes), "a wrong sum would have committed"
     assert all(len(set(filter(None, sums))) == 1 for sums in itertools.zip_longest(*(each.sums for each in outcomes)))
-    assert max(outcome.memory for outcome in outcomes) < 2**16, f"a failed sum still holds its buffers: {outcomes}"
+    assert max(outcome.memory for outcome in outcomes) < HELD_BYTES, f"a failed sum still holds its buffers: {outcomes}"
 
 
 def main(count: int, seed: int, faults: Sequence[str] = (), *, overlapped: bool = False) -> None:

@@ -44,6 +44,8 @@ KINDS = {
 MOMENTS = CONNECTING, FIRST_SUM, LATER_SUM = "connecting", "first sum", "later sum"
 NUMEL = 300_007
 """Elements of an outer step's sum."""
+HELD_BYTES = 2**16
+"""From this size on, memory is a buffer of a sum."""
 CHUNK = 2**14
 """In the place of ``GPU_CHUNK``: 19 chunks fill the pipeline and reuse its buffers."""
 
@@ -171,6 +173,9 @@ def _serve(pipe, timeout: float, gpu: int, faults: Sequence[str]) -> None:
             group.abort()  # as before a vote
             print(f"{names[rank]}: {outcome.error}", flush=True)
         outcome.ended = time.monotonic()
+        deadline = outcome.ended + 2  # on torch 2.15, one of about 100 aborts frees a buffer a moment later
+        while torch.cuda.memory_allocated() - model_bytes >= HELD_BYTES and time.monotonic() < deadline:
+            time.sleep(0.01)
         outcome.memory = torch.cuda.memory_allocated() - model_bytes
         pipe.send(outcome)
 

@@ -172,6 +172,10 @@ def experiments():
     yield "both alone", Experiment(alone, **both).step()
     yield "plain two groups", Experiment(flat, placement=two_meshes(hybrid)).step()
     yield "both two groups", Experiment(flat, placement=two_meshes(hybrid), **both).step()
+    if torch.__version__ >= "2.16":  # earlier ones refuse uneven shards of a later dimension
+        columns = {"placement": lambda parameter: Shard(parameter.ndim - 1)}
+        yield "plain columns", Experiment(flat, **columns).step()
+        yield "both columns", Experiment(flat, **columns, **both).step()
     yield "plain mixed", Experiment(flat, freeze=True).step()
     yield "both mixed", Experiment(flat, freeze=True, **both).step()
     yield "prefetched", prefetched(flat, **both)

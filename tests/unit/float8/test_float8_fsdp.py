@@ -56,6 +56,7 @@ def test_model_is_sharded_again_after_a_validation_that_has_left_it_gathered(ran
 
 
 CASES = ["", " bfloat16", " hybrid", " resharded", " two groups", " accumulated"]
+CASES += [" columns"] if torch.__version__ >= "2.16" else []
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -109,3 +109,18 @@ def test_warning_of_a_check_goes_to_the_output_that_outlives_a_full_disk(capsys)
     start = [sys.executable, "-c", "import sys; print('harmless', file=sys.stderr); print('{}')"]
     assert asyncio.run(_probe("any", dict(os.environ), start, 60)) == {}
     assert capsys.readouterr() == ("harmless\n", "")
+
+
+@pytest.mark.parametrize(
+    ("package", "own", "controllers", "fits"),
+    [
+        ("torch", "2.15.0+rocm10.2", "2.15.1+cpu", True),
+        ("torch", "2.16.0a0+git1", "2.16.0", True),
+        ("torch", "2.15.0", "2.16.0", False),
+        ("torchao", "0.18.0+rocm", "0.18.0", True),
+        ("torchtitan", "0.4.1", "0.4.0", False),
+    ],
+)
+def test_controller_needs_no_build_for_gpus(monkeypatch, package, own, controllers, fits):
+    monkeypatch.setattr(importlib.metadata, "version", lambda _: own)
+    assert (unmet_requirement([], {package: controllers}) is None) == fits

@@ -88,6 +88,15 @@ def test_installation_from_source_replaces_neither_torch_nor_torchtitan(home, tm
 
 
 @pytest.mark.not_in_ci
+@pytest.mark.parametrize(("code", "expected"), [("", "0.4.0"), ("preserve_state_dtype_on_load = 1", "0.5.0")])
+def test_pip_chooses_by_what_an_early_torch_has(home, tmp_path, code, expected):
+    venv.create(tmp_path, symlinks=True)
+    (torch := next(tmp_path.glob("lib/*/site-packages")) / "torch").mkdir()
+    (torch / "optim.py").write_text(code)
+    assert chosen(home, tmp_path, [("torch", "2.16.0a0+rocm10.2")], home / "clone") == {"torchtitan": expected}
+
+
+@pytest.mark.not_in_ci
 def test_wheel_from_a_full_environment_brings_a_tested_torchtitan_to_an_empty_one(home, tmp_path):
     present = [("torch", ROCM), ("torchtitan", "0.99.0")]
     done = pip(home, tmp_path / "full", present, "wheel", "--no-deps", "--wheel-dir", tmp_path, home / "clone")

@@ -31,13 +31,6 @@ def supports_torch(version):
     return any(each.name == "torch" and version in each.specifier for each in map(Requirement, dependencies))
 
 
-@pytest.mark.parametrize(("version", "exits"), [("2.14.1", False), ("2.15.0+cu130", True), ("2.16.0.dev1", False)])
-def test_one_supported_torch_may_exit_in_an_abort(monkeypatch, version, exits):
-    assert supports_torch("2.15.0"), "No supported torch exits in an abort now: delete nccl_abort_may_exit()."
-    monkeypatch.setattr(torch, "__version__", version)
-    assert upstream.nccl_abort_may_exit() is exits
-
-
 @pytest.mark.parametrize(("rewritten", "blocking"), [(False, "1"), (True, "0")])
 def test_torchtitan_makes_errors_fatal_for_all_later_groups(environment, monkeypatch, rewritten, blocking):
     assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" in inspect.getsource(init_distributed), (

@@ -170,7 +170,7 @@ def _is_transform(converter: Any) -> bool:
 def check_host(converter: Any) -> None:
     """Raise the error with which a converter refuses this host. A transform looks at it only when it is applied."""
     if _is_transform(converter):
-        converter.transform(Module.Config())
+        type(converter)().transform(Module.Config())  # the user's selectors would match nothing in this model
     else:
         converter.build()
 

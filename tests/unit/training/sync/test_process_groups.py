@@ -255,7 +255,7 @@ def test_exchange_that_failed_holds_no_memory():
         ("2.14.1", "auto", "xpu", False, "gloo"),
         ("2.14.1", "gloo", "cuda", False, "gloo"),
         ("2.14.1", "nccl", None, False, "nccl"),
-        ("2.15.0", "auto", "cuda", False, "gloo"),
+        ("2.15.0", "auto", "cuda", False, "nccl"),
         ("2.15.1+rocm7.2", "nccl", "cuda", False, "nccl"),
         ("2.16.0+cu132", "auto", "cuda", False, "nccl"),
     ],
