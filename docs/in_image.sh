@@ -15,5 +15,7 @@ for library in $(ldd $client "$plugins"/auth_*.so | awk '/lib(slurm|munge).* => 
     binds+=(--bind "$library:/.singularity.d/libs/${library##*/}")
 done
 
-# The replicas' jobs inherit the controller's PATH, and need srun and apptainer on it.
-APPTAINERENV_APPEND_PATH=$PATH exec apptainer exec "${binds[@]}" "$(dirname "$0")/ours.sif" "$@"
+# The replicas' jobs inherit the controller's variables. They need srun and apptainer on its PATH, and must not bind
+# these paths twice.
+APPTAINERENV_APPEND_PATH=$PATH exec apptainer exec "${binds[@]}" "$(dirname "$0")/ours.sif" \
+    env APPTAINER_BIND="${APPTAINER_BIND:-}" SINGULARITY_BIND="${APPTAINER_BIND:-}" "$@"

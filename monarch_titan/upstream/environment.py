@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-SPARE_PLACES = 1024
+_SPARE_PLACES = 1024
 
 
 class _SafePutenv:
@@ -46,7 +46,7 @@ class _SafePutenv:
         entries = list(itertools.takewhile(bool, ctypes.cast(self._environ, ctypes.POINTER(ctypes.c_void_p))))
         # A C library's own setenv takes the environment to another array.
         if self._environ.value != ctypes.addressof(self._places) or len(entries) + 1 >= len(self._places):
-            size = len(entries) + SPARE_PLACES
+            size = len(entries) + _SPARE_PLACES
             address = self._libc.calloc(size, ctypes.sizeof(ctypes.c_void_p))
             self._places = (ctypes.c_void_p * size).from_address(address)
             self._places[: len(entries)] = entries

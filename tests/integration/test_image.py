@@ -26,14 +26,18 @@ pytestmark = [
 
 LIBRARIES = "g++,libbz2-1.0,libffi8,libibverbs1,liblzma5,libsqlite3-0,libssl3t64,libuuid1"
 COMMAND = '#!/bin/sh\nexec python -m monarch_titan "$@"\n'
+AS_A_USER = '#!/bin/sh\nshift\nexec {} exec --no-privs --no-home "$@"\n'
+"""Without root's privileges, and without a home that may have this machine's Python."""
 SHORT = "dump_folder=run", "training.seq_len=32", "training.local_batch_size=1", "fault_tolerance.sync_steps=5"
 SHORT += ("monarch.require_gpus=false", "monarch.recovery.hang_timeout_seconds=180", "training.steps=100000")
 
 
 def build_image(image):
     """Make another Linux than this machine's, without SLURM, with this environment's interpreter and packages."""
-    debootstrap = ["debootstrap", "--variant=minbase", f"--include={LIBRARIES}", "trixie", image]
+    system = image.with_name("debian")
+    debootstrap = ["debootstrap", "--variant=minbase", f"--include={LIBRARIES}", "trixie", system]
     subprocess.run(debootstrap, check=True, capture_output=True, timeout=900)
+    subprocess.run(["apptainer", "build", "--sandbox", image, system], check=True, capture_output=True, timeout=900)
     local = image / "usr/local"
     library = local / "lib" / os.path.basename(sysconfig.get_path("stdlib"))
     prefix = sysconfig.get_config_var("installed_base")
@@ -59,24 +63,27 @@ def test_guide_trains_heals_and_resumes(tmp_path):
     copy, check, train = next(each for each in blocks if "recipes copy" in each.text).commands()
     build_image(tmp_path / "ours.sif")
     shutil.copy(ROOT / "docs/in_image.sh", tmp_path)
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/apptainer").write_text(AS_A_USER.format(shutil.which("apptainer")))
+    (tmp_path / "bin/apptainer").chmod(0o755)
     with slurm(tmp_path / "slurm", 3) as cluster:
 
         def typed(*words):
             environment = cluster.environment | {
                 "PYTHONPATH": "",
-                "APPTAINER_NO_HOME": "1",
-                "APPTAINER_BIND": str(tmp_path),
+                "LD_PRELOAD": "",
+                "PATH": f"{tmp_path}/bin:{os.environ['PATH']}",
             }
             return TrainingRun(tmp_path, command=cluster.on_login_node(*words), warm=False, environment=environment)
 
         for words in (copy, [*check, *SHORT]):
             with typed(*words) as command:
-                assert command.finish() == 0, command.terminal()
+                assert command.finish(150) == 0, command.terminal()
 
         (tmp_path / "old/torchft-0.1.0.dist-info").mkdir(parents=True)
         (tmp_path / "old/torchft-0.1.0.dist-info/METADATA").write_text("Name: torchft\nVersion: 0.1.0\n")
         with typed(*check, *SHORT, f"monarch.slurm.setup='export PYTHONPATH={tmp_path}/old'") as command:
-            assert command.finish() == 1
+            assert command.finish(150) == 1
         assert "it has torchft 0.1.0" in command.terminal() and not re.search("replica1", command.terminal())
 
         with typed(*train, *SHORT) as run:

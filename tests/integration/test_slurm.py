@@ -337,3 +337,30 @@ def test_job_that_was_queued_before_a_failure_is_a_retry_and_a_later_one_is_not(
         script = shlex.join([sys.executable, "-c", ask.format(failed_at)])
         cluster.ask("sbatch", "--wait", f"--output={tmp_path / name}", f"--wrap={script}")
     assert [(tmp_path / name).read_text(encoding="utf-8") for name in ("before", "after")] == ["True\n", "False\n"]
+
+
+CRASH = """\
+import os, signal, sys
+
+def crash_once(event, arguments):
+    if {when} and "MONARCH_TITAN_START" in os.environ and not os.path.exists({mark!r}):
+        os.mkdir({mark!r})
+        os.kill(os.getpid(), signal.SIGSEGV)
+
+sys.addaudithook(crash_once)
+"""
+
+
+@pytest.mark.parametrize(
+    "when",
+    ['event == "import" and arguments[0] == "monarch"', 'event == "os.putenv" and arguments[0] == b"MASTER_PORT"'],
+    ids=["before Monarch", "before its id is known"],
+)
+def test_rank_that_dies_while_it_starts_is_named_at_once(run_on, tmp_path, when) -> None:
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text(CRASH.format(when=when, mark=str(mark := tmp_path / "crashed")))
+    setup = f"monarch.slurm.setup='export PYTHONPATH={tmp_path}/site:{ROOT}'"
+    with run_on(setup, "monarch.num_replicas=1", "training.steps=5", warm=False) as run:
+        assert run.finish() == 0, run.terminal()
+    (failure,) = run.events(ReplicaFailed)
+    assert "SIGSEGV" in failure.cause and failure.time - mark.stat().st_mtime < 30

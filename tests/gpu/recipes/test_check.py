@@ -20,7 +20,7 @@ def check(folder, variables):
 
 
 def test_check_passes_and_names_the_faults_of_the_version(tmp_path, mi325x):
-    with check(tmp_path, mi325x) as run:
+    with check(tmp_path, mi325x | {"STAND_IN_ROCM": "10.0.0"}) as run:
         assert run.finish(1100) == 0, run.terminal()
     fault = upstream.ROCM_FAULTS["blocking connect"].describe()
     assert re.findall(r"(\w.*?) +NOTE +(.*)", run.terminal()) == [("ROCm", f"10.0.0: {fault}")]

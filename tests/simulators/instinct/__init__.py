@@ -17,7 +17,7 @@ import shutil
 import sys
 from pathlib import Path
 
-IMAGE = "10.0.0"
+IMAGE = "10.2.0"
 """The ROCm version of docs/rocm.Dockerfile."""
 
 

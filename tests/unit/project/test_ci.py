@@ -70,6 +70,7 @@ def test_all_stages_of_the_workflow_run_although_one_fails(tmp_path):
     stages = workflow["jobs"]["stage"]["strategy"]["matrix"]["stage"]
     rows = re.findall(r"^(\S+) +(passed|FAILED)", done.stdout, re.M)
     results = {target: result for stage, result in rows for target in stage.split("+")}
+    stages.append("test-oldest-torch")  # only in make test-all
     assert done.returncode == 1 and results == dict.fromkeys(stages, "passed") | {"test-slow": "FAILED"}
 
 

@@ -5,6 +5,7 @@ import pytest
 from monarch_titan import cli
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
+from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from tests.support.shell_blocks import PAGES, Block, shell_blocks, write_inputs, write_toml
 
@@ -16,7 +17,9 @@ def load_commands(tmp_path, monkeypatch):
     def load_only(_, options):
         source = getattr(options, "config", None) or getattr(options, "name", None)
         if source or getattr(options, "model", None):
-            check(load_given(find(source, options.overrides)).config, files=False)
+            check(config := load_given(find(source, options.overrides)).config, files=False)
+            if str(getattr(options, "file", "")).endswith(".toml"):  # recipes copy
+                (tmp_path / options.file).write_text(to_toml(config))
 
     def load_commands(block):
         write_toml(tmp_path, block)

@@ -45,4 +45,4 @@ def test_manual_has_each_fault(fault: upstream.RocmFault):
 
 
 def test_recipes_are_tested_with_the_version_of_the_image():
-    assert f":rocm{instinct.IMAGE.removesuffix('.0')}_" in (ROOT / "docs" / "rocm.Dockerfile").read_text()
+    assert f":rocm{instinct.IMAGE}_" in (ROOT / "docs" / "rocm.Dockerfile").read_text()
