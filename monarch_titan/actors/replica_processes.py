@@ -26,7 +26,7 @@ from monarch_titan.host.forkserver import START_VARIABLE
 from monarch_titan.host.processes import HUNG
 from monarch_titan.launch.contracts import MeshAllocation
 from monarch_titan.runtime.tasks import cancel, first_result
-from monarch_titan.runtime.timeouts import START_SECONDS
+from monarch_titan.runtime.timeouts import REPORT_SECONDS, START_SECONDS
 
 COMMUNICATION_ERROR = re.compile(r"Dist\w*Error|gloo|[nr]ccl|timed out|SIGABRT", re.IGNORECASE)
 """Exceptions that a bad link can explain. Torch raises many of them as RuntimeError, so only their text tells."""
@@ -91,14 +91,18 @@ class ReplicaProcesses:
         """Wait within our own limit. Monarch 0.7 misses processes that start while the controller is suspended."""
         started = asyncio.gather(self._trainers.initialized, self._proc.initialized)
         try:
-            if isinstance(death := await asyncio.wait_for(first_result(started, self._died()), START_SECONDS), str):
-                raise ChildProcessError(death)
+            death = await asyncio.wait_for(first_result(started, self._died()), START_SECONDS)
         except TimeoutError:
             raise TimeoutError(NOT_STARTED) from None
-        except Exception as error:
-            if reason := self._exits.obstacle():  # the error has only the exit code
-                raise RuntimeError(f"no process can start, because {reason}") from error
-            raise
+        except Exception as error:  # Monarch has noticed a death first, and its message is a page of JSON
+            try:
+                death = await asyncio.wait_for(self._died(), REPORT_SECONDS)
+            except TimeoutError:
+                death = error
+        if isinstance(death, str | Exception):
+            if reason := self._exits.obstacle():
+                raise RuntimeError(f"no process can start, because {reason}")
+            raise ChildProcessError(death) if isinstance(death, str) else death
 
     async def _died(self) -> str:
         return f"{await self._exits.first_exit(self._start, self._hosts)} while it started"

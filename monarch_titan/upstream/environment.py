@@ -9,20 +9,19 @@ and ``setenv`` only ever replaces a value, which is safe.
 from __future__ import annotations
 
 import ctypes
+import functools
 import itertools
 import os
 import threading
-from collections.abc import Callable
 from typing import Any
 
 _SPARE_PLACES = 1024
 
 
-class _SafePutenv:
-    """Stands in for ``os.putenv``, through which ``os.environ`` writes."""
+class _Room:
+    """Adds a variable to the C library's environment without freeing its array."""
 
-    def __init__(self, putenv: Callable[[Any, Any], None]) -> None:
-        self._putenv = putenv
+    def __init__(self) -> None:
         self._libc = ctypes.CDLL(None)
         self._libc.getenv.restype = self._libc.calloc.restype = self._libc.strdup.restype = ctypes.c_void_p
         self._environ = ctypes.c_void_p.in_dll(self._libc, "environ")
@@ -33,17 +32,14 @@ class _SafePutenv:
     def _new_lock(self) -> None:
         self._lock = threading.RLock()
 
-    def __call__(self, name: Any, value: Any) -> None:
-        key, text = os.fsencode(name), os.fsencode(value)
-        is_valid = key and b"=" not in key and b"\0" not in key + text  # otherwise putenv raises
+    def add(self, name: bytes, value: bytes) -> None:
         with self._lock:
-            if is_valid and not self._libc.getenv(key):
-                self._append(key + b"=" + text)
-                os.environb._data[key] = text  # type: ignore[attr-defined]
-            self._putenv(name, value)
+            if not self._libc.getenv(name):
+                self._append(name + b"=" + value)
 
     def _append(self, entry: bytes) -> None:
-        entries = list(itertools.takewhile(bool, ctypes.cast(self._environ, ctypes.POINTER(ctypes.c_void_p))))
+        array = ctypes.cast(self._environ, ctypes.POINTER(ctypes.c_void_p))
+        entries = list(itertools.takewhile(bool, array)) if array else []  # clearenv leaves no array
         # A C library's own setenv takes the environment to another array.
         if self._environ.value != ctypes.addressof(self._places) or len(entries) + 1 >= len(self._places):
             size = len(entries) + _SPARE_PLACES
@@ -55,7 +51,18 @@ class _SafePutenv:
         self._places[len(entries)] = self._libc.strdup(entry)
 
 
+@functools.cache
 def make_setenv_safe() -> None:
-    """Do so for the rest of this process."""
-    if not isinstance(os.putenv, _SafePutenv):
-        os.putenv = _SafePutenv(os.putenv)  # type: ignore[assignment]
+    """Let ``os.environ`` do so for the rest of this process."""
+    room = _Room()
+    kind: Any = type(os.environ)
+    replace_value = kind.__setitem__
+
+    def set_item(self: Any, key: Any, value: Any) -> None:
+        name, text = self.encodekey(key), self.encodevalue(value)
+        if name and b"=" not in name and b"\0" not in name + text:  # otherwise the original raises
+            room.add(name, text)
+            self._data.setdefault(name, text)
+        replace_value(self, key, value)
+
+    kind.__setitem__ = set_item

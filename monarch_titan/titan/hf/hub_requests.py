@@ -42,8 +42,9 @@ QUOTA_SECONDS = 300
 """The Hub's window."""
 
 QUOTA = (
-    "the Hugging Face Hub's quota of requests is used up, so ranks wait for its next window of 5 minutes; HF_TOKEN "
-    "raises the quota, and files from `hf download --repo-type dataset` need none"
+    "the Hugging Face Hub's quota of requests is used up, so ranks wait for up to 5 minutes whenever it is. HF_TOKEN "
+    "raises it. Downloaded files need none, as for a part of C4: hf download allenai/c4 --repo-type dataset "
+    "--include 'en/c4-train.000*' --local-dir c4, and then --data c4/en"
 )
 
 

@@ -19,6 +19,8 @@ for number in range(500):
     arrays.add(environ.value)
     between.append(libc.malloc(4096))
 del os.environ["NAME_7"]
+os.putenv("NAME_D", "d")
+assert "NAME_D" not in os.environ
 libc.setenv(b"NAME_C", b"c", 1)
 os.environ.update(NAME_8="eight", NAME_LAST="last")
 print(len(arrays), subprocess.check_output("echo $NAME_7 $NAME_8 $NAME_499 $NAME_C $NAME_LAST", shell=True, text=True))
