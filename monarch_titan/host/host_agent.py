@@ -232,7 +232,7 @@ class HostAgent:
             cards = await asyncio.to_thread(rdma_fault) if devices else ""
             with ProbeServer(connection.local_address, request["network"]) as server:
                 ready = {"start": start, "devices": devices, "probe": server.probe, "rdma_fault": cards}
-                ready["torch"] = running("torch")
+                ready["torch"] = running("torch") or ""
                 server.offer_sums(environment := environment | server.environment, start)
                 return await self._run_session(connection, endpoint, request, environment, ready)
         except NoInterface as error:

@@ -38,7 +38,7 @@ class _Room:
                 self._append(name + b"=" + value)
 
     def _append(self, entry: bytes) -> None:
-        array = ctypes.cast(self._environ, ctypes.POINTER(ctypes.c_void_p))
+        array: Any = ctypes.cast(self._environ, ctypes.POINTER(ctypes.c_void_p))
         entries = list(itertools.takewhile(bool, array)) if array else []  # clearenv leaves no array
         # A C library's own setenv takes the environment to another array.
         if self._environ.value != ctypes.addressof(self._places) or len(entries) + 1 >= len(self._places):
