@@ -176,7 +176,7 @@ def test_run_of_0_4_moves_on_and_back_with_its_losses(tmp_path: Path) -> None:
 
 
 @pytest.mark.since(4, "it moves a run to 0.4 or later")
-def test_stream_of_0_3_continues_with_its_next_documents_also_after_a_kill(tmp_path: Path) -> None:
+def test_stream_of_0_3_continues_with_its_current_document_also_after_a_kill(tmp_path: Path) -> None:
     """Each document begins with its number. The replicas take turns, and each has trained 8 steps of 64 tokens."""
     job = unpack(RELEASED_RUNS[3] / "released_0.6.0_jobs.tar.xz", tmp_path) / "streamed"
     files = sorted(job.glob("c4/en/*"))
@@ -189,4 +189,4 @@ def test_stream_of_0_3_continues_with_its_next_documents_also_after_a_kill(tmp_p
     for replica in (0, 1):
         shard = "".join(f"^{text}" for text in texts[replica::2])
         read = "".join(dict.fromkeys((job / f"run/replica_{replica}/batches").read_text().splitlines()))
-        assert len(read) >= 4 * 64 and shard[shard.index("^", 8 * 64) :].startswith(read)
+        assert len(read) >= 4 * 64 and shard[shard.rindex("^", 0, 8 * 64) :].startswith(read)

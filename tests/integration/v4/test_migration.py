@@ -124,8 +124,8 @@ def test_weights_of_0_3_serve_as_initial_weights_also_from_a_url(old, new, tmp_p
 
 
 def test_older_torch_refuses_the_new_checkpoint(new):
-    code = "import sys, torch; print(torch.__version__ < '2.15'); from monarch_titan.titan import checkpoint_reader\n"
-    code += "checkpoint_reader.Reader(sys.argv[1]).read_metadata()"
+    code = "import sys, torch; print(torch.__version__ < '2.15')\n"
+    code += "from monarch_titan.titan.saving.checkpoint_reader import Reader; Reader(sys.argv[1]).read_metadata()"
     python = [python_with(3), "-c", code, new / "llama3/checkpoint/step-5"]
     result = subprocess.run(python, cwd=ROOT, capture_output=True, text=True, check=False, timeout=200)
     assert str("ConfigError: torch must be 2.15 or newer" in result.stderr) == result.stdout.strip()
