@@ -9,15 +9,16 @@ import signal
 import sys
 from typing import NoReturn
 
-from monarch_titan import upstream
-from monarch_titan.cli import main
+from monarch_titan import plugin
 
 FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 
 def run() -> NoReturn:
     """Run the command, and exit without freeing the libraries' modules, which would take seconds."""
-    upstream.ends_with_its_run = True
+    from monarch_titan.cli import main
+
+    plugin.ends_with_its_run = True
     code = main()
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # or Ctrl-C in an exit handler would print a traceback
     with contextlib.suppress(OSError):  # Python's own exit reports that the output is lost
@@ -37,4 +38,6 @@ def _exit_at_once(code: int) -> NoReturn:
 
 
 if __name__ == "__main__":
+    if not sys.flags.safe_path:
+        del sys.path[0]  # python -m has put the working folder there, which is only for the commands that load a job
     run()

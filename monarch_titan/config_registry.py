@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
-from monarch_titan import cli, titan_flags, upstream
+from monarch_titan import cli, plugin, titan_flags
 from monarch_titan.config.defaults import extend_collective_timeouts
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.calls import from_entry_point
@@ -58,7 +58,7 @@ class TitanRun:
 
     def train(self) -> None:
         """Train with the terminal view. On failure, exit with the same code as ``monarch-titan train``."""
-        upstream.ends_with_its_run = bool(titan_flags.flag("module"))
+        plugin.ends_with_its_run = bool(titan_flags.flag("module"))
         with from_entry_point(self.config, titan_flags.flag("module"), titan_flags.flag("config")):
             if code := cli.run_and_report(self.config):
                 sys.exit(code)

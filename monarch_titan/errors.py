@@ -9,6 +9,8 @@ import traceback
 from collections.abc import Iterable
 from types import FrameType
 
+from monarch_titan.secret_values import redacted
+
 
 class ConfigError(ValueError):
     """The configuration cannot be run. The message names the option, the rule and the value.
@@ -22,8 +24,8 @@ class ConfigError(ValueError):
     """
 
     def __init__(self, message: object = "", *, option: str = "", related: Iterable[str] = (), where: str = "") -> None:
-        super().__init__(f"{where}: {message}" if where else message)
-        self.message = str(message)
+        self.message = redacted(str(message))
+        super().__init__(f"{where}: {self.message}" if where else self.message)
         self.option = option
         self.related = tuple(related)
         self.where = where
@@ -68,6 +70,9 @@ class CallbackFailed(RuntimeError):
 class RunFailed(RuntimeError):
     """The run cannot continue or did not succeed. The message gives the reason."""
 
+    def __init__(self, reason: object = "") -> None:
+        super().__init__(redacted(str(reason)))
+
 
 def options_in(text: str) -> list[str]:
     """Return the dotted names in a rule or in a message of TorchTitan, which may be options."""
@@ -91,18 +96,18 @@ def _type_and_place(error: BaseException) -> str:
 
 def message_of(error: BaseException) -> str:
     """Return an exception's whole message in one line, or its type and place if it has no message."""
-    return " ".join(str(error).split()) or _type_and_place(error)
+    return " ".join(redacted(str(error)).split()) or _type_and_place(error)
 
 
 def one_line(error: BaseException) -> str:
     """Return the type of an exception and the first line of its message, or its place if it has no message."""
-    lines = str(error).strip().splitlines()
+    lines = redacted(str(error)).strip().splitlines()
     return f"{type(error).__name__}: {lines[0]}" if lines else _type_and_place(error)
 
 
 def reason_of(error: BaseException) -> str:
     """Return the first line of an exception's message, or its type and place if it has no message."""
-    return (str(error).strip().splitlines() or [_type_and_place(error)])[0]
+    return (redacted(str(error)).strip().splitlines() or [_type_and_place(error)])[0]
 
 
 def closest(name: str, names: Iterable[str], *, cutoff: float = 0.6) -> str:

@@ -12,6 +12,9 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+ends_with_its_run = False
+"""Whether this process exits after its run. The entry points set it; a program that calls ``train`` goes on."""
+
 _builders: list[Callable[[Any], Any]] = []
 _resolvers: list[Callable[[Any], Any]] = []
 

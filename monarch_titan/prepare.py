@@ -14,7 +14,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import titan, upstream, versions
+from monarch_titan import plugin, titan, upstream, versions
+from monarch_titan.checkpoints.folder import users_files
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG, CheckpointCorrupt
 from monarch_titan.checkpoints.folder.replacement import finish_replacements
@@ -57,9 +58,10 @@ from monarch_titan.resume.previous import choose, saved_run
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.run_checkpoints import resumed_event
 from monarch_titan.resume.way_in import remove_borrowed
+from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import LOCK_SECONDS, REPEAT_SECONDS
-from monarch_titan.stored.config import config_text, with_version
+from monarch_titan.stored.config import config_text, is_stored, read_as_written, with_version
 from monarch_titan.stored.step import needs_shared_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.assets import copy_assets_to_run
@@ -119,7 +121,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
     unresolved = with_checkpoints(original)
     saved = saved_run(unresolved)
     folder = saved.folder
-    with _lock_folder(unresolved, folder), contextlib.closing(saved), contextlib.ExitStack() as stack:
+    with _lock_folder(unresolved, folder, tell), contextlib.closing(saved), contextlib.ExitStack() as stack:
         stack.enter_context(keeping_run_folder(folder.path))
         with keeping_hosts(folder.path):
             last_failure = LastFailure.read(folder.last_failure)
@@ -169,6 +171,8 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         checkpoint = replace(checkpoint, notes=[*checkpoint.notes, *resume_notes])
         if needs_shared_config(folder) and saved.has_matching_config():
             _write_config(config_text(folder.config), folder.config_of_older_steps)
+        if _is_users_config(folder, text):
+            tell(users_files.keep(folder.config))
         _write_config(text, folder.started_config)
         _write_config(text, folder.config)
         folder.last_failure.unlink(missing_ok=True)
@@ -254,14 +258,16 @@ def _adapt_to_checkpoint(
 
 
 @contextlib.contextmanager
-def _lock_folder(config: MonarchTrainer.Config, folder: RunFolder) -> Generator[None]:
+def _lock_folder(config: MonarchTrainer.Config, folder: RunFolder, tell: Callable[[str], None]) -> Generator[None]:
     """Lock the folder against other runs. Commands such as ``stop`` also use the lock to find a live run.
 
     A Kubernetes pod waits for the lock: the previous pod may still be saving, or may just have lost its node.
     """
     new = [path for path in (folder.path, *folder.path.parents) if not os.path.lexists(path)]
     check_dump_folder(config.dump_folder)
-    with terminable(is_command=upstream.ends_with_its_run), contextlib.ExitStack() as stack:
+    for line in users_files.keep_records(folder, on_cluster=config.monarch.scheduler != "local"):
+        tell(line)
+    with terminable(is_command=plugin.ends_with_its_run), contextlib.ExitStack() as stack:
         try:
             wait = config.monarch.kubernetes.grace_seconds + LOCK_SECONDS if own_job.is_kubernetes_job() else 0
             stack.enter_context(requests.lock_folder(folder.path, wait))
@@ -294,6 +300,15 @@ def say(line: str, *, quiet: bool) -> None:
     if not quiet:
         with messages() as output:
             print(line, file=output)
+
+
+def _is_users_config(folder: RunFolder, text: str) -> bool:
+    """Return whether the user has written or edited the folder's ``config.toml``, which ``text`` is to replace."""
+    if not shared_files.exists(folder.config) or (present := config_text(folder.config)) == text:
+        return False
+    if shared_files.exists(folder.started_config):
+        return present != config_text(folder.started_config)
+    return not is_stored(present, read_as_written(folder.config))  # an early release has kept no copy
 
 
 def _write_config(text: str, path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import bdb
 import contextlib
+import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import Event
 from monarch_titan.control.reports import Report, TrainerFinished
 from monarch_titan.errors import CallbackFailed
+from monarch_titan.secret_values import redacted
 from monarch_titan.stock import with_users_line
 
 if TYPE_CHECKING:
@@ -182,7 +184,8 @@ def cause_of(error: BaseException, state_fault: StateFault | None = None) -> Cau
     """Log the traceback and return a one-line cause for the user."""
     with contextlib.suppress(OSError):  # a full disk must not mask the original error
         # A report shows the last lines of the log, which must be the callback's.
-        traceback.print_exception(error.__cause__ if isinstance(error, CallbackFailed) else error)
+        lines = traceback.format_exception(error.__cause__ if isinstance(error, CallbackFailed) else error)
+        print(redacted("".join(lines)), end="", file=sys.stderr, flush=True)
     cause = upstream.root_cause(error)
     return Cause(
         text=_describe(cause),

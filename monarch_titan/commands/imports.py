@@ -7,14 +7,14 @@ import contextlib
 import gc
 from collections.abc import Generator
 
-from monarch_titan import upstream
+from monarch_titan import plugin
 
 
 @contextlib.contextmanager
 def importing_libraries() -> Generator[None]:
     """Collect no garbage in the block, and hide the objects that exist at its end from later collections."""
     # A program that calls cli.main owns its collector. Each call would keep that program's garbage for ever.
-    if not (upstream.ends_with_its_run and gc.isenabled()):
+    if not (plugin.ends_with_its_run and gc.isenabled()):
         yield
         return
     gc.disable()

@@ -71,4 +71,8 @@ def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False
     if options.storage:
         print("the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
     port = parse_address(metrics)[1] if metrics else None
-    return manifests.render(to_toml(config), options, Path(config.dump_folder), port)
+    text = to_toml(config)
+    if lacking := manifests.lacking_variables(text, options):
+        how = "add envFrom: [{secretRef: {name: YOUR_SECRET}}] to the container of monarch.kubernetes.template"
+        print(f"the controller's pod needs {', '.join(lacking)} from a Secret: {how}", file=sys.stderr)
+    return manifests.render(text, options, Path(config.dump_folder), port)

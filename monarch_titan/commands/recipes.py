@@ -73,4 +73,4 @@ def _for_published_model(options: argparse.Namespace) -> str | None:
     # Without this setting, the file keeps working when monarch.num_replicas is raised.
     settings = [row for row in load_given(given).settings if row.new != "fault_tolerance.enable"]
     heading = ["Options with a comment were chosen for this model and this hardware."]
-    return as_toml(published.with_settings(given, settings).plain(), heading, settings)
+    return as_toml(published.with_settings(given, settings).as_written(), heading, settings)

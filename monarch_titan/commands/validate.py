@@ -25,6 +25,7 @@ from monarch_titan.options.given import (
     lookup,
     with_location,
 )
+from monarch_titan.secret_values import with_references
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import current_name, dialect_of
 from monarch_titan.titan.hf import hub
@@ -103,6 +104,7 @@ def validate_options(given: SourcedValue) -> Validation:
         for each in [*known, *_further_errors(known, given, rows)]:
             rows = [_refused_by(row, each) for row in rows]
             errors.append(str(each))
+        rows = [_as_written(row, given) for row in rows]
     if loaded is None:
         none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
         return Validation(dialect=dialect, rows=rows, errors=errors, **none)
@@ -126,6 +128,12 @@ def validate_options(given: SourcedValue) -> Validation:
         errors = errors + str(each).splitlines()
     found = {"notes": notes, "data": data, "estimate": estimate, "host_error": host_error}
     return Validation(dialect=dialect, config=config, rows=rows, errors=errors, **found)
+
+
+def _as_written(row: OptionStatus, given: SourcedValue) -> OptionStatus:
+    """Show a refused key with its references. In the wrong table, nothing tells that it may hold a secret."""
+    item = lookup(given, row.old) if row.status == "refused" else None
+    return row if item is None else dataclasses.replace(row, value=item.as_written())
 
 
 def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[OptionStatus]) -> list[ConfigError]:
@@ -327,7 +335,7 @@ def _format_row(row: OptionStatus) -> Text:
         name = f"{row.old} -> {row.new}"
     else:
         name = row.new
-    value = json.dumps(row.value, ensure_ascii=False, default=str)
+    value = json.dumps(with_references(row.value, row.old), ensure_ascii=False, default=str)
     text = Text.assemble((f"{row.status:<12}", STYLES[row.status]), f"{name} = {value}")
     if row.reason:
         text.append(f"   {row.reason}", style="red" if row.status == "refused" else "dim")

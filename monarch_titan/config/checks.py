@@ -353,7 +353,9 @@ def _check_callbacks(monarch: Monarch) -> None:
             arguments.bind(**options)
         except TypeError as error:
             rule = f"match the signature {arguments}"
-            raise ConfigError.must(f"monarch.callback_options.{callback.__name__}", rule, options) from error
+            raise ConfigError.must(
+                f"monarch.callback_options.{callback.__name__}", rule, f"the keys {list(options)}"
+            ) from error
     names = {path_of(each).rpartition(".")[2] for each in monarch.callbacks if isinstance(each, str | type)}
     for name in monarch.callback_options:
         require(name in names, "monarch.callback_options", "name classes of monarch.callbacks", name)

@@ -43,6 +43,7 @@ from monarch_titan.options.overlay import apply
 from monarch_titan.options.records import Origins
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance
 from monarch_titan.resume.look import find_run
+from monarch_titan.secret_values import follow_renaming
 from monarch_titan.stored.config import REMOVED, RENAMED
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.one_optimizer import suggesting_short_names, without_overridden
@@ -153,6 +154,8 @@ def _loaded(given: SourcedValue) -> Loaded:
         chosen = published.with_settings(given, settings)
         config = build(chosen, base := _base_of(chosen))
     rows = installed.options().renamed_rows(base, given, rows)
+    for row in rows:
+        follow_renaming(row.old, row.new)
     rows = [_with_lost_run(row, config.dump_folder) for row in rows]
     rows = _not_applied(rows, titan.options_without_effect(config))
     started = copy_config(config, installed.titan_options(config).model)

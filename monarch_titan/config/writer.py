@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import os
 import re
 import typing
 from pathlib import Path
@@ -15,12 +16,15 @@ from monarch_titan import titan
 from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, saved_assets
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG
-from monarch_titan.config.loader import base_config, find, load_given
+from monarch_titan.config.loader import base_config, load_given
+from monarch_titan.config.sources import with_bases, with_overrides
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import merge, nested, with_source
+from monarch_titan.options.given import SourcedValue, merge, nested, with_source
 from monarch_titan.options.overlay import expressible, field_types, is_plain
+from monarch_titan.options.variables import variables_in
 from monarch_titan.runtime.import_path import path_of
+from monarch_titan.secret_values import with_references
 from monarch_titan.stored.config import config_text, read_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
@@ -76,7 +80,7 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
     Args:
         part: the folder of a step, whose small files replace those that the options name.
     """
-    given = find(path)
+    given = with_overrides(_without_unset_variables(with_bases(path)), ())
     comments = _replaced(config_text(path))
     if "tokenizer" in comments:
         remedy = "resume the run with its program and checkpoint.last_save_in_hf = true"
@@ -99,6 +103,17 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
     return config
 
 
+def _without_unset_variables(table: SourcedValue) -> SourcedValue:
+    """Remove the options that need a variable which is not set. No option that an export needs is stored that way."""
+    items = {}
+    for key, item in table.value.items():
+        if isinstance(item.value, dict):
+            items[key] = _without_unset_variables(item)
+        elif all(name in os.environ for name in variables_in(str(item.plain()))):
+            items[key] = item
+    return dataclasses.replace(table, value=items)
+
+
 def _options_of_step(part: Path | None) -> dict[str, Any]:
     """Return the options that make a configuration read nothing but a step's folder."""
     options: dict[str, Any] = {}
@@ -118,6 +133,7 @@ def to_toml(config: Any) -> str:
 
     :func:`monarch_titan.config.loader.load` reads it back as an equal configuration. Code, such as the model, comes
     from ``[torchtitan]``. A component whose class was replaced in Python cannot be expressed, so a comment names it.
+    A value that may be a secret is written as its reference to an environment variable.
     """
     chosen = config.torchtitan
     base = base_config(chosen) if chosen.config or chosen.flavor or chosen.model else None
@@ -144,7 +160,8 @@ def to_toml(config: Any) -> str:
         and installed.titan_options(config).tokenizer_folder == installed.titan_options(base).tokenizer_folder
     ):
         del content["hf_assets_path"]  # it follows the model, whose folder differs between hosts
-    return as_toml(content, [NO_BASE] if base is None else [f"{option} {REPLACED}" for option in replaced])
+    comments = [NO_BASE] if base is None else [f"{option} {REPLACED}" for option in replaced]
+    return as_toml(with_references(content), comments)
 
 
 def _with_keys(table: dict[str, Any], keys: dict[str, Any]) -> dict[str, Any]:

@@ -61,9 +61,9 @@ def _option_named_like(key: str) -> str:
 
 
 def _advice(given: SourcedValue, option: str, item: SourcedValue) -> str:
-    value = item.text or inline(item.plain())
+    value = inline(item.as_written()) if item.written or not item.text else item.text
     if item.source == COMMAND_LINE:
-        return f"Write {option}={value}"
+        return f"Write '{option}={value}'" if "${" in value else f"Write {option}={value}"
     if item.line is None:  # YAML or a dictionary
         return f"Write {option}: {value} at the top level"
     names = option.split(".")

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import multiprocessing
+import multiprocessing.util
 import os
 import signal
+import tempfile
 from collections.abc import Callable, Mapping
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
+from monarch_titan import upstream
 from monarch_titan.errors import one_line
 from monarch_titan.gpu_check import devices
 from monarch_titan.host.processes import describe_exit
@@ -57,8 +61,10 @@ class Prober:
             context = multiprocessing.get_context("forkserver")
             context.set_forkserver_preload([devices.__name__])
             self._connection, child_end = context.Pipe()
-            self._process = context.Process(target=_serve, args=(child_end, self._log, self._environment), daemon=True)
-            self._process.start()
+            process = context.Process(target=_serve, args=(child_end, self._log, self._environment), daemon=True)
+            _place_socket_of_fork_server()
+            process.start()
+            self._process = process
             child_end.close()
         self._connection.send((function, arguments))
 
@@ -84,6 +90,17 @@ class Prober:
             self._process.join()
             self._connection.close()
             self._process = None
+
+
+@functools.cache
+def _place_socket_of_fork_server() -> None:
+    """Let multiprocessing make its folder beside ours. The path of a job's TMPDIR is often too long for a socket."""
+    before = tempfile.tempdir
+    tempfile.tempdir = os.path.dirname(upstream.socket_folder())
+    try:
+        multiprocessing.util.get_temp_dir()
+    finally:
+        tempfile.tempdir = before
 
 
 def _serve(connection: Connection, log: Path, environment: Mapping[str, str]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import secrets
 import threading
 import time
 from collections.abc import Callable
@@ -47,6 +48,8 @@ STATE_ELEMENT = '<script type="application/json" id="run">{}</script>'
 class Dashboard(ThreadingHTTPServer):
     """Serves one run's page. Raises OSError if the address cannot be bound.
 
+    Every path begins with a random token, because any user of this machine can connect.
+
     Args:
         lives: returns whether the run is still running.
     """
@@ -57,6 +60,7 @@ class Dashboard(ThreadingHTTPServer):
         self.address_family = AF_INET6 if ":" in host else AF_INET
         super().__init__((host, port), _Handler)
         self.run_dir = run_dir
+        self.token = secrets.token_hex(16)
         self._lives = lives
         self.loopback_only = host in LOOPBACK
         self._changed = threading.Condition()
@@ -67,7 +71,7 @@ class Dashboard(ThreadingHTTPServer):
     @property
     def url(self) -> str:
         host, port = self.server_address[:2]
-        return f"http://{f'[{host!s}]' if ':' in str(host) else host}:{port}/"
+        return f"http://{f'[{host!s}]' if ':' in str(host) else host}:{port}/{self.token}/"
 
     def state(self, known: int = 0, timeout: float | None = None) -> tuple[str, int]:
         """Wait for a version newer than ``known``, or the timeout. Returns the state as JSON and its version."""
@@ -107,6 +111,9 @@ class Dashboard(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
+    error_content_type = "text/plain"
+    error_message_format = "%(code)d: %(message)s\n"
+
     @property
     def _dashboard(self) -> Dashboard:
         assert isinstance(self.server, Dashboard)
@@ -114,14 +121,22 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         name = self.headers.get("Host", "").rpartition(":")[0].strip("[]") or self.headers.get("Host", "")
+        token, slash, rest = self.path.partition("?")[0].removeprefix("/").partition("/")
+        route = slash + rest
         if self._dashboard.loopback_only and name not in LOOPBACK:
             # DNS rebinding: another site could point its name here to read data meant for local users only.
             self.send_error(HTTPStatus.FORBIDDEN, "this page is for localhost")
-        elif self.path.partition("?")[0] == "/":
+        elif not secrets.compare_digest(token.encode(), self._dashboard.token.encode()):
+            self.send_error(HTTPStatus.FORBIDDEN, "open the whole URL that monarch-titan dashboard has printed")
+        elif not route:  # the page's links are relative
+            self.send_response(HTTPStatus.FOUND)
+            self.send_header("Location", f"{token}/")
+            self.end_headers()
+        elif route == "/":
             self._send(page(self._dashboard.state(0, FIRST_STATE_SECONDS)[0]).encode(), "text/html")
-        elif self.path == "/events":
+        elif route == "/events":
             self._events()
-        elif log := LOG.fullmatch(self.path):
+        elif log := LOG.fullmatch(route):
             self._log(self._dashboard.run_dir / log[1])
         else:
             self.send_error(HTTPStatus.NOT_FOUND)

@@ -44,8 +44,8 @@ class SourcedValue:
     is_bare: bool = False
     """Whether this is a YAML key with nothing after its colon. As the heading of a table, it changes nothing."""
 
-    verbatim: bool = False
-    """Whether ``text`` comes from an environment variable, so that an option for text takes it as it is."""
+    written: str = ""
+    """The user's text, if it refers to environment variables. An option for text then takes ``text`` as it is."""
 
     legacy_name: str = ""
     """The option's name in a legacy file, if it differs from the current one."""
@@ -68,6 +68,17 @@ class SourcedValue:
             case list():
                 return [item.plain() for item in self.value]
         return None if self.value == "null" else self.value
+
+    def as_written(self) -> Any:
+        """Return the value as ``plain`` does, but with its references to environment variables."""
+        if self.written:
+            return self.written
+        match self.value:
+            case dict():
+                return {key: item.as_written() for key, item in self.value.items()}
+            case list():
+                return [item.as_written() for item in self.value]
+        return self.plain()
 
     def sources(self) -> list[str]:
         """List the distinct sources of this value and its items."""

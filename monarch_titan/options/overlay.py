@@ -19,6 +19,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union
 
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, closest, message_of
 from monarch_titan.options.given import EVERYDAY, SourcedValue, with_source
+from monarch_titan.secret_values import redacted, with_references
 
 T = TypeVar("T")
 
@@ -146,7 +147,7 @@ def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
             option=option,
             where=given.where,
         )
-    if given.verbatim and [*_kinds(hint)[0]] == [str]:
+    if given.written and [*_kinds(hint)[0]] == [str]:
         return given.text
     match given.value:
         case dict():
@@ -260,7 +261,8 @@ def _with_tuples(new: Any, old: Any) -> Any:
 
 
 def _type_error(given: SourcedValue, hint: Any, option: str) -> ConfigError:
-    shown = textwrap.shorten(json.dumps(given.plain(), ensure_ascii=False, default=str), 80, placeholder=" ...")
+    value = with_references(given.plain(), option)
+    shown = textwrap.shorten(redacted(json.dumps(value, ensure_ascii=False, default=str)), 80, placeholder=" ...")
     name = given.legacy_name or option
     if name != option and name not in EVERYDAY:
         name += f" ({option} now)"

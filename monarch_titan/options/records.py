@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from monarch_titan.secret_values import Carrier
+
 WATCHED = ("monarch", "monarch.recovery", "fault_tolerance", "fault_tolerance.outer_optimizer")
 """This package's tables with a default that follows other options. They record assignments after ``load``."""
 
@@ -27,6 +29,8 @@ class Origins:
 
     checkpointer: dict[str, Any] = field(default_factory=dict)
     """The options of checkpoints that are off, for which TorchTitan 0.4 has no section."""
+
+    secrets: Carrier = field(default_factory=Carrier, compare=False, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -24,6 +24,15 @@ def other_reference(text: str) -> str:
     return found[0] if found else ""
 
 
+def variables_in(text: str) -> list[str]:
+    """Return the names of the variables that a text refers to, also in their defaults."""
+    return [name for match in REFERENCE.finditer(text) for name in (_name(match), *variables_in(match[2] or ""))]
+
+
+def _name(reference: re.Match[str]) -> str:
+    return reference[1].strip().strip("'\"")
+
+
 def expand_variables(text: str, where: str) -> str:
     """Replace the references in a text, and leave any other ``${...}``.
 
@@ -31,7 +40,7 @@ def expand_variables(text: str, where: str) -> str:
     """
 
     def value(match: re.Match[str]) -> str:
-        name = match[1].strip().strip("'\"")
+        name = _name(match)
         if name in os.environ:
             return os.environ[name]
         if match[2] is None:

@@ -57,7 +57,11 @@ def give_own_address(folder: RunFolder, path: Path) -> None:
     """Make the ``config.toml`` of a branch name ``path`` as its folder, and no bucket. Raises OSError."""
     if folder.config.is_file():
         text = folder.config.read_text(encoding="utf-8-sig")
-        write_atomically(folder.config, stored_options.for_branch(text, str(path), folder.checkpoint_name))
+        for file in (
+            folder.config,
+            folder.started_config,
+        ):  # the second tells a start that the user has edited the first
+            write_atomically(file, stored_options.for_branch(text, str(path), folder.checkpoint_name))
 
 
 def _from_bucket(url: str, step: int | None, new: RunFolder, say: Callable[[str], None]) -> int:

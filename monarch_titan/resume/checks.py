@@ -15,6 +15,7 @@ from monarch_titan.checkpoints.folder.choice import ResumePoint, replicas_to_loa
 from monarch_titan.checkpoints.folder.files import SKIP_DATA
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import is_within, with_source
+from monarch_titan.options.variables import variables_in
 from monarch_titan.resume.data_layout import with_data_layout
 from monarch_titan.resume.earlier_starts import keep_first_model, keep_special_inputs
 from monarch_titan.resume.run import SavedRun
@@ -130,8 +131,12 @@ def _differences(point: ResumePoint, resolved: str, also: Sequence[str]) -> dict
     now = _by_name(tomli.loads(resolved))
     if not is_of_installed_release(point.options):
         before, now = shared_options(before, now)
+    # A variable's value is not stored, so it cannot be compared.
+    unknown = [name for name, value in (*before.items(), *now.items()) if variables_in(str(value))]
     changed = {}
     for name in sorted(before | now):
+        if any(is_within(name, each) for each in unknown):
+            continue
         if name.rpartition(".")[2] in OF_ONE_START:
             counts = now.get(name) not in (None, -1, [])
         elif is_upgrade and not (name in before and name in now):  # the other release may have had the same value

@@ -54,8 +54,6 @@ from monarch_titan.upstream.monarch import (
     TLS,
     UNPOLLED_SECONDS,
     WATCHDOG_TIMEOUT,
-    close_abstract_socket,
-    listen_with_tls,
     monarch_bootstrap_main,
     monarch_run_timeouts,
     read_process_report,
@@ -63,6 +61,7 @@ from monarch_titan.upstream.monarch import (
     socket_folder,
     worker_address,
 )
+from monarch_titan.upstream.monarch_sockets import guard_client, guard_worker, listen_privately, listen_with_tls
 from monarch_titan.upstream.nccl import (
     NcclHandle,
     connect_nccl,
@@ -113,7 +112,6 @@ __all__ = [
     "bind_to_loopback",
     "can_be_forked",
     "changes_of",
-    "close_local_monarch",
     "connect_group",
     "connect_nccl",
     "content_of",
@@ -122,7 +120,6 @@ __all__ = [
     "disable_nccl_monitor",
     "draw_whole_tensors",
     "edit_hydra_files",
-    "ends_with_its_run",
     "flattened",
     "flight_record",
     "float8_grouped_mm",
@@ -130,6 +127,8 @@ __all__ = [
     "fork_computes_on_gpu",
     "gpu_described_as",
     "gpus_counted_in_a_fork",
+    "guard_client",
+    "guard_worker",
     "hide_accelerators",
     "hide_manager_server",
     "in_backward",
@@ -139,6 +138,7 @@ __all__ = [
     "keep_top_k",
     "key_compile_caches_by",
     "limit_nccl_connecting",
+    "listen_privately",
     "listen_with_tls",
     "make_setenv_safe",
     "memfd_create",
@@ -172,16 +172,3 @@ __all__ = [
     "worker_address",
     "zero_all",
 ]
-
-ends_with_its_run = False
-"""Whether this process exits after its run. The command-line entry points set it.
-
-It stays False in a program that calls ``train``, which may go on to a local run or to actors of its own.
-"""
-
-
-def close_local_monarch() -> None:
-    """In a command, close the socket for Monarch's processes on this host. None can start afterwards."""
-    # This function is here because callers assign to upstream.ends_with_its_run, which a submodule would not see.
-    if ends_with_its_run:
-        close_abstract_socket()

@@ -1,15 +1,13 @@
-"""Monarch's environment, sockets, entry point and failure reports."""
+"""Monarch's environment, addresses, entry point and failure reports."""
 
 from __future__ import annotations
 
 import atexit
-import contextlib
 import functools
 import hashlib
 import os
 import re
 import shutil
-import socket
 import sys
 import tempfile
 
@@ -112,42 +110,12 @@ def socket_folder() -> str:
     return folder
 
 
-def listen_with_tls(address: str, variables: dict[str, str]) -> None:
-    """Make Monarch in this process listen with the certificate that the variables of ``TLS`` name.
-
-    Monarch 0.7 has read the environment on import, and has no public call to read it again.
-    """
-    from monarch._rust_bindings.monarch_hyperactor.config import reload_config_from_env
-    from monarch.actor import context, enable_transport
-
-    os.environ.update(variables)
-    reload_config_from_env()
-    enable_transport(f"tls://{address}")
-    context()  # opens the sockets
-
-
 def worker_address(url: str) -> str:
     """Add the identity that Monarch 0.8 requires of a worker, and 0.7 accepts. Both ends derive it from the URL."""
     from monarch.actor import ProcId, Uid
 
     number = int.from_bytes(hashlib.sha256(url.encode()).digest()[:8])
     return f"{ProcId(Uid.instance_from_value(number, 'service'))}@{url}"
-
-
-def close_abstract_socket() -> None:
-    """Close the socket for Monarch's processes on this host. None can start afterwards.
-
-    It is an abstract Unix socket in Monarch 0.7, which has no file mode and no TLS: any user of the host can connect.
-    """
-    import psutil
-
-    with socket.socket(socket.AF_UNIX) as idle:
-        for each in psutil.Process().net_connections("unix"):
-            if not re.fullmatch(r"@\w{24}", each.laddr):
-                continue
-            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(each.fd)) as duplicate:
-                if duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                    os.dup2(idle.fileno(), each.fd, inheritable=False)  # Monarch still owns the descriptor
 
 
 def monarch_bootstrap_main() -> None:

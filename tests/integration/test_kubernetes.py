@@ -140,6 +140,11 @@ def test_contract_with_the_kubernetes_job_of_monarch(cluster, tmp_path):
     named = "unshare", "--uts", "sh", "-c", f'hostname {address()} && exec "$@"', "sh"  # Monarch resolves its name
     with operator(cluster, "train"):
         check_contract(tmp_path, site, *named, namespace=SWITCH, environment=cluster.environment)
+    (policy,) = cluster.items("networkpolicies", "train")
+    own_pods = policy["spec"]["podSelector"]
+    assert policy["spec"]["ingress"] == [
+        {"from": [{"podSelector": own_pods}, {"ipBlock": {"cidr": f"{address()}/32"}}]}
+    ]
 
 
 def test_extra_pod_replaces_a_lost_one_and_the_repaired_node_trains_again(cluster, tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from monarch_titan.control.events import LighthouseFailed, LighthouseStarted, Ou
 from monarch_titan.upstream import LOOPBACK, TLS
 from tests.support.clusters.network import SWITCH, address, network
 from tests.support.clusters.openssh import over_ssh
+from tests.support.programs import other_user
 from tests.support.runs.harness import PATH, TrainingRun, kill
 from tests.support.runs.warm import warmed
 
@@ -55,6 +57,12 @@ def tried(namespace, ports, *attempts, **variables):
     return {port: found for port, found in json.loads(printed.splitlines()[-1]).items() if found}
 
 
+def abstract_sockets_admit_a_stranger(namespace):
+    inside = ["ip", "netns", "exec", namespace]
+    names = re.findall(r" (@\S+)", subprocess.check_output([*inside, "ss", "-Hlx"], text=True))
+    return json.loads(subprocess.check_output([*inside, sys.executable, other_user.__file__, *names], timeout=60))
+
+
 def is_worker(pid):
     return "monarch_titan.host.monarch_worker" in psutil.Process(pid).cmdline()
 
@@ -76,8 +84,8 @@ def test_client_without_the_secret_is_refused_at_every_port(tmp_path):
             host = run.events(LighthouseStarted)[-1].host
             inside = tried(host, listening(host, LOOPBACK), "http", "manager")
             assert {attempt for attempts in inside.values() for attempt in attempts} == {"http", "manager"}
-            # Any user of the controller's machine could connect to a socket without a file.
-            assert "@" not in subprocess.check_output(["ip", "netns", "exec", SWITCH, "ss", "-Hlx"], text=True)
+            # Any user of a machine can connect to a socket without a file.
+            assert all(abstract_sockets_admit_a_stranger(name) == [False] for name in everywhere)
 
             kill(run.started(1).pids[1])  # it heals in a quorum, for which each rank asks the peer's manager
             healed = run.wait_for(Quorum, lambda quorum: quorum.healing)

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from monarch_titan import upstream
+from monarch_titan import plugin
 from monarch_titan.commands.imports import importing_libraries
 
 COMMAND = """
@@ -42,7 +42,18 @@ def test_command_pauses_the_collector_and_still_flushes_a_file_of_that_time(tmp_
 
 
 def test_program_that_calls_a_command_keeps_its_collector(monkeypatch):
-    monkeypatch.setattr(upstream, "ends_with_its_run", False)
+    monkeypatch.setattr(plugin, "ends_with_its_run", False)
     monkeypatch.setattr(gc, "freeze", lambda: pytest.fail("the program's garbage would stay"))
     with importing_libraries():
         assert gc.isenabled()
+
+
+@pytest.mark.parametrize("python", [("-m",), ("-P", "-m")], ids=["python -m", "as the installed command"])
+@pytest.mark.parametrize("command", ["report .", "status .", "logs .", "attach .", "stop .", "branch . new"])
+def test_command_that_looks_at_a_run_imports_nothing_from_the_working_folder(tmp_path, python, command):
+    (tmp_path / "events.jsonl").touch()
+    for module in ("rich", "argparse", "tomli", "tomlkit", "psutil", "torchtitan"):
+        (tmp_path / f"{module}.py").write_text("open('imported', 'w').close()")
+    arguments = [sys.executable, *python, "monarch_titan", *command.split()]
+    done = subprocess.run(arguments, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert "Traceback" not in done.stderr and not (tmp_path / "imported").exists()

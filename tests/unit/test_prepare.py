@@ -38,3 +38,51 @@ def test_refused_run_leaves_no_folder(tmp_path):
     with pytest.raises(ConfigError, match="sync_steps must"), prepare(config, []):
         pass
     assert not (tmp_path / "run").exists()
+
+
+USERS_FILES = (
+    *(
+        "config.toml",
+        "events.jsonl",
+        "first_model.json",
+        "last_failure.json",
+        "hosts.json",
+        "hosts/owner.json",
+        "run.lock",
+    ),
+    *("starts.json", "bucket_history.json", "transfers/a", "step_assets/tokenizer/a", "hub_answers/a", "ask-ann.txt"),
+    *("ask-ann.request", "hosts/my.events", "data_manifests/a.json"),
+)
+
+
+def contents(folder):
+    return {path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_start_keeps_each_file_of_the_user_and_renames_none_of_its_own(tmp_path, capsys):
+    for name in USERS_FILES:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"# my {name}\n")
+    users = contents(tmp_path)
+    for steps in (20, 40):
+        with prepare(on_a_cluster(tmp_path, f"training.steps={steps}"), [print]):
+            assert users <= contents(tmp_path)
+    lines = capsys.readouterr().err.splitlines()
+    assert (
+        f"your {tmp_path}/config.toml is now config.original.toml, because the run writes its own config.toml" in lines
+    )
+    assert len(lines) == len(list(tmp_path.rglob("*.original*"))) == 9
+
+
+def test_each_edited_config_is_kept_and_a_refused_start_leaves_it(tmp_path):
+    for note in ("", "# first\n", "# second\n"):
+        with (tmp_path / "config.toml").open("a") as file:
+            file.write(note)
+        edited = (tmp_path / "config.toml").read_text()
+        with pytest.raises(ConfigError), prepare(on_a_cluster(tmp_path, "fault_tolerance.sync_steps=0"), []):
+            pass
+        assert (tmp_path / "config.toml").read_text() == edited
+        with prepare(on_a_cluster(tmp_path), []):
+            pass
+    assert (tmp_path / "config.original-2.toml").read_text().endswith("# first\n")
+    assert (tmp_path / "config.original-3.toml").read_text().endswith("# second\n")

@@ -28,7 +28,9 @@ CHECKPOINTS = "checkpoint"
 
 REPLICA = re.compile(r"replica_(\d+)")
 
-OTHER_ENTRIES = re.compile(r"(replica|spare)_\d+|assets|hosts|hosts\.json|reading|run\.lock|ask-.*|\.model_writers")
+OTHER_ENTRIES = re.compile(
+    r"(replica|spare)_\d+|assets|hosts|hosts\.json|reading|run\.lock|ask-.*\.(request|answer|draft)|\.model_writers"
+)
 """The names in a run's folder that have no property in ``RunFolder``."""
 
 
@@ -97,7 +99,7 @@ class RunFolder:
     @property
     def assets(self) -> Path:
         """The last start's copy of the tokenizer's and the model's small files."""
-        return self.path / "step_assets"
+        return self.path / ".step_assets"
 
     @property
     def data_manifests(self) -> Path:
@@ -106,12 +108,12 @@ class RunFolder:
     @property
     def hub_answers(self) -> Path:
         """The Hugging Face Hub's descriptions of streamed datasets, which the ranks of one start share."""
-        return self.path / "hub_answers"
+        return self.path / ".hub_answers"
 
     @property
     def transfers(self) -> Path:
         """The temporary files of uploads and downloads."""
-        return self.path / "transfers"
+        return self.path / ".transfers"
 
     @property
     def starts(self) -> Path:

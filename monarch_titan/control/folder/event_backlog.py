@@ -17,6 +17,8 @@ from monarch_titan.runtime import shared_files
 SEEN_BATCHES = re.compile(rb'"seen_batches": \[[^]]*]')
 """The field of a line that may differ between a rank's file and ``events.jsonl``."""
 
+BACKLOG = re.compile(r"[0-9a-f]+\.events")
+
 SYNCHRONOUS = re.compile(rb'\{"time": (?P<time>[\d.]+), "event": "(quorum|outer_step)", "replica": (?P<replica>\d+)')
 """The beginning of the lines that ``HealthySteps`` may have merged."""
 
@@ -49,7 +51,7 @@ class EventBacklog:
 def merge_backlogs(folder: Path) -> None:
     """Append the events that ``events.jsonl`` lacks, in order of time, and remove the ranks' files."""
     hosts = folder / "hosts"
-    if not (files := [hosts / name for name in shared_files.names_in(hosts) if name.endswith(".events")]):
+    if not (files := [hosts / name for name in shared_files.names_in(hosts) if BACKLOG.fullmatch(name)]):
         return
     log = folder / EVENTS
     times = {}

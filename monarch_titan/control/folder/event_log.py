@@ -8,16 +8,21 @@ import threading
 import traceback
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from monarch_titan.control.events import Event, ObserverFailed, OuterStep, Step, WriteFailed, to_json
 from monarch_titan.control.folder.healthy_steps import HealthySteps
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import shared_files
+from monarch_titan.secret_values import redacted
 
 EVENTS = "events.jsonl"
 
 KEEPS_UP_SECONDS = 5.0
 """Maximum wait for an observer to catch up at the end of a run."""
+
+QUOTING = ("cause", "reason", "error", "last_lines")
+"""The fields of events that may repeat the words of a scheduler or of the user's code."""
 
 MAX_REPEATS = 32
 """If an outer step has more participants than this, its lines omit repeated ``seen_batches``."""
@@ -28,6 +33,14 @@ def ends_within_a_line(path: Path) -> bool:
     with path.open("rb") as file:
         file.seek(max(0, path.stat().st_size - 1))
         return file.read() not in (b"", b"\n")
+
+
+def _without_secrets(event: Event) -> Event:
+    changes: dict[str, Any] = {}
+    for name in QUOTING:
+        if text := getattr(event, name, None):
+            changes[name] = redacted(text) if isinstance(text, str) else [*map(redacted, text)]
+    return dataclasses.replace(event, **changes) if changes else event
 
 
 class SeenBatches:
@@ -93,6 +106,7 @@ class EventLog:
         self._seen_batches = SeenBatches()
 
     def __call__(self, event: Event) -> None:
+        event = _without_secrets(event)
         write_error = self._write(self._healthy_steps.lines_for(event))
         for watcher in list(self._watching):
             watcher.events.put(event)

@@ -125,6 +125,7 @@ def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> in
             stack.callback(record.job_file.unlink, missing_ok=True)
             stack.callback(_kill, job)
             job.apply()
+            upstream.listen_privately()  # not earlier, because a job may choose the transport
             signal.signal(signal.SIGTERM, lambda *_: ends.put(End(CANCELLED)))
             write_atomically(record.job_file, job.dumps().hex(), mode=0o600)
         except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001 (the user's code)
@@ -170,6 +171,7 @@ def _run(job: Any, record: Record, hosts: int, command: Sequence[str]) -> End:
 
     try:
         mesh = getattr(job.state(cached_path=None), mesh_name(record.name), None)
+        upstream.guard_client()  # a job with a transport of its own starts Monarch only now
         if mesh is None or mesh.size() != hosts:
             rule = f"make a mesh named {mesh_name(record.name)} with {hosts} hosts"
             return End(f"monarch.job.factory must {rule}, got {'none' if mesh is None else mesh.size()}", REFUSED)

@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import tomli
 import yaml
 
 from monarch_titan.launch.schedulers.kubernetes import (
@@ -20,6 +21,8 @@ from monarch_titan.launch.schedulers.kubernetes import (
     user_template,
 )
 from monarch_titan.options.schedulers import Kubernetes as Options
+from monarch_titan.options.secret_options import texts_in
+from monarch_titan.options.variables import variables_in
 
 CONFIG_FOLDER = "/config"
 
@@ -60,6 +63,14 @@ def render(toml: str, options: Options, folder: Path, metrics_port: int | None =
         manifest("batch/v1", "Job", job, spec=_controller_job(options, run, job)),
     ]
     return yaml.safe_dump_all(manifests, sort_keys=False)
+
+
+def lacking_variables(toml: str, options: Options) -> list[str]:
+    """Return the variables that the controller reads for a configuration, except those that its container names."""
+    tables = tomli.loads(toml)
+    del tables["monarch"]["slurm"]["setup"]  # only SLURM's submission reads its variables
+    named = {each["name"] for each in pod_template(options)["spec"]["containers"][0].get("env", ())}
+    return sorted({name for text in texts_in(tables) for name in variables_in(text)} - named)
 
 
 def _digest(value: object) -> str:

@@ -30,7 +30,8 @@ from monarch_titan.titan.saving.checkpoint_reader import kept_config, require_ve
 from monarch_titan.version import VERSION
 
 if TYPE_CHECKING:
-    from monarch_titan.checkpoints.folder.choice import ResumePoint
+    from monarch_titan.checkpoints.folder import users_files
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 
 SECTIONS = ("torchtitan", "optimizer", "lr_scheduler")
 
@@ -93,7 +94,10 @@ def keep_config_of_older_release(run: RunFolder) -> None:
         # On 0.3, a user's own class may have an option with a later name, such as dataloader.repeat.
         minor = 3 if "checkpoint" in stored else oldest_release_for(with_source(stored, "")).minor
         if stored and minor < moves.release().minor:
-            write_atomically(run.path / kept_config(minor), config_text(run.config))
+            backup = run.path / kept_config(minor)
+            if config_text(backup) not in ("", text := config_text(run.config)):
+                users_files.keep(backup)
+            write_atomically(backup, text)
 
 
 def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:

@@ -13,14 +13,14 @@ from tests.support.runs.harness import TrainingRun
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(1200)]
 
 
-def check(folder, variables):
+def check(folder, variables, *, warm=True):
     command = (sys.executable, "-m", "monarch_titan", "check", "-o", "report.json")
     small = {"STAND_IN_GPUS": "2", "STAND_IN_MEBIBYTES": "512"}
-    return TrainingRun(folder, command=command, environment=variables | small)
+    return TrainingRun(folder, command=command, warm=warm, environment=variables | small)
 
 
 def test_check_passes_and_names_the_faults_of_the_version(tmp_path, mi325x):
-    with check(tmp_path, mi325x | {"STAND_IN_ROCM": "10.0.0"}) as run:
+    with check(tmp_path, mi325x | {"STAND_IN_ROCM": "10.0.0"}, warm=False) as run:  # torch reads it on import
         assert run.finish(1100) == 0, run.terminal()
     fault = upstream.ROCM_FAULTS["blocking connect"].describe()
     assert re.findall(r"(\w.*?) +NOTE +(.*)", run.terminal()) == [("ROCm", f"10.0.0: {fault}")]

@@ -179,7 +179,7 @@ def test_step_is_uploaded_with_its_late_replica(mounts, monkeypatch):
     transfers = Transfers(saved.remote, lambda: [Mover(mounts)], 0, events.append)
     try:
         for step in (10, 20):
-            (mounts.b / "transfers" / f"step-{step}.{saved.start}").exists()
+            (mounts.b / ".transfers" / f"step-{step}.{saved.start}").exists()
             for replica, ranks in ((0, [0, 1]), (1, [0]), (1, [1])):
                 save(mounts.b, replica, step, ranks=ranks, start=saved.start)
                 asyncio.run(upload_missing(saved.remote, transfers, events.append, ended=False))

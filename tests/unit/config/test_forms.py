@@ -202,11 +202,6 @@ def test_quotes_of_a_default_in_shell_code_are_the_shells_except_in_yaml():
     assert submitted(toml) == submitted(yaml_file) == 'export A="-O2 -g"'
 
 
-def test_variable_that_a_resolver_puts_into_shell_code_gets_a_note():
-    given = find(written("mine.yaml", "monarch.slurm.setup: export A=${oc.decode:${oc.env:MT_SECRET}}"))
-    assert "use no secret there" in lookup(given, "monarch.slurm.setup").note
-
-
 def test_variables_keep_their_rule_behind_references():
     config = OmegaConf.create(
         {

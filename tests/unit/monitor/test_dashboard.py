@@ -7,6 +7,8 @@ import itertools
 import subprocess
 import sys
 import threading
+import urllib.error
+import urllib.request
 
 import pytest
 from playwright.sync_api import expect
@@ -87,3 +89,25 @@ def test_page_of_a_long_run_is_there_before_all_events_are_read(tmp_path, page, 
             expect(page.get_by_text("step 1,000 of 1,000")).to_be_visible(timeout=60_000)
         finally:
             server.shutdown()
+
+
+def test_every_route_needs_the_token_of_the_printed_url(tmp_path, serve):
+    write(tmp_path, run_with_a_fault())
+    (tmp_path / "replica_0").mkdir(exist_ok=True)
+    (tmp_path / "replica_0/rank_0.log").write_text("private")
+    url, other = serve(tmp_path), serve(tmp_path)
+    server, token = url.rstrip("/").rsplit("/", 1)
+
+    def status(address):
+        try:
+            # As through ssh -L, whose end has another port.
+            with urllib.request.urlopen(urllib.request.Request(address, headers={"Host": "localhost:9"})) as answer:
+                return answer.status
+        except urllib.error.HTTPError as error:
+            return error.code
+
+    for route in ("", "events", "logs/replica_0/rank_0.log"):
+        assert status(url + route) == 200
+        for wrong in ("", f"{token[:-1]}/", "%C3%A4/", other.split("/", 3)[3]):
+            assert status(f"{server}/{wrong}{route}") == 403
+    assert status(url.rstrip("/")) == 200

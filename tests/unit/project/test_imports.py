@@ -27,7 +27,13 @@ RANK = {folder: rank for rank, folders in enumerate(LAYERS) for folder in folder
 
 # Folder -> the only packages and modules it may import besides the standard library.
 CONFINED = {
-    "control": ("monarch_titan.control", "monarch_titan.runtime", "monarch_titan.errors", "psutil"),
+    "control": (
+        "monarch_titan.control",
+        "monarch_titan.runtime",
+        "monarch_titan.errors",
+        "monarch_titan.secret_values",
+        "psutil",
+    ),
     "runtime": ("monarch_titan.runtime",),
 }
 

@@ -203,42 +203,10 @@ def test_monarch_takes_certificates_only_from_the_environment(environment, monke
     calls, files = [], dict.fromkeys(upstream.TLS, "run.pem")
     reload = "monarch._rust_bindings.monarch_hyperactor.config.reload_config_from_env"
     monkeypatch.setattr("monarch.actor.enable_transport", calls.append)
-    monkeypatch.setattr("monarch.actor.context", lambda: calls.append("listen"))
+    monkeypatch.setattr("monarch_titan.upstream.monarch_sockets.guard_client", lambda: calls.append("listen"))
     with mock.patch(reload, lambda: calls.append(dict(environment))):
         upstream.listen_with_tls("127.0.0.1:0", files)
     assert calls == [files, "tls://127.0.0.1:0", "listen"]
-
-
-LISTENING = """
-import os, socket, psutil
-from monarch_titan import upstream
-upstream.set_monarch_environment()
-from monarch.actor import context, enable_transport
-enable_transport("tcp://127.0.0.1:0")
-context()
-
-def listens(descriptor):
-    with socket.socket(fileno=os.dup(descriptor)) as duplicate:
-        return duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-
-for upstream.ends_with_its_run in (False, True):
-    upstream.close_local_monarch()
-    print(sum(listens(each.fd) for each in psutil.Process().net_connections("unix") if each.laddr.startswith("@")))
-"""
-
-
-def test_monarch_listens_on_an_abstract_socket_until_a_command_closes_it():
-    in_a_program, in_a_command = map(int, python(LISTENING).split())
-    assert in_a_program, "Monarch has no abstract socket now: delete close_local_monarch() and ends_with_its_run."
-    assert not in_a_command
-
-
-@pytest.mark.parametrize("command", [False, True])
-def test_flag_that_a_command_sets_on_the_package_is_read(monkeypatch, command):
-    monkeypatch.setattr(upstream, "close_abstract_socket", close := mock.Mock())
-    monkeypatch.setattr(upstream, "ends_with_its_run", command)
-    upstream.close_local_monarch()
-    assert upstream.ends_with_its_run is close.called is command
 
 
 @pytest.mark.filterwarnings("ignore:monarch.bootstrap_main is deprecated")

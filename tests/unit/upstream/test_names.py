@@ -6,7 +6,7 @@ from pathlib import Path
 from monarch_titan import upstream
 
 PACKAGE = Path(upstream.__file__).parent
-INTERNAL = {"M", "close_abstract_socket"}
+INTERNAL = {"M"}
 
 
 def defined_in(file):

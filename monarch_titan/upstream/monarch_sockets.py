@@ -1,0 +1,151 @@
+"""Starts Monarch so that no other user of the machine can send it a message, which could start a process.
+
+A process of Monarch 0.7 listens at two addresses. Its transport chooses the first. The second, for the processes that
+it starts, is always an abstract Unix socket, which has no file mode, and Monarch checks no peer there. Both lead to the
+same router. So a relay takes over the name of the second, and passes this user's connections on to the first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import socket
+import ssl
+import struct
+import threading
+import time
+from collections.abc import Iterator
+
+from monarch_titan.upstream.linux import LISTEN_BACKLOG
+from monarch_titan.upstream.monarch import TLS, socket_folder
+
+_ABSTRACT_NAME = re.compile(r"@\w{24}")
+_CREDENTIALS = struct.Struct("iII")
+"""The process, the user and the group of a socket's peer."""
+
+_POLL_SECONDS = 0.01
+_CHUNK_BYTES = 2**18
+
+
+_relayed: set[str] = set()
+"""The abstract names that a relay of this process has taken over."""
+
+
+def listen_privately() -> None:
+    """Start Monarch in this process with a socket in the private folder, unless a transport has been chosen."""
+    from monarch.actor import enable_transport
+    from monarch.config import get_global_config
+
+    if str(get_global_config()["default_transport"]) == "unix":
+        with contextlib.suppress(RuntimeError):  # the user's program has started Monarch itself
+            enable_transport(f"ipc://{socket_folder()}/monarch")
+        guard_client()
+
+
+def listen_with_tls(address: str, variables: dict[str, str]) -> None:
+    """Start Monarch in this process with the certificate that the variables of ``TLS`` name.
+
+    Monarch 0.7 has read the environment on import, and has no public call to read it again.
+    """
+    from monarch._rust_bindings.monarch_hyperactor.config import reload_config_from_env
+    from monarch.actor import enable_transport
+
+    os.environ.update(variables)
+    reload_config_from_env()
+    enable_transport(f"tls://{address}")
+    guard_client()
+
+
+def guard_client() -> None:
+    """Start Monarch in this process if need be, and keep other users out. Raises OSError if that fails."""
+    from monarch.actor import context
+
+    address = context().actor_instance.actor_id.addr
+    if address.startswith(("unix:/", "tcp:", "tls:")):  # not an abstract one, or a transport that only Monarch speaks
+        for name in _abstract_names() - _relayed:
+            _take_over(name, address)
+
+
+def guard_worker(url: str) -> None:
+    """Wait until a worker at a URL starts in this process, and keep other users out. Raises OSError if that fails."""
+    while not (names := _abstract_names()):
+        time.sleep(_POLL_SECONDS)
+    for name in names:
+        _take_over(name, url.replace("://", ":"))
+
+
+def _abstract_sockets() -> Iterator[tuple[str, int]]:
+    """Yield the name and the descriptor of each listener of Monarch, and of each connection that it has accepted."""
+    import psutil
+
+    for each in psutil.Process().net_connections("unix"):
+        if _ABSTRACT_NAME.fullmatch(each.laddr):
+            yield each.laddr, each.fd
+
+
+def _abstract_names() -> set[str]:
+    return {name for name, _ in _abstract_sockets()}
+
+
+def _sockets_named(name: str) -> Iterator[tuple[socket.socket, int]]:
+    """Yield a duplicate of each socket with a name, and the descriptor of the original."""
+    for descriptor in [descriptor for each, descriptor in _abstract_sockets() if each == name]:
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as duplicate:
+            yield duplicate, descriptor
+
+
+def _take_over(name: str, address: str) -> None:
+    """Replace Monarch's listener by a relay to an address such as ``unix:/tmp/a`` or ``tls:10.0.0.7:41439``."""
+    with socket.socket(socket.AF_UNIX) as idle:
+        for duplicate, descriptor in _sockets_named(name):
+            if duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                os.dup2(idle.fileno(), descriptor, inheritable=False)  # Monarch still owns the descriptor
+    for accepted, _ in _sockets_named(name):  # in the moment before
+        if not _is_own_user(accepted):
+            accepted.shutdown(socket.SHUT_RDWR)
+    _relayed.add(name)
+    listener = socket.create_server(f"\0{name[1:]}", family=socket.AF_UNIX, backlog=LISTEN_BACKLOG)
+    threading.Thread(target=asyncio.run, args=[_relay(listener, address)], name="monarch-relay", daemon=True).start()
+
+
+def _is_own_user(connection: socket.socket) -> bool:
+    peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return _CREDENTIALS.unpack(peer)[1] == os.geteuid()
+
+
+async def _relay(listener: socket.socket, address: str) -> None:
+    transport, _, place = address.partition(":")
+    host, _, port = place.rpartition(":")
+    tls = _own_certificate() if transport == "tls" else None
+
+    async def serve(from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+        with contextlib.closing(to_client), contextlib.suppress(OSError):
+            if not _is_own_user(to_client.get_extra_info("socket")):
+                return
+            if transport == "unix":
+                from_router, to_router = await asyncio.open_unix_connection(place)
+            else:
+                from_router, to_router = await asyncio.open_connection(host.strip("[]"), port, ssl=tls)
+            await asyncio.gather(_copy(from_client, to_router), _copy(from_router, to_client))
+
+    server = await asyncio.start_unix_server(serve, sock=listener, backlog=LISTEN_BACKLOG)
+    await server.serve_forever()
+
+
+def _own_certificate() -> ssl.SSLContext:
+    certificate, key, authority = (os.environ[name] for name in TLS)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # The peer is this process. A user's certificate may name the host, where Monarch reports its address.
+    context.check_hostname = False
+    context.load_cert_chain(certificate, key)
+    context.load_verify_locations(authority)
+    return context
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.closing(writer), contextlib.suppress(OSError):
+        while chunk := await reader.read(_CHUNK_BYTES):
+            writer.write(chunk)
+            await writer.drain()

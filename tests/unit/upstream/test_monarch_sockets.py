@@ -1,0 +1,66 @@
+"""Monarch's sockets keep other users out, and still carry the messages of its processes."""
+
+import json
+import os
+import sys
+
+import pytest
+
+from monarch_titan import upstream
+from monarch_titan.host import monarch_worker
+from tests.support.interpreter import python
+from tests.support.programs import other_user
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+
+PROGRAM = f"""
+import subprocess, sys, psutil
+from monarch_titan import upstream
+upstream.set_monarch_environment()
+from monarch.actor import Actor, context, enable_transport, endpoint, this_host
+
+class Echo(Actor):
+    @endpoint
+    def echo(self, size):
+        return bytes(size)
+
+START
+names = {{each.laddr for each in psutil.Process().net_connections("unix") if each.laddr.startswith("@")}}
+subprocess.run([sys.executable, {other_user.__file__!r}, *names])
+assert len(this_host().spawn_procs().spawn("echo", Echo).echo.call_one(10**7).get(timeout=60)) == 10**7
+"""
+
+
+def admitted(*start):
+    """Return for each abstract socket of a program whether it admits another user. The program also runs an actor."""
+    return json.loads(python(PROGRAM.replace("START", "\n".join(start))))
+
+
+def test_monarch_has_a_socket_for_all_users_whatever_its_transport():
+    start = 'enable_transport(f"ipc://{upstream.socket_folder()}/own")', "context()"
+    assert admitted(*start) == [True], "Monarch keeps other users out now: delete the relay in monarch_sockets.py."
+
+
+def test_private_monarch_admits_no_other_user_also_for_a_second_run():
+    call = f"upstream.{upstream.listen_privately.__name__}()"
+    assert admitted(call, call) == [False]
+
+
+def test_transport_that_a_job_has_chosen_stays():
+    start = 'enable_transport("tcp://127.0.0.1:0")', "upstream.listen_privately()"
+    assert admitted(*start, f"upstream.{upstream.guard_client.__name__}()") == [False]
+
+
+def test_monarch_that_a_program_has_started_keeps_working():
+    assert admitted("context()", "upstream.listen_privately()") == [True, True]
+
+
+def test_worker_exits_if_it_cannot_keep_other_users_out(monkeypatch, capsys):
+    def taken(url):
+        raise OSError("Address already in use")
+
+    monkeypatch.setattr(upstream, upstream.guard_worker.__name__, taken)
+    monkeypatch.setattr(os, "_exit", sys.exit)
+    with pytest.raises(SystemExit, match="1"):
+        monarch_worker._guard("tls://127.0.0.1:1")
+    assert "cannot close its socket to other users" in capsys.readouterr().err
