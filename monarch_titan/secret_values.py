@@ -69,14 +69,11 @@ def with_references(value: Any, option: str = "") -> Any:
     entries = _of_options.get(option, [])
     if (written := _written(value, entries)) is not value:
         return written
-    is_list = type(value) in (list, tuple)
-    if is_list and any(_written(item, entries) is not item for item in value):
-        return [_written(item, entries) if isinstance(item, str) else with_references(item, option) for item in value]
-    if entries:  # a program has changed the option, as by appending to a URL
-        return _each_redacted(value)
+    if type(value) in (list, tuple):
+        return type(value)(with_references(item, option) for item in value)
     if isinstance(value, dict):
-        return {key: with_references(item, f"{option}.{key}".lstrip(".")) for key, item in value.items()}
-    return type(value)(with_references(item, option) for item in value) if is_list else value
+        value = {key: with_references(item, f"{option}.{key}".lstrip(".")) for key, item in value.items()}
+    return _each_redacted(value) if entries else value  # a program has changed the option, as by appending to a URL
 
 
 def _written(value: Any, entries: list[tuple[Any, str]]) -> Any:

@@ -261,7 +261,7 @@ def _with_tuples(new: Any, old: Any) -> Any:
 
 
 def _type_error(given: SourcedValue, hint: Any, option: str) -> ConfigError:
-    value = with_references(given.plain(), option)
+    value = given.as_written() if isinstance(given.value, dict | list) else with_references(given.plain(), option)
     shown = textwrap.shorten(redacted(json.dumps(value, ensure_ascii=False, default=str)), 80, placeholder=" ...")
     name = given.legacy_name or option
     if name != option and name not in EVERYDAY:

@@ -46,6 +46,8 @@ def may_hold_secret(option: str, written: str, text: str) -> bool:
 def looks_secret(option: str, variable: str) -> bool:
     """Return whether a variable's value is unlike the words and numbers of ordinary messages, or named a secret."""
     value = os.environ[variable]
+    if os.path.isabs(value) and os.path.isdir(value):  # such as SCRATCH, which commands to paste must have
+        return False
     return _is_unusual(value) or (len(value) > secret_values.SHORT and _is_named_secret(option, variable))
 
 

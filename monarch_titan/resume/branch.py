@@ -57,10 +57,8 @@ def give_own_address(folder: RunFolder, path: Path) -> None:
     """Make the ``config.toml`` of a branch name ``path`` as its folder, and no bucket. Raises OSError."""
     if folder.config.is_file():
         text = folder.config.read_text(encoding="utf-8-sig")
-        for file in (
-            folder.config,
-            folder.started_config,
-        ):  # the second tells a start that the user has edited the first
+        # If only the first changed, a start would take that for an edit by the user.
+        for file in (folder.config, folder.started_config):
             write_atomically(file, stored_options.for_branch(text, str(path), folder.checkpoint_name))
 
 

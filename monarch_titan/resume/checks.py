@@ -174,13 +174,13 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
 
 def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:
     """Adapt a checkpoint to the options that have changed, and to the replicas that start. Raises as ``adapt``."""
-    titan.keep_config_of_older_release(saved.folder)
+    renamed = titan.keep_config_of_older_release(saved.folder)
     previous = point.options
     titan.check_changes(previous, config)
     replicas = replicas_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
     if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
         del replicas[1:]  # averaging gradients requires equal optimizer states, so the other replicas heal
-    notes = [*point.notes, *titan.change_notes(previous, config, point)]
+    notes = [*point.notes, *renamed, *titan.change_notes(previous, config, point)]
     return with_data_layout(dataclasses.replace(point, replicas=replicas, notes=notes), config, saved)
 
 

@@ -14,6 +14,7 @@ import re
 import socket
 import ssl
 import struct
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -86,7 +87,13 @@ def _abstract_sockets() -> Iterator[tuple[str, int]]:
 
 
 def _abstract_names() -> set[str]:
-    return {name for name, _ in _abstract_sockets()}
+    """Return the names at which Monarch listens. It has a name a moment before that."""
+    names = {name for name, _ in _abstract_sockets()}
+    return {name for name in names if any(_listens(each) for each, _ in _sockets_named(name))}
+
+
+def _listens(endpoint: socket.socket) -> bool:
+    return bool(endpoint.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
 
 
 def _sockets_named(name: str) -> Iterator[tuple[socket.socket, int]]:
@@ -98,9 +105,9 @@ def _sockets_named(name: str) -> Iterator[tuple[socket.socket, int]]:
 
 def _take_over(name: str, address: str) -> None:
     """Replace Monarch's listener by a relay to an address such as ``unix:/tmp/a`` or ``tls:10.0.0.7:41439``."""
-    with socket.socket(socket.AF_UNIX) as idle:
+    with _unreachable_listener() as idle:
         for duplicate, descriptor in _sockets_named(name):
-            if duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            if _listens(duplicate):
                 os.dup2(idle.fileno(), descriptor, inheritable=False)  # Monarch still owns the descriptor
     for accepted, _ in _sockets_named(name):  # in the moment before
         if not _is_own_user(accepted):
@@ -108,6 +115,19 @@ def _take_over(name: str, address: str) -> None:
     _relayed.add(name)
     listener = socket.create_server(f"\0{name[1:]}", family=socket.AF_UNIX, backlog=LISTEN_BACKLOG)
     threading.Thread(target=asyncio.run, args=[_relay(listener, address)], name="monarch-relay", daemon=True).start()
+
+
+def _unreachable_listener() -> socket.socket:
+    """Return a listener that never has a connection.
+
+    If a connection has just arrived, Monarch accepts until it is told to wait. After any other error it would spin.
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        handle = os.open(folder, os.O_PATH)  # TMPDIR may be too long for a socket's path
+        listener = socket.create_server(f"/proc/self/fd/{handle}/idle", family=socket.AF_UNIX)
+        os.close(handle)
+    listener.setblocking(False)
+    return listener
 
 
 def _is_own_user(connection: socket.socket) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import queue
+import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -177,7 +178,7 @@ class _Watcher:
                 try:
                     self._observer(event)
                 except Exception as error:  # noqa: BLE001 (an observer may raise anything)
-                    traceback.print_exc()
+                    print(redacted(traceback.format_exc()), end="", file=sys.stderr)
                     self.error = one_line(error)
             self.events.task_done()
 

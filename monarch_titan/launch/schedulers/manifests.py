@@ -69,7 +69,10 @@ def lacking_variables(toml: str, options: Options) -> list[str]:
     """Return the variables that the controller reads for a configuration, except those that its container names."""
     tables = tomli.loads(toml)
     del tables["monarch"]["slurm"]["setup"]  # only SLURM's submission reads its variables
-    named = {each["name"] for each in pod_template(options)["spec"]["containers"][0].get("env", ())}
+    container = pod_template(options)["spec"]["containers"][0]
+    if container.get("envFrom"):  # only the cluster knows which variables that gives
+        return []
+    named = {each["name"] for each in container.get("env", ())}
     return sorted({name for text in texts_in(tables) for name in variables_in(text)} - named)
 
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from monarch_titan.checkpoints.folder import users_files
 from monarch_titan.checkpoints.folder.files import EOS_OF_MODEL, PACKAGE_VERSION, SKIP_DATA
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
@@ -30,8 +31,7 @@ from monarch_titan.titan.saving.checkpoint_reader import kept_config, require_ve
 from monarch_titan.version import VERSION
 
 if TYPE_CHECKING:
-    from monarch_titan.checkpoints.folder import users_files
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+    from monarch_titan.checkpoints.folder.choice import ResumePoint
 
 SECTIONS = ("torchtitan", "optimizer", "lr_scheduler")
 
@@ -87,8 +87,9 @@ def _to_json(value: Any) -> Any:
     return value if isinstance(value, str | int | float | bool) else repr(value)
 
 
-def keep_config_of_older_release(run: RunFolder) -> None:
-    """Back up the ``config.toml`` of an older TorchTitan, which could not read the one that will replace it."""
+def keep_config_of_older_release(run: RunFolder) -> list[str]:
+    """Back up the ``config.toml`` of an older TorchTitan, which could not read the next one. Returns any notes."""
+    notes = []
     stored = read_config(run.config)
     with contextlib.suppress(OSError):
         # On 0.3, a user's own class may have an option with a later name, such as dataloader.repeat.
@@ -96,8 +97,9 @@ def keep_config_of_older_release(run: RunFolder) -> None:
         if stored and minor < moves.release().minor:
             backup = run.path / kept_config(minor)
             if config_text(backup) not in ("", text := config_text(run.config)):
-                users_files.keep(backup)
+                notes.append(users_files.keep(backup))
             write_atomically(backup, text)
+    return notes
 
 
 def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:

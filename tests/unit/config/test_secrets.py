@@ -130,6 +130,26 @@ def test_program_may_change_an_option_that_has_a_secret():
     assert lookup(tables, "monarch.slurm.prefix") == ["nice", "env", "A=${oc.env:MT_VALUE}"]
 
 
+def test_program_may_change_one_item_of_a_list_with_secrets():
+    config = load("llama3_debug", f"{NOTIFY}.to=['a/${{oc.env:MT_VALUE}}','b/${{oc.env:MT_VALUE}}']")
+    config.monarch.callback_options["Notify"]["to"][1] += "/alerts"
+    stored = lookup(tomllib.loads(to_toml(config)), f"{NOTIFY}.to")
+    assert stored == ["a/${oc.env:MT_VALUE}", "b/${oc.env:MT_VALUE}/alerts"]
+
+
+def test_messages_keep_the_path_of_a_folder(monkeypatch, tmp_path):
+    monkeypatch.setenv("MT_SCRATCH", str(tmp_path))
+    load("llama3_debug", f"{NOTIFY}.to=${{oc.env:MT_SCRATCH}}/notes")
+    assert secret_values.redacted(f"ls {tmp_path}/tokenizer") == f"ls {tmp_path}/tokenizer"
+
+
+def test_table_in_the_wrong_place_is_shown_with_its_reference(monkeypatch):
+    monkeypatch.setenv("MT_WORD", "hunter")
+    with pytest.raises(ConfigError, match="MT_WORD") as refusal:
+        load("llama3_debug", "monarch.callbacks=[{to:'${oc.env:MT_WORD}'}]")
+    assert "hunter" not in str(refusal.value)
+
+
 def test_process_that_receives_a_configuration_keeps_its_secrets():
     pickled = pickle.dumps(load("llama3_debug", f"{NOTIFY}.to=${{oc.env:MT_VALUE}}").torchtitan)
     secret_values._of_options.clear()
@@ -205,6 +225,10 @@ def test_manifests_name_the_variables_that_the_template_lacks(capsys, monkeypatc
     manifests, messages = capsys.readouterr()
     assert "4711" not in manifests and "MT_IMAGE" not in manifests
     assert "the controller's pod needs MT_VALUE from a Secret" in messages
+    container = {"envFrom": [{"secretRef": {"name": "ours"}}]}
+    Path("pod.yaml").write_text(json.dumps({"spec": {"containers": [container]}}), encoding="utf-8")
+    assert main(["manifests", "llama3_debug", *options]) == 0
+    assert "from a Secret" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,6 @@ from monarch_titan.host import monarch_worker
 from tests.support.interpreter import python
 from tests.support.programs import other_user
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
-
 PROGRAM = f"""
 import subprocess, sys, psutil
 from monarch_titan import upstream
@@ -33,6 +31,8 @@ assert len(this_host().spawn_procs().spawn("echo", Echo).echo.call_one(10**7).ge
 
 def admitted(*start):
     """Return for each abstract socket of a program whether it admits another user. The program also runs an actor."""
+    if os.geteuid() != 0:
+        pytest.skip("only root can become another user")
     return json.loads(python(PROGRAM.replace("START", "\n".join(start))))
 
 
@@ -53,6 +53,44 @@ def test_transport_that_a_job_has_chosen_stays():
 
 def test_monarch_that_a_program_has_started_keeps_working():
     assert admitted("context()", "upstream.listen_privately()") == [True, True]
+
+
+CALLER = """
+import socket, sys
+print(flush=True)
+while True:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as each:
+        each.connect_ex(chr(0) + sys.argv[1][1:])
+"""
+
+BUSY_START = f"""
+import subprocess, sys, time
+from monarch_titan import upstream
+upstream.set_monarch_environment()
+from monarch.actor import context, enable_transport
+from monarch_titan.upstream import monarch_sockets
+
+enable_transport(f"ipc://{{upstream.socket_folder()}}/own")
+context()
+(name,) = monarch_sockets._abstract_names()
+with subprocess.Popen([sys.executable, "-c", {CALLER!r}, name], stdout=subprocess.PIPE) as caller:
+    try:
+        caller.stdout.readline()
+        time.sleep(0.1)
+        upstream.guard_client()
+    finally:
+        caller.kill()
+for _ in range(20):
+    before = time.process_time()
+    time.sleep(0.5)
+    if (busy := time.process_time() - before) < 0.05:
+        break
+print(busy)
+"""
+
+
+def test_monarch_comes_to_rest_if_connections_arrive_while_its_socket_is_taken_over():
+    assert float(python(BUSY_START)) < 0.05
 
 
 def test_worker_exits_if_it_cannot_keep_other_users_out(monkeypatch, capsys):

@@ -173,3 +173,11 @@ def test_export_of_a_later_releases_step_names_that_release(tmp_path: Path) -> N
     (file := step / "config.toml").write_text(f"option_of_a_later_release = 1\n{file.read_text()}")
     with pytest.raises(ConfigError, match=r"torchtitan must be 0\.99 to export"):
         load_for_export(file, step)
+
+
+def test_other_file_with_the_name_of_the_backup_is_kept(released):
+    (released / "config-0.3.toml").write_text("mine = true")
+    (note,) = titan.keep_config_of_older_release(RunFolder(released))
+    assert "is now config-0.3.original.toml" in note
+    assert (released / "config-0.3.original.toml").read_text() == "mine = true"
+    assert titan.keep_config_of_older_release(RunFolder(released)) == []
