@@ -1,26 +1,31 @@
 """Tells the stock code, which this package is tested with, from all other code, which is a user's.
 
 Stock are Python's own modules, this package, the libraries that TorchTitan needs, and each file of TorchTitan whose
-content is that of a supported release. So an added or edited file of a fork is a user's, like a file anywhere else.
+content is that of a supported release, or of an installed patch release of one. So an added or edited file of a fork is
+a user's, like a file anywhere else.
 ``stock.json`` describes those releases; ``python -m tests.tools.titan_release --record`` writes it.
 """
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import dataclasses
 import functools
 import hashlib
+import importlib.metadata
 import json
 import os
+import re
 import sys
 import traceback
 from collections.abc import Iterator
 from pathlib import Path, PurePath
-from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, MethodType
+from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, MethodType
 from typing import Any
 
 from monarch_titan.errors import one_line
+from monarch_titan.frozen_sources import read_source
 
 RECORD = Path(__file__).with_name("stock.json")
 
@@ -50,10 +55,8 @@ def releases() -> dict[str, Release]:
 
 def file_hash(file: str | Path) -> str:
     """Return a short hash of a file's content, or "" if it cannot be read."""
-    try:
-        return hashlib.sha256(Path(file).read_bytes()).hexdigest()[:12]
-    except OSError:
-        return ""
+    content = read_source(file)
+    return "" if content is None else hashlib.sha256(content).hexdigest()[:12]
 
 
 def package_of(module: str) -> str:
@@ -84,7 +87,33 @@ def is_experiment(module: str) -> bool:
 def is_as_released(module: str) -> bool:
     """Return whether an imported module is a release's, unchanged."""
     found = file_hash(file_of(module))
-    return any(found in (each.stock.get(module), each.others.get(module)) for each in releases().values())
+    known = (hashes.get(module) for each in releases().values() for hashes in (each.stock, each.others))
+    return found in known or _is_of_patch_release(file_of(module))
+
+
+def _is_of_patch_release(file: str) -> bool:
+    """Return whether a file is as pip has installed it with a release such as TorchTitan 0.4.1."""
+    return bool(file) and _patch_release().get(file) == file_hash(file)
+
+
+@functools.cache
+def _patch_release() -> dict[str, str]:
+    """Return file -> ``file_hash`` for the installed TorchTitan, if it is a patch release of a supported one."""
+    try:
+        installed = importlib.metadata.distribution("torchtitan")
+    except importlib.metadata.PackageNotFoundError:
+        return {}
+    version = re.fullmatch(r"(\d+\.\d+\.)\d+(\.post\d+)?", installed.version)
+    origin = json.loads(installed.read_text("direct_url.json") or "{}")
+    # A fork is installed from its source, or has the version that it was forked from, or one such as 0.4.0+ours.
+    if not version or installed.version in releases() or origin.keys() & {"vcs_info", "dir_info"}:
+        return {}
+    if not any(each.startswith(version[1]) for each in releases()):
+        return {}
+    hashes = ((each, each.hash) for each in installed.files or ())
+    return {
+        str(each.locate()): base64.urlsafe_b64decode(f"{found.value}==").hex()[:12] for each, found in hashes if found
+    }
 
 
 def is_stock_module(module: str) -> bool:
@@ -98,7 +127,10 @@ def _is_stock_file(module: str, file: str) -> bool:
     if package in sys.stdlib_module_names:  # a user's file may hide one of them
         return not file or file.startswith(os.path.dirname(os.__file__))
     if hashes := {each.stock[module] for each in releases().values() if module in each.stock}:
-        return file_hash(file) in hashes
+        return file_hash(file) in hashes or _is_of_patch_release(file)
+    is_added = package.startswith("torchtitan") and not (is_experiment(module) or ".experiments." in module)
+    if is_added and _is_of_patch_release(file):
+        return True
     return package == OWN_PACKAGE or any(package in each.libraries for each in releases().values())
 
 
@@ -146,6 +178,29 @@ def users_methods(kind: type) -> dict[str, str]:
             if _is_method(member) and (is_users or not is_stock(member)):
                 methods[name] = f"{base.__name__}.{name}"
     return methods
+
+
+def code_in(*classes: type) -> list[CodeType]:
+    """Return the code of some classes' own methods, with that of their lambdas and of the functions that they wrap."""
+    values: list[Any] = [member for each in classes for member in vars(each).values() if _is_method(member)]
+    seen = set(map(id, values))
+    for value in values:  # the list grows
+        if type(value) is CodeType:
+            inner = [each for each in value.co_consts if type(each) is CodeType]
+        elif type(value) is FunctionType:
+            inner = [value.__code__, *(each for each in _wrapped(value, is_users=True) if not is_stock(each))]
+        else:  # a decorator may be a class
+            attributes = getattr(value, "__dict__", {}).values()
+            inner = [*_wrapped(value, is_users=True), *(each for each in attributes if type(each) is FunctionType)]
+        values += (each for each in inner if id(each) not in seen)
+        seen.update(map(id, inner))
+    return [value for value in values if type(value) is CodeType]
+
+
+def names_in(*classes: type) -> set[str]:
+    """Return the names and texts in ``code_in`` some classes. A function's own name does not count in it."""
+    used = ((code, name) for code in code_in(*classes) for name in (*code.co_names, *code.co_consts))
+    return {name for code, name in used if isinstance(name, str) and name != code.co_name}
 
 
 def _is_method(member: Any) -> bool:

@@ -21,7 +21,7 @@ from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.actors.trainer import Question, Setup
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
-from monarch_titan.control.events import CodeWarning, Event, FallbackUsed, LighthouseStarted, Step
+from monarch_titan.control.events import Event, FallbackUsed, LighthouseStarted, Step
 from monarch_titan.control.reports import Report
 from monarch_titan.host.forkserver import PRELOADED, bootstrap_command
 from monarch_titan.host.forkserver_early import take_server
@@ -29,11 +29,12 @@ from monarch_titan.host.services import HostServices
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, host_name, reserved_port
 from monarch_titan.runtime import stop_signals
 from monarch_titan.runtime.addresses import host_port
-from monarch_titan.runtime.tasks import first_result
+from monarch_titan.runtime.tasks import first_result, run_in_thread
 from monarch_titan.titan import installed
-from monarch_titan.titan.user_code.agreement import FileScan, FileVersions, LoadedFiles, RankValues
+from monarch_titan.titan.user_code.agreement import RankValues
 from monarch_titan.titan.user_code.calls import drawn_paths
 from monarch_titan.titan.user_code.packing import Program, pack
+from monarch_titan.titan.user_code.source_files import freeze
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Monarch
@@ -77,11 +78,10 @@ class MonarchCluster:
         self._folder = folder
         self._launcher = launcher
         self._log = log
-        self._program = Program.running()
+        self._program = Program.running(config)
         self._pickled = pack(config, self._program)
         self._values = RankValues(drawn_paths(config))
-        self._files = FileVersions()
-        self._files.take(FileScan(config.torchtitan.module).new_files())
+        self._sources = freeze(config)
         self._modules = PRELOADED if preload else ()
         self._local: HostServices | None = None
         """The services of a local run. On a cluster, each host's agent has its own."""
@@ -130,9 +130,6 @@ class MonarchCluster:
             case Question(report, port):
                 port.return_undeliverable = False  # the rank may have died meanwhile
                 self._values.ask(report, port.send)
-            case LoadedFiles():
-                if warning := self._files.take(message):
-                    receive(CodeWarning(reason=warning))
             case Step():
                 self._grace.note_step(message.step)
                 receive(message)
@@ -142,6 +139,9 @@ class MonarchCluster:
     # Calls from the controller ---------------------------------------------------------------------------------------
 
     async def allocate(self, name: str) -> MeshAllocation:
+        # A new host's fork server would import a fork of TorchTitan as it is now, before a rank can prevent that.
+        if await run_in_thread(lambda: self._sources.is_edited("torchtitan")):
+            self._launcher.stop_preloading()
         hosts = await self._launcher.allocate(name)
         if self._hosted is not None:
             self._hosted.offer(hosts)
@@ -162,6 +162,7 @@ class MonarchCluster:
         hosts = cast("MeshAllocation", allocation)  # it came from allocate()
         setup = Setup(
             config=self._pickled,
+            sources=self._sources,
             lighthouse="" if self._hosted else _url(self._launcher.address, self._lighthouse_port),
             controller_timeout_seconds=self._config.monarch.controller_timeout_seconds,
             stall_timeout_seconds=self._config.monarch.recovery.stall_timeout_seconds,

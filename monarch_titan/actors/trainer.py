@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,7 @@ from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.events import CodeWarning, Event
 from monarch_titan.control.folder.event_backlog import EventBacklog
 from monarch_titan.control.reports import CodeRefused, Report
+from monarch_titan.frozen_sources import Sources
 from monarch_titan.host.orphans import AGENT_SOCKET, follow_agent
 from monarch_titan.host.processes import pid_namespace
 from monarch_titan.host.rank_forks import allow_forks
@@ -44,7 +45,7 @@ from monarch_titan.runtime.timeouts import RETRANSMIT_SECONDS
 from monarch_titan.titan import compat, installed
 
 if TYPE_CHECKING:
-    from monarch_titan.titan.user_code.agreement import FileScan, OwnValues, Values
+    from monarch_titan.titan.user_code.agreement import OwnValues, Values
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -53,6 +54,7 @@ class Setup:
 
     config: bytes
     """The packed MonarchTrainer.Config. Unpacking imports TorchTitan, so the CPU device must be installed first."""
+    sources: Sources = field(default_factory=Sources)
     lighthouse: str
     """URL of the lighthouse. On a cluster it is empty until the ReplicaActor fills in its relay."""
     controller_timeout_seconds: float
@@ -104,8 +106,6 @@ class TrainerActor(Actor):
         self.actor_context: contextvars.Context | None = None
         """The context variables of the endpoint that trains."""
         self.log: Log | None = None
-        self.files: FileScan | None = None
-        """Only the first rank of each host has one."""
         self.breakpoints: set[str] = set()
         """The places of those that were reported."""
         self.backlog = EventBacklog(setup.dump_folder, setup.controller_timeout_seconds + RETRANSMIT_SECONDS)
@@ -124,7 +124,7 @@ class TrainerActor(Actor):
         self.loop = asyncio.get_running_loop()
         if AGENT_SOCKET in os.environ:
             self.following = asyncio.create_task(follow_agent(os.environ[AGENT_SOCKET], self._end_as_orphan))
-        with upstream.signal_handlers_skipped(self._warn_of_handler):
+        with upstream.signal_handlers_skipped(self._note_handler):
             return await self.loop.run_in_executor(self.thread, self._train)
 
     def _train(self) -> Cause | None:
@@ -136,12 +136,12 @@ class TrainerActor(Actor):
         return self.runner.train(lambda: self._build(folder))
 
     def _build(self, folder: Path) -> Any:
+        self.setup.sources.install()
         import monarch_titan.host.preload  # noqa: F401
         from monarch_titan.titan.hf.hub_requests import share_hub_requests
         from monarch_titan.titan.stepping.observability import limit_structured_log, number_traces_by
-        from monarch_titan.titan.user_code.agreement import FileScan
         from monarch_titan.titan.user_code.calls import ELASTIC
-        from monarch_titan.titan.user_code.unpacking import FolderDeleted, check_patches, unpack
+        from monarch_titan.titan.user_code.unpacking import CodeUnfit, unpack
         from monarch_titan.training.trainer import rank_of
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:
@@ -161,14 +161,12 @@ class TrainerActor(Actor):
             RunFolder(self.setup.dump_folder).hub_answers, lambda why: self._report(CodeWarning(reason=why))
         )
         try:
-            config = unpack(self.setup.config, self.setup.dump_folder, self._agree, self._warn)
-        except FolderDeleted as error:
+            config = unpack(self.setup.config, self.setup.dump_folder, self._agree)
+        except CodeUnfit as error:
             if launch is not None:  # no restart would help
                 ids = {"replica": launch.replica, "attempt": launch.attempt, "rank": self.rank}
                 self._report(CodeRefused(**ids, reason=str(error)))
             raise
-        if os.environ["LOCAL_RANK"] == "0":
-            self.files = FileScan(config.torchtitan.module)
         stamp_in_utc()  # the user's module may have set up the log anew
         config.dump_folder = str(folder)
         compat.start_structured_log(config)
@@ -178,7 +176,6 @@ class TrainerActor(Actor):
         self.place = self.runner.place_for(config)
         self.loaded.set()
         trainer = config.build(place=self.place)
-        check_patches(self.setup.config, self._warn)
         number_traces_by(lambda: rank_of(trainer).step, config)
         return trainer
 
@@ -193,12 +190,6 @@ class TrainerActor(Actor):
         assert self.actor_context is not None
         return self.actor_context.copy().run(asyncio.run_coroutine_threadsafe, ask(), self.loop).result()
 
-    def _warn(self, reason: str) -> None:
-        logging.getLogger(__name__).warning(reason)
-        # Two ranks per host are enough. The second one reveals settings that depend on the rank.
-        if int(os.environ["LOCAL_RANK"]) < 2:
-            self._report(CodeWarning(reason=reason))
-
     def _skip_breakpoint(self, *_: object, **__: object) -> None:
         caller = sys._getframe(1)
         place = f"{Path(caller.f_code.co_filename).name}:{caller.f_lineno}"
@@ -207,9 +198,9 @@ class TrainerActor(Actor):
             self.breakpoints.add(place)
             self._report(CodeWarning(reason=reason))
 
-    def _warn_of_handler(self, number: int) -> None:
+    def _note_handler(self, number: int) -> None:
         remedy = "the run itself saves on SIGTERM and SIGUSR1, and a callback can call save_all() or end_all()"
-        self._warn(f'ranks do not install your handler of "{signal.strsignal(number)}": {remedy}')
+        logging.getLogger(__name__).warning('the handler of "%s" is skipped: %s', signal.strsignal(number), remedy)
 
     def _become_replica(self, launch: Launch) -> dict[str, Any]:
         """Give this process the title and the log of its replica, and return its fields of the context."""
@@ -256,13 +247,6 @@ class TrainerActor(Actor):
             if messages := self.held.pop(threading.get_ident()):
                 self._send(messages)
 
-    async def _report_files(self, files: FileScan, interval: float) -> None:
-        """Report the user's files as they are imported. Reading them may block, so it is apart from the heartbeats."""
-        while True:
-            if files.is_due and (report := await run_in_thread(files.new_files)).hashes:
-                self._send(report)
-            await asyncio.sleep(interval)
-
     async def _end_as_orphan(self) -> bool:
         busy = self.runner.end_as_orphan()
         await asyncio.to_thread(self.backlog.write)
@@ -303,8 +287,6 @@ class TrainerActor(Actor):
                 port.send(progress.heartbeat())
 
         progress.announce_with(send)
-        if self.files is not None:
-            self.reporting_files = asyncio.create_task(self._report_files(self.files, interval))
         while True:
             send()
             if self.log is not None:

@@ -345,6 +345,10 @@ def _check_callbacks(monarch: Monarch) -> None:
             except Exception as error:
                 rule = "be picklable, to reach the ranks (open files in on_begin)"
                 raise ConfigError.must(option_path, rule, path_of(path), cause=one_line(error)) from error
+        if unknown := callbacks.unknown_hooks(callback):
+            hooks = ", ".join(name for name in vars(callbacks.Callback) if name.startswith("on_"))
+            problem = f"nothing calls {callback.__name__}.{unknown[0]}: give it the name of a hook ({hooks})"
+            raise ConfigError.about(option_path, f"{problem}, or one without on_.")
         if isinstance(path, callbacks.Callback):
             continue
         options = callbacks.options(monarch, path_of(path))

@@ -9,7 +9,7 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from monarch_titan import stock, titan, upstream
+from monarch_titan import titan, upstream
 from monarch_titan.config.paid_gpus import idle_gpu_notes
 from monarch_titan.config.timeouts import contradictions
 from monarch_titan.errors import ConfigError
@@ -17,7 +17,6 @@ from monarch_titan.launch.schedulers import kubernetes, skypilot
 from monarch_titan.options.given import lookup
 from monarch_titan.options.schedulers import Slurm
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration import torchft_trainer
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -47,10 +46,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *loss_notes(config),
         *installed.rules().notes(config),
         *flash_attention_notes(config),
-        *callback_notes(config),
         *titan.published_notes(config),
-        *torchft_trainer.notes(),
-        *edited_trainer_notes(config),
         *download_notes(config),
         *dataset_notes(config),
         *validation_notes(config),
@@ -87,39 +83,6 @@ def flash_attention_notes(config: MonarchTrainer.Config) -> list[str]:
         f"on {', '.join(missing)}, this model's varlen attention needs {needed}, which is not installed here, so the "
         "ranks would fail: install it on all hosts, "
         'or set torchtitan.attn_backend = "flex" in a file or an argument'
-    ]
-
-
-def callback_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note for each method of a callback that looks like a hook, but is none."""
-    from monarch_titan.training import callbacks
-
-    hooks = [name for name in vars(callbacks.Callback) if name.startswith("on_")]
-    lines = []
-    for entry in config.monarch.callbacks:
-        with contextlib.suppress(Exception):  # the checks report a callback that cannot be imported
-            callback = callbacks.load_callback(entry)
-            lines += [
-                f"{callback.__name__}.{name} is never called by the run, whose hooks are {', '.join(hooks)}"
-                for name in callbacks.unknown_hooks(callback)
-            ]
-    return lines
-
-
-def edited_trainer_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note if a file of TorchTitan's trainer is not the tested one, which changes how replicas recover."""
-    from monarch_titan.titan.compat import owner
-
-    trainer = owner(type(config))
-    classes = (*trainer.__mro__, *getattr(trainer, "engine_cls", object).__mro__)
-    released = sorted({each.__module__ for each in classes if stock.has_released_name(each.__module__)})
-    edited = [stock.file_of(module) for module in released if not stock.is_as_released(module)]
-    if not (edited and config.fault_tolerance.enable):
-        return []
-    return [
-        f"{' and '.join(edited)} {'differ' if edited[1:] else 'differs'} from the tested TorchTitan, so the trainer "
-        "counts as your own code and skips no steps: peers wait for a slow replica and for the first step of a "
-        "returning one, which may lose its window"
     ]
 
 

@@ -9,6 +9,9 @@ from monarch_titan.control.reports import BatchRead
 FIRST = 8
 """The first batches of each shard, which are compared between shards."""
 
+SURE = 3
+"""The different batches that two shards must have in common. Constant data for a test has only one."""
+
 NEWEST = 1000
 """The newest batches of each shard, which a recovery may read again."""
 
@@ -23,8 +26,8 @@ class BatchChecks:
         self._readers: dict[int, tuple[int, int]] = {}
         """Shard -> the replica and the attempt that have last read it."""
 
-    def problem(self, batch: BatchRead) -> str:
-        """Record a batch, and return a line if it shows a fault of the dataloader."""
+    def misplacement(self, batch: BatchRead) -> str:
+        """Record a batch, and return a line if a recovery has not returned to it."""
         is_misplaced = batch.is_users and self._is_misplaced(batch)
         self._readers[batch.shard] = batch.replica, batch.attempt
         newest = self._newest[batch.shard]
@@ -36,14 +39,25 @@ class BatchChecks:
                 f"{batch.loader} gives other batches after a recovery than before. Unless it draws at random, samples "
                 "are repeated or lost: load_state_dict must return to the batch after the last one that was handed out"
             )
-        if len(first := self._first[batch.shard]) < FIRST:
-            first[batch.number] = batch.fingerprint
-            if sum(each.get(batch.number) == batch.fingerprint for each in self._first.values()) > 1:
-                return (
-                    f"{batch.loader} gives several replicas the same batches: divide the data by its arguments dp_rank "
-                    "and dp_world_size, because torch.distributed sees only one replica"
-                )
         return ""
+
+    def duplication(self, batch: BatchRead) -> str:
+        """Record a batch, and return a line once it is sure that two shards have the same data."""
+        if len(first := self._first[batch.shard]) >= FIRST:
+            return ""
+        first[batch.number] = batch.fingerprint
+        others = (each for shard, each in self._first.items() if shard != batch.shard)
+        if all(len({found for _, found in first.items() & each.items()}) < SURE for each in others):
+            return ""
+        return (
+            f"{batch.loader} gives several replicas the same batches: divide the data by the dataloader's arguments "
+            "dp_rank and dp_world_size, because torch.distributed sees only one replica"
+        )
+
+    @property
+    def has_work(self) -> bool:
+        """Whether this start has trained more than its first steps, as when a replica is added to it."""
+        return any(len(each) > 2 * FIRST for each in self._newest.values())
 
     def _is_misplaced(self, batch: BatchRead) -> bool:
         if (known := self._newest[batch.shard].get(batch.number)) is not None:

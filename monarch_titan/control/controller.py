@@ -153,7 +153,7 @@ class Controller:
             )
             for replica_id in range(max_replicas or num_replicas)
         ]
-        self._barrier = EndBarrier(self._records, self._changes, log)
+        self._barrier = EndBarrier(self._records, self._changes)
         self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
         self.patience = Patience(self._records, policy, self._min_replicas, self._changes, log)
         self._num_spares = spares
@@ -475,11 +475,13 @@ class Controller:
         if isinstance(report, CopyKept):
             self._ledger.pin(report.replica)
         if isinstance(report, BatchRead):
-            if problem := self._batches.problem(report):
+            if problem := self._batches.misplacement(report):
                 self.receive(CodeWarning(reason=problem))
+            if problem := self._batches.duplication(report):
+                self.ending.refuse_code(problem, saves=self._batches.has_work)
             return
         if isinstance(report, CodeRefused):
-            self.ending.fail(report.reason)
+            self.ending.refuse_code(report.reason, saves=report.saves)
         if report.attempt != record.attempt.number or record.attempt.recalled:
             return
         if isinstance(report, AtStep):

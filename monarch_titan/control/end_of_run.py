@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 
 from monarch_titan.control.contracts import EndEarly, JoinQuorum, Leave
-from monarch_titan.control.events import CodeWarning, Event
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.runtime.tasks import ConditionSignal, broadcast
 from monarch_titan.runtime.timeouts import ALIGN_SECONDS
@@ -19,19 +18,11 @@ ATTEND_AGAIN_SECONDS = 2.0
 
 ANNOUNCE_AGAIN_SECONDS = 1.0
 
-BUFFERS_DIFFER = (
-    "the model's buffers differ between the replicas at the end: your code changes them after the sum of the "
-    "gradients, by values of one replica; each step has kept those of the first replica"
-)
-
 
 class EndBarrier:
     """Holds finished replicas, sends them into quorums to help late ones, and decides when all may exit."""
 
-    def __init__(
-        self, records: Sequence[ReplicaRecord], changes: ConditionSignal, log: Callable[[Event], None]
-    ) -> None:
-        self._log = log
+    def __init__(self, records: Sequence[ReplicaRecord], changes: ConditionSignal) -> None:
         self._records = records
         self._changes = changes
         self._align = False
@@ -85,8 +76,6 @@ class EndBarrier:
             )
         if ranks := _differing((each.rank, each.biases) for each in reports if each.biases):
             return f"the replicas' routing biases differ at the end, on rank {min(ranks)}"
-        if _differing((each.rank, each.buffers) for each in reports if each.buffers):
-            self._log(CodeWarning(reason=BUFFERS_DIFFER))
         return None
 
     async def _wait_until_aligned(self) -> None:

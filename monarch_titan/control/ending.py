@@ -132,6 +132,13 @@ class Ending:
         self._fails_now = True
         self._changes.notify()
 
+    def refuse_code(self, reason: str, *, saves: bool) -> None:
+        """Fail the run because of a user's code, at once or after a final checkpoint."""
+        if saves:
+            self._save_and_fail(reason, reason)
+        else:
+            self.fail(reason)
+
     def _save_and_fail(self, reason: str, ending: str = TOO_FEW_REPLICAS) -> None:
         """Fail the run after a final checkpoint of its healthy replicas, or at once if there can be none."""
         if self._saved_batches is None or not self._barrier.request_early_end():

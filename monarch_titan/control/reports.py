@@ -139,7 +139,7 @@ class BatchRead(Report):
     number: int
     fingerprint: int
     loader: str
-    """The dataloader's class."""
+    """The dataloader's class, or the method that has its own data."""
     is_users: bool
     """Whether a user's code decides the position."""
 
@@ -149,6 +149,8 @@ class CodeRefused(Report):
     """A user's code cannot train as a replica, so no restart would help."""
 
     reason: str
+    saves: bool = False
+    """Whether the rank trains on, so that the run can save its work before it ends."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -161,7 +163,5 @@ class TrainerFinished(Report):
     """Hash of the rank's global parameters."""
     biases: str = ""
     """Hash of the routing biases of a synchronous replica. Empty if this rank's last passes had no update."""
-    buffers: str = ""
-    """The same for all buffers that such replicas share. A user's code may change these after the sum."""
     interrupted: bool = False
     """Whether an order or a lack of replicas ended it before its last step, rather than user code or the data."""

@@ -213,6 +213,9 @@ class MeshLauncher(Launcher, Protocol):
     def shortage(self) -> HostShortage | None:
         """None unless the hosts are those of one allocation."""
 
+    def stop_preloading(self) -> None:
+        """Let the hosts of later allocations fork their processes from a server that has imported no library."""
+
     def keep_jobs(self) -> None:
         """Leave the jobs to the next controller, instead of cancelling them at the end."""
 

@@ -100,6 +100,9 @@ class LocalLauncher:
     def shortage(self) -> None:
         return None
 
+    def stop_preloading(self) -> None:
+        """Do nothing: the only fork server has started with the run."""
+
     def keep_jobs(self) -> None:
         """Do nothing: there are no jobs."""
 

@@ -20,6 +20,7 @@ from monarch_titan.resume.data_layout import with_data_layout
 from monarch_titan.resume.earlier_starts import keep_first_model, keep_special_inputs
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.way_in import borrow
+from monarch_titan.runtime.import_path import path_of
 from monarch_titan.stored.changes import (
     BEFORE_THEIR_OPTION,
     NEW_DEFAULTS,
@@ -32,7 +33,11 @@ from monarch_titan.stored.step import has_one_of_several_shards
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import everyday_name
 from monarch_titan.titan.configuration.stored_options import shared_options, with_items
-from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release
+from monarch_titan.titan.saving.checkpoint_reader import Reader, is_of_installed_release
+from monarch_titan.training.callbacks import SHARDS
+from monarch_titan.training.checkpoints.rank_layout import RankLayout
+from monarch_titan.training.checkpoints.rank_values import KEY_OF_RANKS
+from monarch_titan.training.checkpoints.save import REPLICA
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -172,11 +177,29 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
     return point
 
 
+def _require_whole_callback_states(config: MonarchTrainer.Config, point: ResumePoint) -> None:
+    """Raise ConfigError if other ranks would all get the tensors that a callback had on one of the saved ranks."""
+    saved = RankLayout.recorded(point.options)
+    if not config.monarch.callbacks or saved in (None, RankLayout.of(installed.titan_options(config))):
+        return
+    keys = Reader(point.step_dirs[point.replicas[0]]).read_metadata().state_dict_metadata
+    differing = {match["key"] for match in map(KEY_OF_RANKS.fullmatch, keys) if match}
+    for path in map(path_of, config.monarch.callbacks):
+        if f"{REPLICA}.{SHARDS}.{path}" in differing:
+            raise ConfigError(
+                f"monarch.procs_per_host and [parallelism] must be those of the {point.saved_ranks} ranks that have "
+                f"saved step {point.step}, because {path}.state_dict has other tensors on each. To change them, keep "
+                "those tensors as DTensors in checkpointer.states, or resume once without that callback.",
+                option="monarch.procs_per_host",
+            )
+
+
 def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:
     """Adapt a checkpoint to the options that have changed, and to the replicas that start. Raises as ``adapt``."""
     renamed = titan.keep_config_of_older_release(saved.folder)
     previous = point.options
     titan.check_changes(previous, config)
+    _require_whole_callback_states(config, point)
     replicas = replicas_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
     if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
         del replicas[1:]  # averaging gradients requires equal optimizer states, so the other replicas heal

@@ -64,6 +64,9 @@ class Components:
     exporter: Exporter
     device: torch.device
     has_user_code: bool
+    may_edit_weights: bool
+    has_own_step: bool
+    """Whether the inner step is a user's ``train_step``."""
 
 
 def build_loop(
@@ -144,7 +147,7 @@ def _shared_data(config: TrainerConfig, context: ReplicaContext, clock: Clock, b
         one_pass=built.one_pass,
         sources=dataset.sources,
         loading_times=built.loading_times,
-        averages_gradients=section.semi_sync_method == "none",
+        runs_empty_steps=section.semi_sync_method == "none" or built.has_own_step,
     )
 
 
@@ -181,6 +184,7 @@ def _peer_sync(
         config.float8_comm,
         frozen=frozen,
         has_user_code=has_user_code,
+        may_edit_weights=built.may_edit_weights,
         compares_exactly=compares_exactly,
         saves_residuals=config.monarch.save_inner_optimizer == "each",
         guard=guard,

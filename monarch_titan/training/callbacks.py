@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
-import inspect
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from monarch_titan.errors import CallbackFailed
 from monarch_titan.runtime.import_path import imported, path_of
-from monarch_titan.stock import with_users_line
+from monarch_titan.stock import names_in, with_users_line
 from monarch_titan.titan.trainer import ADAPTER
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.progress import Progress, TimeCategory
 from monarch_titan.training.state import pickles
-from monarch_titan.training.state.erased import Values, erased, values_of
+from monarch_titan.training.state.erased import LoadedState, hash_of_tensors
 from monarch_titan.training.state.parts import Part, Use
 
 if TYPE_CHECKING:
@@ -29,10 +30,11 @@ CALLBACKS = "callbacks"
 
 DURING_TRAINING = ("on_step", "on_log", "on_validation", "on_outer_step", "on_heal", "on_end")
 
-ERASES_STATE = (
-    "replaces {path} of the callback's state, which had just been loaded, so each restart erases it: create it in "
-    "on_setup, or in on_begin only if no state was loaded"
-)
+ON_ALL_RANKS = ("on_begin", "on_heal", "on_step", "on_outer_step")
+"""The hooks that may edit the weights of a run that goes on."""
+
+SHARDS = "callback_shards"
+"""The name of the part with a hash of each callback's tensors. If the ranks differ in it, no other ranks can resume."""
 
 
 class Callback:
@@ -53,10 +55,13 @@ class Callback:
         """
 
     def on_begin(self) -> None:
-        """Called before the first step after each start or restart of a replica, once its state is recovered."""
+        """Called before the first step after each start or restart of a replica, once its state is recovered.
+
+        If it replaces a part of the callback's state, that is loaded again.
+        """
 
     def on_step(self) -> None:
-        """Called on every rank after each inner step."""
+        """Called on every rank after each inner step, also for one that this replica skips."""
 
     def on_log(self, metrics: Mapping[str, float]) -> None:
         """Called whenever TorchTitan logs, on the first rank that knows the loss.
@@ -185,58 +190,112 @@ def call(callbacks: Mapping[str, Callback], method: str, *arguments: Any) -> Non
 
 def unknown_hooks(callback: type[Callback]) -> list[str]:
     """List the methods that are named like hooks, but that neither the run nor the class's own methods call."""
-    members = [member for base in callback.__mro__ for member in vars(base).values()]
-    functions = [inspect.unwrap(member) for member in members if inspect.isfunction(member)]
-    codes = [function.__code__ for function in functions if inspect.isfunction(function)]
-    used = {name for code in codes for name in code.co_names if name != code.co_name}  # not super().on_train_end()
+    used = names_in(*callback.__mro__)
     named = [name for name in dir(callback) if name.startswith("on_") and callable(getattr(callback, name))]
     return [name for name in named if not hasattr(Callback, name) and name not in used]
 
 
-def _state_values(state_dict: Callable[[], object]) -> Values:
-    """Return the values of a state, or none. They serve only a warning, which must not fail a restart."""
-    try:
-        return values_of(state_dict())
-    except Exception:  # noqa: BLE001 (before on_begin, a callback may lack an attribute that it returns)
-        return {}
+def _overrides(callback: Callback, hook: str) -> bool:
+    return getattr(getattr(callback, hook), "__func__", None) is not getattr(Callback, hook)
+
+
+class _Seen(NamedTuple):
+    """The last numbers for which the hooks have run."""
+
+    step: int
+    outer_step: int
 
 
 class Callbacks:
-    """The callbacks of one rank. ``trainer`` is only handed on to them, and ``warn`` takes a method and a text."""
+    """The callbacks of one rank. ``trainer`` is only handed on to them."""
 
-    def __init__(self, config: Monarch, clock: Clock, trainer: object, warn: Callable[[str, str], None]) -> None:
+    def __init__(self, config: Monarch, clock: Clock, trainer: object) -> None:
         self._clock = clock
-        self._warn = warn
         self._callbacks = build_callbacks(config, config.callbacks)
         for callback in self._callbacks.values():
             callback.trainer = trainer
+        self._overridden = {
+            hook: {path for path, each in self._callbacks.items() if _overrides(each, hook)} for hook in ON_ALL_RANKS
+        }
+        self._running: Callable[[], AbstractContextManager[None]] = contextlib.nullcontext
         self._healed = False
-        self._loaded: dict[str, Values] = {}
-        """The loaded state of each callback whose ``on_begin`` is still to come."""
+        self._seen = _Seen(0, 0)
+        self._loaded: dict[str, LoadedState] = {}
+        """The state of each callback whose ``on_begin`` is still to come."""
+        self._registered: dict[str, set[str]] = {}
+        """The entries of ``checkpointer.states`` that each callback has added in ``on_setup``."""
         self._has_begun = False
 
     def parts(self) -> list[Part]:
-        """Return their part of the state."""
-        return [Part(CALLBACKS, Use.ALL, self._save, self.load_state_dict, heal=self.heal, template=self._template)]
+        """Return their parts of the state."""
+        return [
+            Part(CALLBACKS, Use.ALL, self._save, self.load_state_dict, heal=self.heal, template=self._template),
+            Part(SHARDS, Use.CHECKPOINT, self._tensor_hashes, lambda _: None, template=lambda _: {}),
+            Part("seen_by_callbacks", Use.SHARED, lambda: tuple(self._seen), self._load_seen),
+        ]
 
-    def follow(self, outer_step: int) -> None:
-        """Call the hooks of the healing and the outer step that came before ``on_begin`` or ``on_step``."""
-        healed = self._healed
-        self._healed = False
-        if healed:
-            self.call("on_heal")
-        if self._clock.committed:
-            self.call("on_outer_step", outer_step)
+    def _load_seen(self, seen: tuple[int, int]) -> None:
+        self._seen = _Seen(*seen)
 
-    def begin(self) -> None:
-        """Call ``on_begin``, and warn of each callback in which that erases a part of the loaded state."""
+    def overrides(self, hook: str) -> bool:
+        """Return whether any callback has its own version of a hook of ``ON_ALL_RANKS``."""
+        return bool(self._overridden[hook])
+
+    # The hooks, in the order of their calls --------------------------------------------------------------------------
+
+    def set_up(self, states: Callable[[], Collection[str]]) -> set[str]:
+        """Call ``on_setup``, and return the names that it has added to the checkpointer's ``states``."""
+        for path, callback in self._callbacks.items():
+            before = set(states())
+            call({path: callback}, "on_setup")
+            self._registered[path] = set(states()) - before
+        return set().union(*self._registered.values())
+
+    def start(self, outer_step: int, running: Callable[[], AbstractContextManager[None]]) -> None:
+        """Note that the checkpoint is loaded. ``running`` gives the context of the hooks that may edit the weights."""
+        self._seen = _Seen(self._clock.step, outer_step)
+        self._running = running
+
+    def begin(self, keeping: Callable[[set[str]], AbstractContextManager[None]] = contextlib.nullcontext) -> None:
+        """Call ``on_begin``, once. ``keeping`` guards some entries of the checkpointer's ``states`` against it."""
+        if self._has_begun:
+            return
         self._has_begun = True
         for path, callback in self._callbacks.items():
-            loaded = self._loaded.pop(path, None)
-            before = {} if loaded is None else _state_values(callback.state_dict)
-            call({path: callback}, "on_begin")
-            if loaded is not None and (paths := erased(loaded, before, _state_values(callback.state_dict))):
-                self._warn(f"{path}.on_begin", ERASES_STATE.format(path=paths[0].partition("]")[0] + "]"))
+            if path in self._overridden["on_begin"]:
+                own_state = self._loaded.pop(path).kept() if path in self._loaded else contextlib.nullcontext()
+                with self._running(), keeping(self._registered.get(path, set())), own_state:
+                    call({path: callback}, "on_begin")
+
+    def follow(self, outer_step: int = 0) -> None:
+        """Call the hooks of a healing, of the present step and of the last outer step, unless they have run."""
+        clock = self._clock
+        seen = self._seen
+        if clock.went_back and clock.lost_edits and clock.step:
+            # The window from step 100 is dropped with an edit of the weights. The hooks that made it run again.
+            self._seen = seen._replace(step=clock.step)
+            self._call_on_all_ranks("on_step")
+            self._call_on_all_ranks("on_outer_step", seen.outer_step)
+            return
+        self.follow_step()
+        if clock.committed and outer_step > seen.outer_step:
+            self._seen = self._seen._replace(outer_step=outer_step)
+            self._call_on_all_ranks("on_outer_step", outer_step)
+
+    def follow_step(self) -> None:
+        """Call the first two of those."""
+        if self._healed:
+            self._healed = False
+            self._call_on_all_ranks("on_heal")
+        # After a dropped window, the steps 101 to 120 come again. A moving average would count them twice.
+        if self._clock.step > self._seen.step:
+            self._seen = self._seen._replace(step=self._clock.step)
+            self._call_on_all_ranks("on_step")
+
+    def _call_on_all_ranks(self, hook: str, *arguments: Any) -> None:
+        if self._overridden[hook]:
+            with self._running():
+                self.call(hook, *arguments)
 
     def call(self, method: str, *arguments: Any) -> None:
         """Call a method of each callback."""
@@ -267,8 +326,18 @@ class Callbacks:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for checkpoints and peers. It is pickled, because a callback may store any object."""
-        states, tensors = pickles.dumps({path: callback.state_dict() for path, callback in self._callbacks.items()})
+        states, tensors = pickles.dumps(self._states())
         return {"lr_factor": self.lr_factor, "states": states, "tensors": tensors}
+
+    def _states(self) -> dict[str, Any]:
+        # Before its on_begin, a callback may lack the attributes that it returns.
+        callbacks = self._callbacks.items()
+        return {
+            path: self._loaded[path].read() if path in self._loaded else each.state_dict() for path, each in callbacks
+        }
+
+    def _tensor_hashes(self) -> dict[str, int]:
+        return {path: found for path, state in self._states().items() if (found := hash_of_tensors(state))}
 
     def heal(self, state: dict[str, Any]) -> None:
         """Load a peer's state and schedule ``on_heal``."""
@@ -277,11 +346,12 @@ class Callbacks:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the state. A callback that was added since it was saved keeps its initial state."""
-        states = pickles.loads(state["states"], state.get("tensors", {})) if state else {}
+        read = functools.partial(pickles.loads, state["states"], dict(state.get("tensors", {}))) if state else dict
+        states = read()
         for path, callback in self._callbacks.items():
-            if path in states:
-                if not self._has_begun and getattr(callback.on_begin, "__func__", None) is not Callback.on_begin:
-                    self._loaded[path] = _state_values(functools.partial(states.get, path))
+            if path in states and not self._has_begun and path in self._overridden["on_begin"]:
+                self._loaded[path] = LoadedState(callback, states[path], lambda path=path: read()[path])
+            elif path in states:
                 callback.load_state_dict(states[path])
         self._clock.set_lr_factor(state.get("lr_factor", 1.0))
 

@@ -42,6 +42,8 @@ class Clock:
         self._counter = counter
         self._options = options
         self._on_skip = on_skip
+        self.before_skip: Callable[[], None] = lambda: None
+        """Is called at each step number that ``skip`` leaves."""
         self.hides_stop = False
         self._hidden_end: int | None = None
         self.schedule_steps = 0
@@ -51,10 +53,9 @@ class Clock:
         self.committed = False
         """Whether an outer step has committed since the current step began."""
         self.went_back = False
-        """Whether the clock has returned to the start of its window since the current step began.
-
-        The callbacks have already run for the step that it has returned to.
-        """
+        """Whether the clock has returned to the start of its window since the current step began."""
+        self.lost_edits = False
+        """With ``went_back``: whether a user's code had edited the weights in that window."""
         self.save_step: int | None = None
         """The last step at which a checkpoint was requested."""
         self.lr_factor = 1.0
@@ -107,11 +108,13 @@ class Clock:
         """Whether the replica must wait, train or take a peer's state where it would skip steps."""
         return self._on_skip is not None
 
-    def skip(self, steps: int) -> None:
-        """Advance by steps that this replica does not train."""
-        if steps > 0 and self._on_skip is not None:
+    def skip(self, steps: int, *, on_all_ranks: bool = True) -> None:
+        """Advance by steps that this replica does not train. No code with collectives runs unless ``on_all_ranks``."""
+        if steps > 0 and on_all_ranks and self._on_skip is not None:
             self._on_skip()
         for _ in range(steps):
+            if on_all_ranks:
+                self.before_skip()
             self._counter.step += 1
             self.pass_step()
 
@@ -186,10 +189,11 @@ class Clock:
         self.skip(min(steps_behind, self.last_step - self.step))
         self.apply(agreed)
 
-    def repeat_window(self, agreed: GlobalRequest, steps: int) -> None:
+    def repeat_window(self, agreed: GlobalRequest, steps: int, *, has_edits: bool = False) -> None:
         """Go back to the start of a dropped window, and apply the request of its outer step."""
         self.committed = False
         self.went_back = True
+        self.lost_edits = has_edits
         self._counter.step -= steps
         titan.rewind_schedules(self._counter.lr_schedulers, steps)
         self.apply(agreed)

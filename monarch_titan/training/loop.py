@@ -153,6 +153,8 @@ class Loop:
         """Prepare for the optimizer step. ``state_is_unchanged``: only the optimizer changes the state in a step."""
         if not self.context.idle:
             self.sync.measure_step(loss)
+        elif self.sync.window:
+            tokens = StepTokens(1, 1)  # the step counts as skipped, and must not lower the weight a second time
         for failed_attempt in self.sync.after_backward(tokens, self._request):
             self._apply(failed_attempt)  # only reports it
         self.writer.before_update(overlaps=state_is_unchanged)
@@ -208,7 +210,7 @@ class Loop:
         if result.agreed.saves:
             context.note_save_agreed()
         if result.steps_to_repeat:
-            self.clock.repeat_window(result.agreed, result.steps_to_repeat)
+            self.clock.repeat_window(result.agreed, result.steps_to_repeat, has_edits=result.has_edits)
         else:
             self.clock.commit(result.agreed, result.steps_behind)
         self.sync.begin_window()
@@ -297,7 +299,6 @@ class Loop:
             context.report(DataEnded(replica=context.replica, step=clock.step))
         self.data.loaders.report_skipped_rows(at_end=True)
         end = {"step": clock.step, "outer_step": self.sync.outer_step, "interrupted": clock.interrupted}
-        biases, buffers = self.sync.buffer_digests()
         context.report(
-            TrainerFinished(**context.ids(), **end, state=self.sync.digest(), biases=biases, buffers=buffers)
+            TrainerFinished(**context.ids(), **end, state=self.sync.digest(), biases=self.sync.bias_digest())
         )

@@ -20,16 +20,10 @@ PROJECTS = {
     "bare_loop": "own_passes loop_over_the_dataloader state_that_is_shared_with_the_loader",
     "epochs": "epochs own_end",
     "patches": "patch_in_the_function",
-    "warned": "rank_from_torch_distributed prefetching_generator loop_over_a_range own_checkpoint_writer",
+    "alone": "rank_from_torch_distributed prefetching_generator loop_over_a_range",
 }
 """The functions of ``tests.support.parity.patterns`` that share their runs."""
 
-WARNINGS = [
-    "ByWorld gives other batches after a recovery",
-    "ByWorld gives several replicas the same batches",
-    "Ranging.train keeps its own count of steps",
-    "Writing.dcp_save is not used",
-]
 TWO = ("monarch.num_replicas=2", PEER_WAITS, "fault_tolerance.sync_steps=4", "monarch.compare_replicas=outer_step")
 
 
@@ -78,10 +72,10 @@ def test_one_replica_has_the_batches_losses_weights_and_calls_of_torchrun(under_
     with start(tmp_path, PROJECTS[name], "fault_tolerance.enable=false") as run:
         assert run.finish() == 0, run.terminal()
     assert notes_in(tmp_path) == [expected]
-    assert len(warnings_of(run)) == (name == "warned")
+    assert warnings_of(run) == []
 
 
-@pytest.mark.parametrize("name", PROJECTS)
+@pytest.mark.parametrize("name", [name for name in PROJECTS if name != "alone"])
 @pytest.mark.ci(case="bare_loop")
 def test_two_replicas_average_other_data_and_keep_the_users_state_through_a_kill(tmp_path, name):
     (tmp_path / "kill").touch()
@@ -92,12 +86,7 @@ def test_two_replicas_average_other_data_and_keep_the_users_state_through_a_kill
     assert {(event.step, event.participants) for event in commits} == {(4, 2), (8, 2), (12, 2)}
     assert [event.step for event in run.events(CheckpointSaved)].count(12) == 2
 
-    warnings = warnings_of(run)
-    if name == "warned":
-        assert [line[: len(wanted)] for line, wanted in zip(warnings, WARNINGS, strict=True)] == WARNINGS
-        assert all(each in " ".join(run.terminal().split()) for each in WARNINGS)
-        return
-    assert warnings == []
+    assert warnings_of(run) == []
     killed, survivor, restarted = sorted(
         notes_in(tmp_path), key=lambda notes: (values(notes, "loss")[0][0], len(notes))
     )

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from monarch_titan import Callback
-from monarch_titan.control.events import CodeWarning, ReplicaFailed, RunEnding, RunFinished, Step
+from monarch_titan.control.events import ReplicaFailed, RunEnding, RunFinished, Step
 from tests.support.runs.harness import SMALL, TrainingRun
 from tests.support.runs.sigterm import ENDLESS, assert_read_once, saved_steps, terminate
 
@@ -61,7 +61,7 @@ def test_run_outlasts_ctrl_z_and_saves_when_its_terminal_closes(tmp_path: Path):
     last = max(event.step for event in run.events(Step))
     assert saved_steps(run) == [last, last] and not run.events(ReplicaFailed)
     assert run.events(RunFinished)[0].reason == "SIGHUP"
-    assert "do not install your handler" in run.events(CodeWarning)[0].reason
+    assert "is skipped: the run itself saves" in (run.folder / "replica_0" / "rank_0.log").read_text()
     assert_read_once(run)
 
 

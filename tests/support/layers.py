@@ -31,5 +31,5 @@ LAYERS = [
     ["control"],
     ["runtime"],
     ["upstream", "versions", "kernels", "errors", "version", "stock", "titan_flags", "titan_releases", "plugin"],
-    ["secret_values"],
+    ["secret_values", "frozen_sources"],
 ]

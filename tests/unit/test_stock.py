@@ -1,8 +1,11 @@
 """What counts as stock code, and what is said about a TorchTitan that is not."""
 
+import base64
 import functools
+import hashlib
 import importlib.metadata
 import importlib.util
+import json
 import shutil
 import subprocess
 import sys
@@ -12,7 +15,7 @@ import pytest
 import torch
 import torchtitan.trainer
 
-from monarch_titan import MonarchTrainer, titan, versions
+from monarch_titan import MonarchTrainer, stock, titan, versions
 from monarch_titan.stock import is_stock, is_stock_module, releases, users_methods
 from monarch_titan.titan.user_code.patches import Patch, find_patches
 from tests.support import ROOT
@@ -69,6 +72,26 @@ def test_file_of_torchtitan_is_stock_wherever_it_lies_until_it_is_edited(importe
     imported(name, text)
     assert is_stock_module(name)
     imported(name, f"{text}\nEDITED = True\n")
+    assert not is_stock_module(name)
+
+
+@pytest.mark.parametrize(
+    ("version", "origin", "is_release"),
+    [("0.4.1", {}, True), ("0.4.0", {}, False), ("0.4.1+ours", {}, False), ("0.4.1", {"vcs_info": {}}, False)],
+)
+@pytest.mark.parametrize("name", ["torchtitan.config.configurable", "torchtitan.models.added"])
+def test_patch_release_is_stock_until_it_is_edited(imported, tmp_path, monkeypatch, name, version, origin, is_release):
+    files = [Path(imported(name, text).__file__) for text in ("FIXED = 1", "FIXED = 1")]
+    digest = base64.urlsafe_b64encode(hashlib.sha256(files[0].read_bytes()).digest()).rstrip(b"=").decode()
+    (folder := tmp_path / f"torchtitan-{version}.dist-info").mkdir()
+    (folder / "METADATA").write_text(f"Name: torchtitan\nVersion: {version}\n")
+    (folder / "RECORD").write_text("".join(f"{each.name},sha256={digest},9\n" for each in files))
+    (folder / "direct_url.json").write_text(json.dumps(origin))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(stock, "_patch_release", stock._patch_release.__wrapped__)
+    assert is_stock_module(name) == is_release
+    files[0].write_text("FIXED = 2")
+    monkeypatch.setattr(sys.modules[name], "__file__", str(files[0]))
     assert not is_stock_module(name)
 
 

@@ -26,10 +26,17 @@ def is_part(kind: type) -> bool:
 
 
 def is_used_by(config: Any) -> bool:
-    """Return whether a configuration builds that trainer. Raises ConfigError for a subclass of it."""
+    """Return whether a configuration builds that trainer. Raises ConfigError for a subclass or an edit of it."""
     trainer = owner(type(config))
     if not is_part(trainer) and any(map(is_part, trainer.__mro__)):
         raise _refusal(trainer, "torchtitan.trainer.Trainer")
+    edited = [name for name in REPLACED if name in sys.modules and not is_as_released(name)] if is_part(trainer) else []
+    if edited:
+        problem = f"your changes in {', '.join(edited)} would have no effect, because this package takes its place"
+        remedy = "undo them, and make them in a subclass of torchtitan.trainer.Trainer"
+        raise ConfigError.about(
+            "torchtitan.config", f"it builds TorchTitan's TorchFT trainer, and {problem}: {remedy}."
+        )
     return is_part(trainer)
 
 
@@ -51,14 +58,6 @@ def our_sections(config: Any) -> dict[str, Any]:
     shared = {each.name: getattr(section, each.name) for each in dataclasses.fields(section) if each.name in names}
     quantizes = section.should_quantize
     return {"fault_tolerance": FaultTolerance(**shared), "float8_comm": Float8Comm(between_replicas=quantizes)}
-
-
-def notes() -> list[str]:
-    """Return a note if a fork has edited classes that a replica does not run."""
-    if not (edited := [name for name in REPLACED if name in sys.modules and not is_as_released(name)]):
-        return []
-    reason = "this package takes the place of TorchTitan's TorchFT trainer"
-    return [f"your changes in {', '.join(edited)} have no effect, because {reason}"]
 
 
 def _require_nothing_added(section: Any, base: str) -> None:

@@ -1,4 +1,4 @@
-"""One configuration and one version of the user's files for a whole start, although each rank runs the user's code.
+"""One configuration for a whole start, although each rank runs the user's code.
 
 A rank reports the values in which its call of the function differs from the controller's. The first report of each rank
 number holds for all replicas and restarts. A value that also differs without another ``RANK``, such as a drawn seed or
@@ -7,16 +7,12 @@ the time, does not follow from the rank and stays the controller's.
 
 from __future__ import annotations
 
-import sys
-from collections import defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from types import FunctionType
 from typing import NamedTuple
 
-from monarch_titan.stock import file_hash, file_of, is_stock_module, package_of
 from monarch_titan.titan.user_code import tree
-from monarch_titan.titan.user_code.patches import LIBRARIES, is_installed
 from monarch_titan.titan.user_code.tree import Keys
 
 SHOWN_NAMES = 5
@@ -75,60 +71,6 @@ class RankValues:
 
     def _is_drawn(self, path: Keys, value: Value) -> bool:
         return value.is_comparable and any(path[:length] in self._drawn for length in range(len(path) + 1))
-
-
-@dataclass(frozen=True, slots=True)
-class LoadedFiles:
-    """A process's report of the user's files that it has imported."""
-
-    hashes: dict[str, tuple[str, str]]
-    """Module -> its file and the hash of that."""
-
-
-class FileScan:
-    """Finds the user's files in this process: all that are not stock, except those of other installed packages.
-
-    Args:
-        module: the module with the configuration function.
-    """
-
-    def __init__(self, module: str) -> None:
-        self._packages = {package_of(module), *LIBRARIES}
-        self._seen = {"__main__", "__mp_main__"}  # the program's two names; ranks do not run it
-        self._count = 0
-
-    @property
-    def is_due(self) -> bool:
-        """Whether a module has been imported since the last scan."""
-        return len(sys.modules) != self._count
-
-    def new_files(self) -> LoadedFiles:
-        self._count = len(sys.modules)
-        new = set(sys.modules) - self._seen
-        self._seen |= new
-        candidates = (name for name in new if package_of(name) in self._packages or not is_installed(name))
-        files = {name: file_of(name) for name in candidates if file_of(name) and not is_stock_module(name)}
-        return LoadedFiles({name: (file, file_hash(file)) for name, file in files.items()})
-
-
-class FileVersions:
-    """The controller's record of the versions of the user's files that this start has seen."""
-
-    def __init__(self) -> None:
-        self._hashes: defaultdict[str, set[str]] = defaultdict(set)
-
-    def take(self, report: LoadedFiles) -> str:
-        """Take a report, and return a warning if it has a new version of a known file."""
-        changed = set()
-        for module, (file, found) in report.hashes.items():
-            known = self._hashes[module]
-            if found and known and found not in known:
-                changed.add(file)
-            known.update(filter(None, [found]))
-        if not changed:
-            return ""
-        effect = "a replica that has started later may train other code than its peers"
-        return f"{listed(changed)} changed after the start, so {effect}: undo that, or stop and resume the run"
 
 
 def listed(names: Collection[str]) -> str:

@@ -1,21 +1,29 @@
-"""Finds the functions and classes that a user's code has put into torch or TorchTitan."""
+"""Finds what a user's code has put into torch, TorchTitan or another of the user's modules."""
 
 from __future__ import annotations
 
+import functools
 import linecache
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from monarch_titan.stock import file_of, has_released_name, is_stock_module, package_of, users_modules
+from monarch_titan.stock import BASE_OF_LAYERS, file_of, has_released_name, is_stock_module, package_of, users_modules
+from monarch_titan.titan.user_code.rebinding import rebound
 
 LIBRARIES = ("torch", "torchtitan", "torchtitan_recipes")
 """The packages that are searched for patches."""
 
+PROGRAM = ("__main__", "__mp_main__")
+"""The two names of the running program. Ranks do not run it."""
+
+LAYERS = ("torch.nn", "torch.nn.functional")
+"""A library's code in these modules was put there on purpose, as with a faster attention."""
+
 
 class Patch(NamedTuple):
-    """An attribute of a library's module that holds code from the module ``source``."""
+    """An attribute of a module that holds code from the module ``source``, or without one, any other new value."""
 
     module: str
     attribute: str
@@ -23,6 +31,31 @@ class Patch(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.module}.{self.attribute}"
+
+    @property
+    def is_by_library(self) -> bool:
+        """Whether its code is an installed library's. A debugger or a tracker may have made it unasked."""
+        return bool(self.source) and _is_library(self.source)
+
+    def value(self) -> Any:
+        """Return what the attribute holds now. Of a registry, that is only the user's entries."""
+        owner, name = self._place()
+        value = vars(owner)[name]
+        if issubclass(type(value), dict):
+            return {key: entry for key, entry in value.items() if self.source in users_modules(entry)}
+        return value
+
+    def apply(self, value: Any) -> None:
+        """Give the attribute the ``value`` of another process."""
+        owner, name = self._place()
+        if type(value) is dict and issubclass(type(vars(owner).get(name)), dict):
+            vars(owner)[name].update(value)
+        else:
+            setattr(owner, name, value)
+
+    def _place(self) -> tuple[Any, str]:
+        *classes, name = self.attribute.split(".")
+        return functools.reduce(getattr, classes, sys.modules[self.module]), name
 
 
 def is_installed(module: str) -> bool:
@@ -37,33 +70,40 @@ def modules_in(*packages: str) -> list[str]:
 
 
 def find_patches(modules: Iterable[str]) -> set[Patch]:
-    """Return the patches in the stock ones of these modules, their classes and their registries.
-
-    Changed constants are not found.
-    """
+    """Return the user's code in the stock ones of these modules, their classes and their registries."""
     found = {
         Patch(module, attribute, source)
         for module in filter(is_stock_module, modules)
         for attribute, value in _attributes(module)
         for source in users_modules(value)
         if source in sys.modules and not has_released_name(source)  # a fork's edited module is imported, not patched in
-        if not (package_of(module) == "torch" and _is_library(source))  # libraries register much in torch
+        if not _is_library(source) or _may_replace(module, value)
     }
     uses = {(patch.module, package_of(patch.source)) for patch in found}
     dependencies = {package for module, package in uses if package not in LIBRARIES and _imports(module, package)}
     return {patch for patch in found if package_of(patch.source) not in dependencies}
 
 
-def torch_settings() -> dict[str, object]:
-    """Return torch's global settings that change results."""
-    import torch
+def _may_replace(module: str, value: Any) -> bool:
+    """Return whether a library's object replaces a part of a model. Libraries also register much else in torch."""
+    is_layer = module in LAYERS or (module.startswith("torch.nn.modules.") and module != BASE_OF_LAYERS)
+    return (is_layer or package_of(module) != "torch") and (callable(value) or type(value) is staticmethod)
 
-    return {
-        "torch.backends.cuda.matmul.fp32_precision": torch.backends.cuda.matmul.fp32_precision,
-        "torch.backends.cudnn.benchmark": torch.backends.cudnn.benchmark,
-        "torch.set_default_dtype": str(torch.get_default_dtype()),
-        "torch.use_deterministic_algorithms": torch.are_deterministic_algorithms_enabled(),
-    }
+
+def find_replacements(modules: Iterable[str], program: Collection[str]) -> set[Patch]:
+    """Return the further changes of a program: to constants, to the user's modules, and with stock code.
+
+    Args:
+        program: the modules that ranks cannot import, because that would start the program again.
+    """
+    found = set()
+    for module in modules:
+        attributes = list(_attributes(module))
+        found |= {Patch(module, attribute, "") for attribute in rebound(module, attributes)}
+        if not is_stock_module(module):
+            sources = ((attribute, source) for attribute, value in attributes for source in users_modules(value))
+            found |= {Patch(module, attribute, source) for attribute, source in sources if source in program}
+    return found
 
 
 def _attributes(module: str) -> Iterator[tuple[str, Any]]:

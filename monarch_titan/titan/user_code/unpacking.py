@@ -10,102 +10,119 @@ import os
 import pickle
 import sys
 import zlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable
+from operator import attrgetter
 from pathlib import Path
-from types import FunctionType
 from typing import Any
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.errors import ConfigError
+from monarch_titan.stock import package_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.user_code import live_folder, tree
 from monarch_titan.titan.user_code.agreement import OwnValues, Value, Values, listed
 from monarch_titan.titan.user_code.calls import RANKS, SIZES, Variables, belongs_to_run, objects_of, reading_variables
-from monarch_titan.titan.user_code.packing import Packed, Program
-from monarch_titan.titan.user_code.patches import Patch, find_patches, torch_settings
+from monarch_titan.titan.user_code.packing import UNSENT, Packed, Program
+from monarch_titan.titan.user_code.patches import LIBRARIES, Patch, find_patches, find_replacements
+from monarch_titan.titan.user_code.settings import apply_settings, torch_settings
 
 logger = logging.getLogger(__name__)
-
-Warn = Callable[[str], None]
 
 Agree = Callable[[OwnValues], Values]
 """Reports a rank's values to the controller, and returns those that it must use."""
 
 
-class FolderDeleted(ConfigError):
-    """The user's code has deleted the files of the run."""
+class CodeUnfit(ConfigError):
+    """The user's code cannot run in a rank as it would under torchrun, so no restart would help."""
 
 
-def unpack(pickled: bytes, folder: Path, agree: Agree, warn: Warn) -> Any:
-    """Run the user's code in this rank, and return its configuration. ``folder`` is the run's."""
+def unpack(pickled: bytes, folder: Path, agree: Agree) -> Any:
+    """Run the user's code in this rank, and return its configuration. ``folder`` is the run's. Raises CodeUnfit."""
     packed: Packed = pickle.loads(pickled)
-    sys.argv = list(packed.program.arguments)
-    sys.path.extend(each for each in packed.program.folders if each not in sys.path)
+    program = packed.program
+    sys.argv = list(program.arguments)
+    sys.path.extend(each for each in program.folders if each not in sys.path)
     defaults = torch_settings()
+    originals = {each[:2]: _original(*each[:2]) for each in program.patches if package_of(each.module) in LIBRARIES}
     read = Variables()
-    own = _call_function(packed, read, folder, warn) if packed.module else None
-    _import_patches(packed.program)
-    differing = _differing_values(packed, own, read)
-    report = _report(differing, read, packed.variables)
-    agreed = agree(report) if packed.call else {}
-    config = _Unpickler(packed, own, warn, differing=differing.keys()).load()
-    _take_values(config, own, agreed, warn)
-    _warn_of_draws(report, agreed, warn)
-    untouched = torch_settings().items() & defaults.items()
-    _warn_of_changes({name for name, _ in untouched - packed.program.settings.items()}, warn)
+    own, has_failed = _call_function(packed, read, folder) if packed.module else (None, False)
+    _import_patches(program)
+    agreed = agree(_report(_differing_values(packed, own, read), read, packed.variables)) if packed.call else {}
+    unpickler = _Unpickler(packed, own, originals)
+    config = unpickler.load()
+    _take_values(config, own, agreed)
+    if program.is_users or has_failed:
+        _apply_patches(program, unpickler.load)
+        apply_settings(program.settings, defaults)
     return config
 
 
-def check_patches(pickled: bytes, warn: Warn) -> None:
-    """Warn of the controller's patches that this rank lacks. Building the trainer may apply some, so do that first."""
-    _warn_of_changes(set(map(str, _missing_patches(pickle.loads(pickled).program))), warn)
+def _original(module: str, attribute: str) -> Any:
+    """Return an attribute that a patch is about to replace, or None if that adds it."""
+    try:
+        return attrgetter(attribute)(importlib.import_module(module))
+    except (AttributeError, ImportError):
+        return None
 
 
-def _warn_of_changes(lost: set[str], warn: Warn) -> None:
-    if lost:
-        remedy = "make it in the module or the function that [torchtitan] names, which each rank runs"
-        warn(f"the ranks train without your program's change to {listed(lost)}: {remedy}")
-
-
-def _call_function(packed: Packed, read: Variables, folder: Path, warn: Warn) -> Any:
-    """Return the function's result, or None. It may need files that only the controller's host has."""
+def _call_function(packed: Packed, read: Variables, folder: Path) -> tuple[Any, bool]:
+    """Return the function's result, and whether it has failed, as it may without the controller's files."""
     had_config = (config_file := RunFolder(folder).config).exists()
     own = None
+    has_failed = False
     with live_folder.kept(folder) as skipped:
         try:
             with reading_variables(packed.module, read, packed.variables.values):
                 importlib.import_module(packed.module)
                 own = packed.call() if packed.call else None
-        except (Exception, SystemExit) as error:
-            logger.exception("%s failed in this rank", packed.module)
-            effect = "which takes the controller's configuration and may lack that module's patches"
-            warn(f"{packed.module} failed in a rank, {effect}: {one_line(error)}")
+        except (Exception, SystemExit):
+            logger.exception("%s failed in this rank, which takes the controller's result", packed.module)
+            has_failed = True
     reason = "each replica has a rank 0, which runs it again at each restart"
     if skipped:
-        warn(f"{packed.module} deletes or moves the run's files, which the ranks skip: {reason}")
+        logger.info("%s deletes or moves the run's files, which the ranks skip: %s", packed.module, reason)
     if had_config and not config_file.exists():  # such as through the program rm
-        raise FolderDeleted(f"{packed.module} has deleted the run's folder, and must not: {reason}")
-    return own
+        raise CodeUnfit(f"{packed.module} has deleted the run's folder, and must not: {reason}")
+    return own, has_failed
 
 
 def _import_patches(program: Program) -> None:
+    """Import the modules that are patched, and then those that may make a missing patch when they are imported."""
+
+    def try_import(module: str) -> None:
+        try:
+            importlib.import_module(module)
+        except (Exception, SystemExit):  # its patches then come from the controller
+            logger.exception("%s cannot be imported in this rank", module)
+
+    for module in sorted({each.module for each in program.patches} - sys.modules.keys()):
+        try_import(module)
     sources = {patch.source for patch in _missing_patches(program)}
-    for module in program.importable:
-        if module in sources:
-            try:
-                importlib.import_module(module)
-            except (Exception, SystemExit):  # its patches are then reported as missing
-                logger.exception("%s cannot be imported in this rank", module)
+    for module in filter(sources.__contains__, program.importable):
+        try_import(module)
 
 
-def _missing_patches(program: Program) -> set[Patch]:
+def _apply_patches(program: Program, load_values: Callable[[], dict[Patch, Any]]) -> None:
+    """Give this rank the controller's patches that it has not made itself."""
+    missing = _missing_patches(program)
+    try:
+        values = load_values() if missing else {}
+    except Exception:  # a patch may need a module that this host lacks
+        logger.exception("the patches cannot be loaded in this rank")
+        values = {}
+    if lost := [str(each) for each in missing if each not in values and not each.is_by_library]:
+        raise CodeUnfit(UNSENT.format(listed(lost)))
+    for patch in missing:
+        if patch in values:
+            patch.apply(values[patch])
+
+
+def _missing_patches(program: Program) -> list[Patch]:
     """Return the controller's patches that this rank lacks."""
-    present = find_patches({patch.module for patch in program.patches})
-    # A module that this rank has not imported yet will get such a name through its own ``from ... import``.
-    names = {(patch.attribute, patch.source) for patch in present}
-    missing = set(program.patches) - present
-    return {each for each in missing if each.module in sys.modules or (each.attribute, each.source) not in names}
+    modules = {patch.module for patch in program.patches} & sys.modules.keys()
+    present = find_patches(modules) | find_replacements(modules if program.is_users else (), program.unfinished)
+    return [each for each in program.patches if each.module in modules and each not in present]
 
 
 def _differing_values(packed: Packed, own: Any, read: Variables) -> dict[tree.Keys, Any]:
@@ -124,50 +141,46 @@ def _report(differing: dict[tree.Keys, Any], read: Variables, in_controller: Var
     )
 
 
-def _warn_of_draws(report: OwnValues, agreed: Values, warn: Warn) -> None:
-    if dropped := {tree.option_of(path) for path in report.values.keys() - agreed.keys()}:
-        warn(f"your function gives another {listed(dropped)} in another call: all ranks use the controller's value")
-    if report.rank == 0 and (kept := {tree.option_of(path) for path, each in agreed.items() if each.is_comparable}):
-        remedy = "if it is drawn, such as a seed, set it as an option"
-        warn(f"each rank keeps its own {listed(kept)}, and even rank 0 has another than config.toml: {remedy}")
-
-
-def _take_values(config: Any, own: Any, agreed: Values, warn: Warn) -> None:
+def _take_values(config: Any, own: Any, agreed: Values) -> None:
     """Replace the controller's values with those that follow from this rank, as this rank's objects if possible."""
     lists_files = installed.titan_options(config).data.name == LOCAL_TEXT
-    ignored = set()
     for path, value in agreed.items():
+        # The run lists its files once. Each rank would read a share of the first rank's, and the others never.
+        if lists_files and path[0] == "dataloader" and path[1:2] in (("dataset_path",), ("sources",)):
+            remedy = "give all ranks the same, because local_text divides the data among them"
+            raise CodeUnfit(f"your function gives each rank its own {tree.option_of(path)}: {remedy}")
         if belongs_to_run(path) or (lists_files and path[0] == "dataloader"):
-            ignored.add(tree.option_of(path))
+            logger.info("a run has only one %s, so this rank uses the controller's", tree.option_of(path))
             continue
         node = tree.node_at(own, path)
         if value.pickled and tree.whole_fingerprint(node) != value.fingerprint:
             node = pickle.loads(value.pickled)
         tree.put(config, path, node)
-    if ignored:
-        effect = "a run has only one, so all ranks use the controller's"
-        warn(f"your function gives a rank its own value of {listed(ignored)}: {effect}")
 
 
 class _Unpickler(pickle.Unpickler):
     """An unpickler that resolves references to the objects which the configuration function has made.
 
     It prefers the object in ``own``, the result of this rank's call. It takes the controller's object if the rank has
-    none, or if the two differ. The caller decides about the paths in ``differing``, which may follow from the rank.
+    none, or if the two differ.
+
+    Args:
+        originals: module and attribute -> what a library had there before the user's code has run in this rank.
     """
 
-    def __init__(self, packed: Packed, own: Any, warn: Warn, *, differing: Collection[tree.Keys]) -> None:
+    def __init__(self, packed: Packed, own: Any, originals: dict[tuple[str, str], Any]) -> None:
         super().__init__(io.BytesIO(packed.config))
         self._packed = packed
         self._own = own
-        self._warn = warn
-        self._differing = differing
+        self._originals = originals
 
     @functools.cached_property
     def _copies(self) -> dict[int, Any]:
         return pickle.loads(self._packed.copies)
 
-    def persistent_load(self, pid: int) -> Any:
+    def persistent_load(self, pid: int | tuple[str, str]) -> Any:
+        if isinstance(pid, tuple):
+            return self._originals[pid] if pid in self._originals else _original(*pid)
         path, role, fingerprint = self._packed.references[pid]
         option = tree.option_of(path)
         own = objects_of(tree.node_at(self._own, path)).get(role)
@@ -175,6 +188,4 @@ class _Unpickler(pickle.Unpickler):
             return own
         if pid not in self._copies:
             raise RuntimeError(f"{option} cannot be pickled, and {self._packed.module} has not made it in this rank")
-        if isinstance(own, FunctionType) and path not in self._differing:
-            self._warn(f"{option} uses other values in a rank, which takes a copy of the controller's")
         return self._copies[pid]

@@ -6,6 +6,7 @@ import pickle
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
 from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.tokenizer import BaseTokenizer
 
@@ -76,6 +77,13 @@ class LocalTextDataLoader(ParallelAwareDataloader):
             prefetch_factor=config.prefetch_factor,
             snapshot_every_n_steps=snapshot_every_n_steps,
         )
+
+    def can_fill(self, batch: object) -> bool:
+        """Return whether a subclass's batch has only the parts that ``filled`` knows."""
+        match batch:
+            case [dict() as inputs, torch.Tensor()]:
+                return inputs.keys() == {"input", "positions"}
+        return False
 
     def filled(self, batch: Sample | None) -> tuple[Sample, int]:
         """Pad a batch, or none, to the full size. Also returns the tokens that its data lacks."""

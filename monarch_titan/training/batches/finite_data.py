@@ -37,7 +37,8 @@ class FiniteData(SharedData):
     Args:
         sources: the configured sources of the data.
         loading_times: TorchTitan's seconds for each batch since it has last logged.
-        averages_gradients: whether a replica without data still has to apply its peers' gradients.
+        runs_empty_steps: whether the trainer's step runs without data too. It has to apply the peers' gradients, or it
+            is a user's, which must see every step number.
     """
 
     def __init__(
@@ -52,13 +53,13 @@ class FiniteData(SharedData):
         one_pass: OnePass,
         sources: list[Any],
         loading_times: list[float],
-        averages_gradients: bool,
+        runs_empty_steps: bool,
     ) -> None:
         super().__init__(dataloader, loaders, context, consumed, drawn)
         self._clock = clock
         self._one_pass = one_pass
         self._sources = sources
-        self._averages_gradients = averages_gradients
+        self._runs_empty_steps = runs_empty_steps
         self._loading_times = loading_times
 
     def parts(self) -> list[Part]:
@@ -101,7 +102,7 @@ class FiniteData(SharedData):
         self._empty_step(train_step)
 
     def _empty_step(self, train_step: TrainStep) -> None:
-        if self._averages_gradients:  # that takes a whole step of TorchTitan's, so any batch is trained with weight 0
+        if self._runs_empty_steps:  # any batch will do, because it has no weight
             train_step(self._duplicates_of(self._filler))
         else:
             self._context.progress.ignore_step()

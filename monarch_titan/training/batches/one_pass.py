@@ -9,7 +9,7 @@ Other dataloaders cannot be padded, so their data ends with the first rank that 
 from __future__ import annotations
 
 import contextlib
-import inspect
+import itertools
 import logging
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
@@ -26,12 +26,10 @@ from monarch_titan.training.tensors import rank_count
 
 logger = logging.getLogger(__name__)
 
-
-def _can_pad(loader: Any) -> bool:
-    """Return whether a dataloader's batches are those of ``local_text``. A subclass's own may have other parts."""
-    if not isinstance(loader, LocalTextDataLoader):
-        return False
-    return inspect.unwrap(type(loader).__iter__) is inspect.unwrap(LocalTextDataLoader.__iter__)
+OWN_BATCHES = (
+    "gives batches with other parts than those of local_text, which cannot be padded, so one pass would end with the "
+    "shortest rank: add those parts in the trainer or the model, or set dataloader.infinite = true"
+)
 
 
 def with_last_pieces(loader: Any) -> Any:
@@ -49,6 +47,7 @@ class OnePass:
         step_batches: returns the number of batches that a rank draws for the present step.
         sharing: the number of ranks that read the same batches.
         may_pad: False if a user's code has to see the end of each rank's dataloader.
+        refuse: ends the run because of a user's method.
     """
 
     def __init__(
@@ -60,6 +59,7 @@ class OnePass:
         sharing: int,
         *,
         may_pad: bool,
+        refuse: Callable[[str, str], None],
     ) -> None:
         self._reporter = context if context is not None and context.rank == 0 else None
         self._clock = clock
@@ -67,6 +67,9 @@ class OnePass:
         self._step_batches = step_batches
         self._sharing = sharing
         self._may_pad = may_pad
+        self._refuse = refuse
+        self._has_stock_batches = True
+        """False once a subclass of ``local_text`` has given a batch with other parts."""
         self._has_data = True
         """Whether this rank's newest batch is from its dataloader."""
         self._own_padding = 0
@@ -83,7 +86,7 @@ class OnePass:
 
     def pads(self, loader: Any) -> bool:
         """Return whether a dataloader's batches are padded."""
-        return self._may_pad and _can_pad(loader)
+        return self._may_pad and isinstance(loader, LocalTextDataLoader) and self._has_stock_batches
 
     def padded(self, loader: Any, batches: Iterator[Any]) -> Iterator[Any]:
         """Return a dataloader's batches without an end, if it can be padded.
@@ -95,6 +98,13 @@ class OnePass:
     def _with_padding(self, loader: Any, batches: Iterator[Any]) -> Iterator[Any]:
         loader.stays_at_end = True
         for batch in batches:
+            if not loader.can_fill(batch):
+                if rank_count() > self._sharing:
+                    self._refuse(f"{type(loader).__name__}.__iter__", OWN_BATCHES)
+                # The only reader has no other rank to wait for, so it needs no padding.
+                self._has_stock_batches = loader.stays_at_end = False
+                yield from itertools.chain([batch], batches)
+                return
             yield self._filled(loader, batch)
         while True:
             yield self._filled(loader, None)

@@ -21,6 +21,7 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -39,7 +40,7 @@ from monarch_titan.checkpoints.folder.files import (
 )
 from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable
 from monarch_titan.checkpoints.folder.retention import keep_before_spikes, newest_until, retire
-from monarch_titan.control.events import CodeWarning, ExportRefused, WriteFailed
+from monarch_titan.control.events import ExportRefused, WriteFailed
 from monarch_titan.options.given import is_within
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
@@ -54,7 +55,7 @@ from monarch_titan.titan.contract import Exporter
 from monarch_titan.titan.saving.checkpoint_reader import load_alone
 from monarch_titan.titan.stepping.optimizers import ChangedOptions
 from monarch_titan.titan.text.local_text import data_layout
-from monarch_titan.training.callbacks import CALLBACKS
+from monarch_titan.training.callbacks import CALLBACKS, SHARDS
 from monarch_titan.training.checkpoints.background import BackgroundSaves, CheckpointContents, failure_reason
 from monarch_titan.training.checkpoints.files import discard
 from monarch_titan.training.checkpoints.final_model import save_once
@@ -75,12 +76,10 @@ SHARDED = ("model", "optimizer", "lr_scheduler")
 
 OUTLIER = "its state was damaged after the outer step"
 
-LATE_LOAD = "checkpointer.load is ignored once training has begun: to go back, start again with checkpoint.load_step"
+LATE_LOAD = "cannot go back once training has begun: end the run, and start it again with checkpoint.load_step"
 
-EARLY_LOAD = (
-    "checkpointer.load in __init__ gives only the initial weights, and the run's checkpoint follows before the first "
-    "step: move code that needs its state to train"
-)
+early_loads: ContextVar[Callable[[ReplicaCheckpoints], None]] = ContextVar("early_loads")
+"""Attaches a checkpointer to its replica, if a trainer's constructor calls its ``load``."""
 
 RETRY_SECONDS = 20.0
 """Pause between two attempts to write the final checkpoint."""
@@ -102,8 +101,8 @@ class ReplicaCheckpoints(titan.Checkpointer):
     __loaded: bool | None = None
     """The result of loading, once that is done."""
     __is_attached = False
-    __has_loaded_in_constructor = False
     __on_late_load: Callable[[], None] | None = None
+    __has_stepped = False
     __save_is_due = False
     """Whether a step has ended since the last call of ``save``."""
     __last_saved = 0
@@ -111,6 +110,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
     __started = 0
     """The step of the newest save in the background, which may not be complete."""
     __may_be_missing = frozenset[str]()
+    __restored = frozenset[str]()
     __loads_positions = False
     """Whether the data resumes at the positions of a checkpoint."""
 
@@ -118,18 +118,21 @@ class ReplicaCheckpoints(titan.Checkpointer):
         self,
         context: ReplicaContext,
         clock: Clock,
-        changed_options: ChangedOptions,
+        changed_options: ChangedOptions | None,
         layout: RankLayout = ONE_RANK,
         *,
         reports: bool = True,
         check_weights: Callable[[str], None] = lambda folder: None,
+        refuse: Callable[[str, str], None] = lambda method, text: None,
     ) -> None:
         """Give the checkpointer the objects that it needs to load TorchTitan's state.
 
         They cannot be arguments of the constructor, because TorchTitan calls that with only its own arguments.
 
         Args:
+            changed_options: None within a trainer's constructor, which loads no optimizer.
             check_weights: all ranks call it with a folder of torch's format that they are about to load.
+            refuse: ends the run because of a user's method.
         """
         self.__context = context
         self.__clock = clock
@@ -138,8 +141,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         self.__reports = reports
         self.__check_weights = check_weights
         self.__is_attached = True
-        if self.__has_loaded_in_constructor and context.sources.load_step:
-            context.report(CodeWarning(reason=EARLY_LOAD))
+        self.__refuse = refuse
 
     def join_loop(self, table: StateTable, saved: CheckpointContents, exporter: Exporter) -> None:
         """Load our parts of the state after TorchTitan has loaded its own, and include them in later checkpoints."""
@@ -207,6 +209,11 @@ class ReplicaCheckpoints(titan.Checkpointer):
         with torch.no_grad():  # each rank alone, because only some may have such an entry
             load_alone(state, reader, self.__planner(folder))
         self.states.update(state)
+        self.__restored = self.__restored.union(state)
+
+    def restored_states(self) -> frozenset[str]:
+        """Return the entries of ``states`` that were loaded, besides the model, the optimizer and the schedule."""
+        return self.__restored
 
     def __planner(self, folder: Path) -> RankValues:
         return RankValues(dist.get_rank(), self.__layout, RankLayout.recorded(read_options(folder)))
@@ -243,17 +250,32 @@ class ReplicaCheckpoints(titan.Checkpointer):
         return self.__loaded
 
     def _load(self, step: int = -1) -> bool:
-        if not self.__is_attached:  # a plain trainer's constructor runs inside ours
-            self.__has_loaded_in_constructor = True
+        if (attach := early_loads.get(None)) is not None:  # a plain trainer's constructor runs inside ours
+            attach(self)
+            return self.__load_early()
+        if not self.__is_attached:
             return super()._load()
         if (action := self.__on_late_load) is not None:
             self.__on_late_load = None
             action()
-        elif self.__saves is not None:  # the state is that of the peers by now
-            self.__context.report(CodeWarning(reason=LATE_LOAD))
-        else:
+        elif self.__has_stepped:  # the state is that of the peers by now
+            self.__refuse("checkpointer.load", LATE_LOAD)
+        elif self.__saves is None:
             self.__loaded = self.__load_chosen()
         return bool(self.__loaded)
+
+    def __load_early(self) -> bool:
+        """Give a constructor the weights, the step and its own state. The loop loads them again, with the rest."""
+        states = self.states
+        if self.__context.sources.load_step:
+            self.states = {name: each for name, each in states.items() if name not in (*SHARDED[1:], DATALOADER)}
+        excluded = self.exclude_from_loading
+        self.exclude_from_loading = [name for name in excluded if name in self.states]
+        try:
+            return self.__load_chosen()
+        finally:
+            self.states = states
+            self.exclude_from_loading = excluded
 
     def __load_chosen(self) -> bool:
         if self.__context.sources.saved is None:
@@ -266,12 +288,13 @@ class ReplicaCheckpoints(titan.Checkpointer):
         folder = step_folder(Path(self.folder), chosen)
         verify_checkpoint(folder, self.__context.progress)
         self.__check_weights(str(folder))
-        self.__changed_options.stored = read_options(folder).get("optimizer", {})
+        if self.__changed_options is not None:
+            self.__changed_options.stored = read_options(folder).get("optimizer", {})
         # exclude_from_loading applies to the checkpoint that this start resumed from, not to those that it wrote.
         if read_manifest(folder, 0).start == self.__context.start:
             self.exclude_from_loading = []
         self.__loads_positions = self.loads_data_position and self.__has_same_layout(folder)
-        if not self.__has_own_batches(folder):
+        if DATALOADER in self.states and not self.__has_own_batches(folder):
             self.exclude_from_loading = [*self.exclude_from_loading, DATALOADER]
         states = self.states
         by_rank = [name for name in states if name not in (*SHARDED, *self.exclude_from_loading)]
@@ -326,7 +349,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
     def expect_save(self) -> None:
         """Note the end of a step, after which TorchTitan's loop calls ``save``."""
-        self.__save_is_due = True
+        self.__has_stepped = self.__save_is_due = True
         self.__on_late_load = None
 
     def save_if_skipped(self) -> None:
@@ -350,7 +373,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         names = self.states.keys() - {*SHARDED, REPLICA}
 
         def by_rank(path: tuple[Any, ...]) -> bool:
-            return path[0] in names or path[:2] == (REPLICA, CALLBACKS)
+            return path[0] in names or path[:2] in ((REPLICA, CALLBACKS), (REPLICA, SHARDS))
 
         return CapturedState(full_state(self), tensors, by_rank, reports=self.__reports)
 

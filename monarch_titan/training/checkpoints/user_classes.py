@@ -43,8 +43,9 @@ def _derived(config: Any, *user: type) -> Any:
 
 
 def unused_methods(checkpointer: ReplicaCheckpoints) -> list[str]:
-    """Return the user's methods that a replica's checkpoints do not use, as ``Class.name``."""
-    return list(_unused(type(checkpointer)).values())
+    """Return the methods of a user's subclass that a replica's checkpoints do not use, as ``Class.name``."""
+    inherited = users_methods(ReplicaCheckpoints).values()  # all methods of an edited file, whichever was edited
+    return [method for method in _unused(type(checkpointer)).values() if method not in inherited]
 
 
 def _unused(kind: type) -> dict[str, str]:

@@ -54,7 +54,9 @@ class Drift(NamedTuple):
     steps: int
     """Trained steps that lie between them."""
     has_gaps: bool = False
-    """Whether the replica has skipped further steps, and so their callbacks."""
+    """Whether the replica has skipped further steps."""
+    is_edited: bool = False
+    """Whether a user's code has edited a local weight."""
 
 
 class Meter:
@@ -97,9 +99,10 @@ class Meter:
             torch.stack([*self._update_bounds, self._step_update_bound()]).max() * (drift.steps if drift else 1),
             total_norm(self._state(MOMENTA)),
             total_norm(self._state(SECOND_MOMENTS), 1.0),
+            float(drift.is_edited) if drift else None,
         ]
         table = self._from_all_ranks([*state, *(value for loss, norm in self._steps for value in (*loss, norm))])
-        update, weight, update_bound, momentum, second_moments = table[:, : len(state)].unbind(1)
+        update, weight, update_bound, momentum, second_moments, edits = table[:, : len(state)].unbind(1)
         shares, tokens, norms = (table[:, len(state) + column :: 3] for column in range(3))
         losses = shares.sum(0).tolist()
         loss, loss_tokens = _highest_quarter(losses, tokens.amax(0).tolist())
@@ -121,6 +124,7 @@ class Meter:
             update_bound=float(update_bound.max()),
             first_loss=max([0.0, *losses[:1]]),
             median_gradient_norm=statistics.median(gradient_norms),
+            is_edited=float(edits.max()),
         )
         return WindowStats(*(min(value, HUGE) for value in stats))
 

@@ -69,6 +69,8 @@ class WindowStats(NamedTuple):
     """The furthest that Adam can move a weight with the window's steps and learning rates."""
     first_loss: float = 0.0
     median_gradient_norm: float = 0.0
+    is_edited: float = 0.0
+    """1 if a user's code has edited the weights."""
 
 
 class Window(NamedTuple):
@@ -146,9 +148,9 @@ def judge(
         beside_peers[replica] = excess(window, baseline, peers, has_user_code=has_user_code)
     if len(trained) == 1:
         ((replica, window),) = trained.items()
-        # No peer can show that a user's code has made the change that hurts this replica. Only a repetition can.
+        # No peer can show that a user's code has made the change that hurts this replica, unless we have seen its edit.
         strict = excess(window, baseline, [], has_user_code=False)
-        if alone[replica] and "largest_update" in strict:
+        if alone[replica] and "largest_update" in strict and not window.stats.is_edited:
             alone[replica].setdefault("largest_update", strict["largest_update"])
     if all(alone[replica] or beside_peers[replica] for replica in trained):
         return Verdict({replica: beside_peers[replica] | each for replica, each in alone.items()}, is_spike=True)

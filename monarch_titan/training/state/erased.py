@@ -1,16 +1,21 @@
-"""Finds the parts of a callback's loaded state that its ``on_begin`` has erased, by comparing the state's values."""
+"""Loads a callback's state again if its ``on_begin`` has erased a part of it, which the state's values show.
+
+Loading always would undo an ``on_begin`` that moves the tensors to the GPU, or counts the starts.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import math
 from collections import deque
-from collections.abc import Hashable, Iterable, Iterator, Mapping
-from typing import TypeAlias
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy
 import torch
+import xxhash
 
 from monarch_titan.snapshots.snapshot import is_plain
 from monarch_titan.training.tensors import local, quick_checksum
@@ -20,8 +25,72 @@ Values: TypeAlias = dict[str, Hashable]
 
 MAX_DEPTH = 8
 MAX_ITEMS = 100
-MAX_ELEMENTS = 2**20
-"""Peers may wait for a restart, so only the first levels, items and elements of a large state are compared."""
+"""Peers may wait for a restart, so only the first levels and items of a large state are compared."""
+
+
+class _Elements(NamedTuple):
+    """The value of a tensor with several elements."""
+
+    shape: tuple[int, ...]
+    checksum: int
+    is_constant: bool
+
+
+class LoadedState:
+    """Loads a state into a callback whose ``on_begin`` has not run yet.
+
+    Args:
+        read: returns that state anew. The callback may keep the objects that it gets, and change them.
+    """
+
+    def __init__(self, callback: Any, state: Any, read: Callable[[], Any]) -> None:
+        self._callback = callback
+        self.read = read
+        try:
+            callback.load_state_dict(state)
+            self._is_loaded = True
+        except Exception:  # noqa: BLE001 (it may copy into a tensor that on_begin creates; the second try raises)
+            self._is_loaded = False
+
+    @contextlib.contextmanager
+    def kept(self) -> Generator[None]:
+        """Enclose ``on_begin``."""
+        callback = self._callback
+        before = self._values() if self._is_loaded else {}
+        yield
+        state = self.read()
+        if not self._is_loaded:
+            callback.load_state_dict(state)
+        elif lost := erased(values_of(state), before, self._values()):
+            self._load_again(state, lost)
+
+    def _load_again(self, state: Any, lost: list[str]) -> None:
+        """Load the entries with these paths. The others stay as ``on_begin`` has left them."""
+        callback = self._callback
+        if isinstance(state, dict):
+            intact = (key for key in state if not any(path.startswith(f"[{key!r}]") for path in lost))
+            with contextlib.suppress(Exception):  # as in _values
+                now = callback.state_dict()
+                state |= {key: now[key] for key in intact if key in now}
+        attributes = {name: value for name, value in vars(callback).items() if name != "trainer"}
+        callback.load_state_dict(state)
+        # state_dict may return a tensor's copy on the CPU, which has just replaced the one that on_begin has moved.
+        for name, value in attributes.items():
+            loaded = vars(callback).get(name, value)
+            if loaded is not value and hash_of_tensors(value) and values_of(value) == values_of(loaded):
+                setattr(callback, name, value)
+
+    def _values(self) -> Values:
+        try:
+            return values_of(self._callback.state_dict())
+        except Exception:  # noqa: BLE001 (it may return an attribute that only on_begin or a step creates)
+            return {}
+
+
+def hash_of_tensors(state: object) -> int:
+    """Return a hash of a state's tensors, or 0. A single number, or a tensor that was never filled, does not count."""
+    found = [each for each in values_of(state).items() if isinstance(each[1], _Elements) and not each[1].is_constant]
+    return xxhash.xxh3_64_intdigest(repr(found).encode()) if found else 0
 
 
 def values_of(state: object) -> Values:
@@ -40,10 +109,10 @@ def _values(value: object, path: str, depth: int, visited: dict[int, object]) ->
             yield from _values(value.item(), path, depth, visited)
         case numpy.ndarray():
             if value.size:
-                yield path, hash(value.flat[:MAX_ELEMENTS].tobytes())
+                yield path, hash(value.tobytes())
         case set() | frozenset():
-            if value:  # a new member may change the order of the others, so the first ones tell nothing
-                yield path, "a set"
+            if value:
+                yield path, frozenset(value)
         case float() if math.isnan(value):  # it differs from itself
             yield path, "nan"
         case int() | float() | str() | bytes():
@@ -84,18 +153,25 @@ def _of_tensor(shard: torch.Tensor, path: str) -> Iterator[tuple[str, Hashable]]
     elif shard.numel() == 1:
         yield from _values(shard.item(), path, 0, {})
     elif shard.numel():  # the checksum stays if the tensor moves to another device, or from bfloat16 to float32
-        yield path, (shard.shape, quick_checksum([shard.flatten()[:MAX_ELEMENTS].float()]))
+        lowest, highest = (values := shard.float()).aminmax()
+        yield path, _Elements(tuple(shard.shape), quick_checksum([values]), bool(lowest == highest))
 
 
 def erased(loaded: Values, before: Values, after: Values) -> list[str]:
-    """Return the paths of the loaded values that were there before ``on_begin``, and are gone after it.
+    """Return the paths of the loaded values that are gone after ``on_begin``.
 
-    A count that has grown by 1, as of the starts, is not gone.
+    One that had another value before it, such as the present time, is not gone.
     """
-    paths = []
-    for path, value in loaded.items():
-        is_count = isinstance(value, int | float) and not isinstance(value, bool)
-        kept = (value, value + 1) if is_count else (value,)
-        if before.get(path, ...) == value and after.get(path, ...) not in kept:
-            paths.append(path)
-    return paths
+    return [
+        path
+        for path, value in loaded.items()
+        if before.get(path, value) == value and not _has_grown(value, after.get(path, ...))
+    ]
+
+
+def _has_grown(value: Hashable, later: object) -> bool:
+    """Return whether a value is the same, or has been added to, as a count of the starts is."""
+    if isinstance(value, frozenset) and isinstance(later, frozenset):
+        return value <= later
+    is_count = isinstance(value, int | float) and not isinstance(value, bool)
+    return later in ((value, value + 1) if is_count else (value,))

@@ -6,9 +6,10 @@ tensors that the object already has.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import pickle
-from collections.abc import Collection, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Generator, Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,8 +17,9 @@ import torch
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor
 
+from monarch_titan.training.state.erased import erased, values_of
 from monarch_titan.training.state.parts import Part, Use
-from monarch_titan.training.tensors import live, local
+from monarch_titan.training.tensors import host_copy, live, local
 
 logger = logging.getLogger(__name__)
 
@@ -34,9 +36,15 @@ class Registered:
         self._adopted = set(self.names())
         self._waiting: dict[str, Any] = {}
         """Clones of the saved values whose objects are not registered yet."""
+        self.restored: set[str] = set()
+        """The entries that have been loaded."""
 
     def names(self) -> list[str]:
         return [name for name in self._states if name not in self._known]
+
+    def new_names(self) -> list[str]:
+        """Return the entries that have appeared since the last ``adopt``."""
+        return [name for name in self.names() if name not in self._adopted]
 
     def part(self, name: str) -> Part:
         """Return their part. As for a checkpoint, a user's ``state_dict`` may have collectives."""
@@ -51,10 +59,22 @@ class Registered:
             self._load_one(name, saved[name])
 
     def _load_one(self, name: str, value: Any) -> None:
+        self.restored.add(name)
         if isinstance(holder := self._states[name], Stateful):
             holder.load_state_dict(_loaded(value, holder.state_dict()))
         else:
             self._states[name] = _loaded(value, holder)
+
+    @contextlib.contextmanager
+    def keeping(self, names: Collection[str]) -> Generator[None]:
+        """Load those of some restored entries again that a block erases. Meanwhile they are also in host memory."""
+        states = {name: _state_of(self._states[name]) for name in self.restored.intersection(names, self._states)}
+        kept = {name: (_saved(state, host_copy), values_of(state)) for name, state in states.items()}
+        del states  # the block may replace their tensors
+        yield
+        for name, (saved, values) in kept.items():
+            if name in self._states and erased(values, values, values_of(_state_of(self._states[name]))):
+                self._load_one(name, saved)
 
     def adopt(self, *, last_chance: bool) -> list[str]:
         """Restore the objects that have appeared since the last call. Returns those that no snapshot had.
@@ -62,7 +82,7 @@ class Registered:
         Args:
             last_chance: free the saved values that still have no object.
         """
-        new = [name for name in self.names() if name not in self._adopted]
+        new = self.new_names()
         self._adopted.update(new)
         missing = [name for name in new if name not in self._waiting]
         for name in (name for name in new if name not in missing):
@@ -87,12 +107,12 @@ class _Shard:
     """Pickled arguments of ``DTensor.from_local``."""
 
     @classmethod
-    def of(cls, tensor: torch.Tensor) -> _Shard:
+    def of(cls, tensor: torch.Tensor, values: Callable[[torch.Tensor], torch.Tensor]) -> _Shard:
         layout = None
         if isinstance(tensor, DTensor):
             sharding = {"device_mesh": tensor.device_mesh, "placements": tensor.placements}
             layout = pickle.dumps(sharding | {"shape": tensor.shape, "stride": tensor.stride()})
-        return cls(live(tensor), tensor.device.type, layout)
+        return cls(values(tensor), tensor.device.type, layout)
 
     def into(self, own: Any) -> torch.Tensor:
         if isinstance(own, torch.Tensor) and (local(own).shape, own.dtype) == (self.values.shape, self.values.dtype):
@@ -102,14 +122,14 @@ class _Shard:
         return values if self.layout is None else DTensor.from_local(values, **pickle.loads(self.layout))
 
 
-def _saved(value: Any) -> Any:
+def _saved(value: Any, values: Callable[[torch.Tensor], torch.Tensor] = live) -> Any:
     """Return nested containers with a _Shard for each tensor, and the pickle of every other value."""
     if isinstance(value, torch.Tensor):
-        return _Shard.of(value)
+        return _Shard.of(value, values)
     if isinstance(value, Mapping):
-        return {key: _saved(each) for key, each in value.items()}
+        return {key: _saved(each, values) for key, each in value.items()}
     if type(value) in (list, tuple) and any(isinstance(each, torch.Tensor | Mapping | list | tuple) for each in value):
-        return type(value)(map(_saved, value))
+        return type(value)(_saved(each, values) for each in value)
     return pickle.dumps(value)
 
 

@@ -56,7 +56,7 @@ class SumAttempt:
         same_step: bool = False,
     ) -> None:
         self._consumed = consumed
-        self._same_step = same_step
+        self.same_step = same_step
         self.steps_to_train = 0
         """After a RETRY, the steps by which this member has to catch up first."""
         self._manager = manager
@@ -90,7 +90,7 @@ class SumAttempt:
             self._manager.refuse(OTHER_STEPS)
         if not self._manager.should_commit():
             self._guard.after_failure()
-            if self._same_step and self._manager.on_all_ranks(len(cuts) > 1):
+            if self.same_step and self._manager.on_all_ranks(len(cuts) > 1):
                 self.steps_to_train = self.request.steps_cut - min(cuts)
             return Outcome.RETRY
         self.agreed = self._guard.commit(self.buffer["counts"], self.position)
@@ -101,6 +101,6 @@ class SumAttempt:
 
     def _steps_cut(self) -> set[int]:
         """Return the members' values of ``steps_cut`` if they have to be equal."""
-        if not (self._same_step and self._manager.exchanged()):
+        if not (self.same_step and self._manager.exchanged()):
             return set()
         return {request.steps_cut for request in self._consumed.requests(self.buffer["counts"])}

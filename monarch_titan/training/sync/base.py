@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field, replace
@@ -22,6 +23,7 @@ from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.frozen import HAVE_CHANGED, Frozen
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.quorum import PeersFinished, ReplicaManager
+from monarch_titan.training.sync.weight_edits import WeightEdits
 
 Request: TypeAlias = Callable[[], GlobalRequest]
 """Returns this replica's request for an attempt at an outer step. All ranks call it together."""
@@ -37,13 +39,6 @@ class StepTokens(NamedTuple):
 
 
 NO_TOKENS = StepTokens(0, 1)
-
-
-class BufferDigests(NamedTuple):
-    """The fields of ``TrainerFinished`` with these names."""
-
-    biases: str = ""
-    buffers: str = ""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -72,6 +67,8 @@ class SyncResult:
     """Time for which this rank has waited for the attempt's quorum; 0 if it has healed in it."""
     update_norm: torch.Tensor | None = None
     """Norm of the replica's pseudo-gradient; None where gradients are averaged."""
+    has_edits: bool = False
+    """Whether a user's code has edited the weights of any member in this window."""
 
     @property
     def committed(self) -> bool:
@@ -93,6 +90,9 @@ class Sync:
     window = 0
     """Inner steps in which the replicas train apart, or 0 if they never do."""
 
+    edits = WeightEdits(())
+    """Only an outer step needs to know them."""
+
     def parts(self) -> list[Part]:
         """Return its parts of the state."""
         return []
@@ -113,6 +113,10 @@ class Sync:
     def end_step(self) -> None:
         """Note that the trainer's step has returned or raised."""
 
+    def running_callbacks(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context for callbacks that run on all ranks, in which they may edit the weights."""
+        return contextlib.nullcontext()
+
     def count_steps(self, steps: int, *, trained: bool) -> None:
         """Advance in the window. Steps that were not trained lower this replica's weight."""
 
@@ -131,7 +135,7 @@ class Sync:
         """Begin the window after a committed outer step, once the clock has the step of all members."""
 
     def restart_from_globals(self) -> None:
-        """Set the parameters to the global ones, and count the steps since their outer step as skipped."""
+        """Set the parameters without edits to the global ones, and count the window's steps so far as skipped."""
 
     def start_from_parameters(self) -> None:
         """Before the run's first step, make the present parameters the global ones."""
@@ -242,9 +246,9 @@ class Sync:
         """Return a hash of the state that all replicas share."""
         return ""
 
-    def buffer_digests(self) -> BufferDigests:
-        """Return hashes of the buffers that all members share, if ``digest`` does not cover them."""
-        return BufferDigests()
+    def bias_digest(self) -> str:
+        """Return a hash of the routing biases that all members share, if ``digest`` does not cover them."""
+        return ""
 
     def checksum(self) -> str:
         """Return a hash of the shared state that is quicker and weaker than ``digest``."""

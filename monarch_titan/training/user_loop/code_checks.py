@@ -33,39 +33,35 @@ OTHER_CHECKPOINTER = "must keep the checkpointer that TorchTitan builds: give th
 NO_TRAIN_STEP = "must take each step with self.train_step(), after which replicas average: move the step's code there"
 ONE_LOOP = "must run its loop once, because the run ends with it: begin each further phase in train_step"
 ONE_UPDATE = f'must compute the gradients once and step the trainer\'s optimizers, {SYNCHRONOUS}: use "diloco"'
-
-# These are warnings:
-NO_UPDATE = (
-    "has not stepped the trainer's optimizers, which still counts as a step; another optimizer survives a failure only "
-    "in checkpointer.states"
+LATE_AVERAGE = (
+    f'clips gradients that are not averaged yet, {SYNCHRONOUS}: call the inherited passes and update, or use "diloco"'
 )
-LATE_AVERAGE = f"has its own passes, so {SYNCHRONOUS} the gradients are averaged after any clipping"
-EARLY_DRAW = f"gets a batch that was drawn before it, so {SYNCHRONOUS} a failure may repeat one batch: draw it there"
-NO_DRAW = "draws no batch from self.dataloader, so replicas may read the same data, and repeat it after a failure"
-NO_LOSS = "logs no loss through TorchTitan's metrics processor and its logger, so the run shows no steps"
+OUTSIDE_UPDATE = f"must step its optimizers in self.train_step(), {SYNCHRONOUS}: no replica averages another update"
+LOST_OPTIMIZER = "steps an optimizer whose state a failure would lose: add it to checkpointer.states in __init__"
+LATE_STATE = "adds {} to checkpointer.states, where a restart could not restore it in time: add it in __init__"
 OWN_COUNT = (
-    "keeps its own count of steps, which misses recoveries and the end at training.steps: loop while "
-    "self.should_continue_training()"
+    "sets self.step from the variable of its loop, which misses the steps that a replica gets from its peers: loop "
+    "while self.should_continue_training()"
 )
-LATE_COUNT = (
-    "must add 1 to self.step before train_step, as TorchTitan does: that sees a higher step than under torchrun"
-)
-EARLY_RETURN = "has returned before training.steps, which ends all replicas at their next outer step"
-REPLACED = (
-    "was replaced during training, so its position is lost in a failure: change the data inside the first dataloader"
-)
+LATE_COUNT = "must add 1 to self.step before train_step, as TorchTitan does: move that line up"
+REPLACED = "was replaced during training, so a failure would lose its position: change the data inside the first one"
 WRAPPED = (
     "is not the one that TorchTitan has built, and the data is finite, so a peer would read an absent replica's shard "
     "without your wrapper: change the data inside the dataloader"
 )
-BEYOND_END = "continues beyond training.steps, where each step is treated as the last and is slow: raise training.steps"
-OUTSIDE_UPDATE = "steps an optimizer outside self.train_step(), where no replica averages or counts that update"
 LATE_WEIGHTS = "loads its initial weights after it has begun, so the callbacks' on_begin has seen others: load first"
-NO_LOAD = "reads self.dataloader before it loads, so a restart trains the first batch again: load the checkpoint first"
-MISSED_STEPS = (
-    "has missed step numbers in a replica that had no data or had to follow its peers: test self.step with >=, not =="
+NO_POSITION = (
+    "does not change from batch to batch, so the data would begin anew after each failure: return the position"
 )
-NO_POSITION = "is empty, so the data begins anew after each failure: return the position"
+READS_AHEAD = (
+    "reads ahead of the batch that it hands out, so each failure would lose batches: prefetch inside the dataloader, "
+    "and let its state_dict return the position after the batch that was handed out"
+)
+OWN_WRITER = "is not used for a replica's checkpoints, which have their own writer: delete it, or override save"
+
+# These are warnings:
+NO_LOSS = "logs no loss through TorchTitan's metrics processor and its logger, so the run shows no steps"
+MISSED_STEPS = "has missed step numbers in a stop with too few replicas: test self.step with >=, not =="
 
 
 class CodeChecks:
@@ -97,24 +93,35 @@ class CodeChecks:
                 context.commands.get(timeout=REFUSAL_SECONDS)
         raise ConfigError(line)
 
+    def refuse_after_saving(self, method: str, text: str) -> None:
+        """End the run as at a stop, and let it fail. Training continues until then."""
+        line = self._line(method, text)
+        if self._context is not None and line not in self._warned:
+            self._warned.add(line)
+            self._context.report(CodeRefused(**self._context.ids(), reason=line, saves=True))
+
     def _line(self, method: str, text: str) -> str:
         return f"{self._methods.get(method, method)} {text}"
 
-    def report_batch(self, batch: Any, shard: int, number: int, loader: str, *, is_users: bool) -> None:
-        """Let the controller compare a batch with those of the peers, and of this replica's earlier attempts."""
+    def report_batch(self, found: int, shard: int, number: int, loader: str, *, is_users: bool) -> None:
+        """Let the controller compare a batch's fingerprint with those of the peers, and of earlier attempts."""
         context = self._context
-        if context is not None and context.rank == 0 and (pieces := _contents(batch)):
-            fingerprint = xxhash.xxh3_64_intdigest(b"".join(pieces))
+        if context is not None and context.rank == 0 and found:
             context.report(
                 BatchRead(
                     **context.ids(),
                     shard=shard,
                     number=number,
-                    fingerprint=fingerprint,
+                    fingerprint=found,
                     loader=loader,
                     is_users=is_users,
                 )
             )
+
+
+def fingerprint(batch: Any) -> int:
+    """Return a hash of a batch that is the same on any device, or 0 if it has nothing to compare."""
+    return xxhash.xxh3_64_intdigest(b"".join(pieces)) if (pieces := _contents(batch)) else 0
 
 
 def _contents(value: Any, depth: int = 6) -> list[bytes]:

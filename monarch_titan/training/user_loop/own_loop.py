@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import dis
+import itertools
 from collections.abc import Generator
+from types import CodeType
 
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.user_loop.code_checks import LATE_COUNT, OWN_COUNT, CodeChecks
+from monarch_titan.training.user_loop.code_checks import LATE_COUNT, CodeChecks
 
 
 class OwnCount:
@@ -23,8 +26,7 @@ class OwnCount:
         self._counted = counted
         self.loaded = loaded
         self._finished: int | None = None
-        self._usual: int | None = None
-        """The number that this loop has added before its first step."""
+        self._has_stepped = False
 
     def rewind(self) -> int:
         """Return to the last finished step, and return by how much the loop was ahead of it."""
@@ -48,17 +50,28 @@ class OwnCount:
     def step(self) -> Generator[None]:
         """Guard a call of ``train_step``."""
         ahead = self.rewind()
-        if self._usual is None:
-            self._usual = 1 if ahead else 0
-        counts_late = self._usual < self._counted
-        if counts_late:
-            self._checks.warn("train", LATE_COUNT)
-        elif ahead != self._usual:
-            self._checks.warn("train", OWN_COUNT)
+        if self._counted and not (ahead or self._has_stepped):
+            self._checks.refuse("train", LATE_COUNT)
+        self._has_stepped = True
         self._clock.move_to(self._clock.step + self._counted)
-        try:
-            yield
-            self._finished = self._clock.step
-        finally:
-            if counts_late:
-                self._clock.move_to(self._clock.step - 1)
+        yield
+        self._finished = self._clock.step
+
+
+def sets_step_from_loop(code: CodeType) -> bool:
+    """Return whether a ``train`` has ``for n in ...: self.step = n``. Running it shows that only after a failure."""
+    instructions = list(dis.get_instructions(code)) if code.co_name == "train" else []
+
+    def variables(instruction: dis.Instruction) -> set[object]:
+        names = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
+        return set(names) if "FAST" in instruction.opname else set()
+
+    counters = {
+        name
+        for loop, first in itertools.pairwise(instructions)
+        if loop.opname == "FOR_ITER"
+        for name in variables(first)
+    }
+    stores = (each for each in instructions if (each.opname, each.argval) == ("STORE_ATTR", "step"))
+    lines = {each.positions.lineno for each in stores if each.positions}
+    return any(variables(each) & counters for each in instructions if each.positions and each.positions.lineno in lines)

@@ -3,7 +3,7 @@
 That order is: ``should_continue_training``, count the step, ``train_step`` with its batches and its gradients, save. A
 user's loop or step may leave out any of these calls but ``train_step``. The next call then makes up for it.
 
-Nothing here reads a user's code. Any ``train`` that is not stock is followed like a loop of the user's own, and an
+Any ``train`` that is not stock is followed like a loop of the user's own, and an
 overridden ``train_step`` counts as the whole inner step until it is seen to call ``MonarchTrainer``'s.
 """
 
@@ -16,15 +16,17 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from monarch_titan import titan
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
-from monarch_titan.stock import is_running, is_stock
+from monarch_titan.stock import code_in, is_running, names_in
 from monarch_titan.training.batches.batch_feed import BatchFeed
 from monarch_titan.training.rank import Rank
 from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.user_loop import code_checks
-from monarch_titan.training.user_loop.own_loop import OwnCount
+from monarch_titan.training.user_loop.batch_checks import UsersBatches
+from monarch_titan.training.user_loop.own_loop import OwnCount, sets_step_from_loop
 
 
 class _Ended(BaseException):
@@ -64,12 +66,14 @@ class Steps:
         self._rank = rank
         self._has_own_train = "train" in rank.methods
         self._generate = getattr(rank.trainer, rank.generator_names()[0])
-        self.feed = BatchFeed(self._generate, rank.progress, rank.open_iterator, self._draw)
+        self._batches = UsersBatches(rank)
+        self.feed = BatchFeed(self._generate, rank.progress, self._open_iterator, self._draw)
         self._count: OwnCount | None = None
         self._thread: threading.Thread | None = None
         """The thread that runs ``train``."""
         self._loop_has_begun = False
         """Whether the loop has loaded, asked whether to continue, drawn from its generator or taken a step."""
+        self._is_loading = False
         self._has_finished = False
         self._is_released = False
         self._step_follows: bool | None = None
@@ -92,7 +96,10 @@ class Steps:
         self._restore_healed_state: Callable[[], None] | None = None
         self._outside_update: int | None = None
         """The step number at which ``train`` has stepped an optimizer itself, since the last ``train_step``."""
-        self._was_idle = False
+        self._has_returned = False
+        """Whether the loop has finished a call of ``train_step``."""
+        self._last_result: Any = None
+        self._surplus_calls = 0
 
     def install(self, *, is_overridden: bool) -> None:
         """Wrap the trainer's methods. ``is_overridden``: its ``train_step`` is not MonarchTrainer's."""
@@ -154,6 +161,8 @@ class Steps:
         if rank.context is None:
             return
         if self._has_own_train:
+            if rank.shares_shards and any(map(sets_step_from_loop, code_in(*rank.users_classes))):
+                rank.checks.refuse("train", code_checks.OWN_COUNT)
             loaded = rank.context.sources.load_step or 0
             self._count = OwnCount(rank.clock, rank.checks, rank.loop_step_increment, loaded)
             for owner, name in rank.load_methods():
@@ -162,16 +171,56 @@ class Steps:
         if rank.methods:  # a user's method may step an optimizer itself
             for optimizer in rank.optimizers.optimizers:
                 stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
+            self._follow_all_optimizers(stack)
         if "train_step" in rank.methods:
             last = rank.optimizers.optimizers[-1]
             stack.enter_context(last.register_step_post_hook(self._after_update))
 
+    def _follow_all_optimizers(self, stack: contextlib.ExitStack) -> None:
+        """Tell training from a user's edits of the weights: it is the step of any optimizer on this thread."""
+        updates: list[contextlib.ExitStack] = []
+
+        def begin(optimizer: torch.optim.Optimizer, *_: object) -> None:
+            if threading.current_thread() is self._thread:
+                updates.append(contextlib.ExitStack())
+                if (loop := self._rank.loop) is not None:
+                    updates[-1].enter_context(loop.sync.edits.watching(False))
+
+        def end(optimizer: torch.optim.Optimizer, *_: object) -> None:
+            if threading.current_thread() is self._thread:
+                updates.pop().close()
+                self._check_optimizer(optimizer)
+
+        stack.enter_context(register_optimizer_step_pre_hook(begin))
+        stack.enter_context(register_optimizer_step_post_hook(end))
+
+    def _check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Refuse a further optimizer of the model's weights in the first step, if nothing can save its state."""
+        rank = self._rank
+        if self._has_returned or not self._in_step or rank.has_users_state or optimizer is rank.optimizers:
+            return
+        if not any(optimizer.state.values()) or any(optimizer is each for each in rank.optimizers.optimizers):
+            return
+        weights = {id(each) for model in rank.model_parts for each in model.parameters()}
+        if not weights.isdisjoint(map(id, optimizer.state)):
+            rank.checks.refuse("train_step", code_checks.LOST_OPTIMIZER)
+
     def _load(self, method: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         self._loop_has_begun = True
-        result = method(*arguments, **keywords)
+        is_outermost = not self._is_loading  # an engine's method calls that of its checkpointer
+        self._is_loading = True
+        try:
+            result = method(*arguments, **keywords)
+        finally:
+            self._is_loading = not is_outermost
         # If the loop has loaded a checkpoint of step 1 by itself, that would look like its own self.step += 1.
         if self._count is not None and self._rank.step:
             self._count.loaded = self._rank.step
+        # After a restart, the state may be newer than the checkpoint. A loop over range(self.step, ...) needs its step.
+        context = self._rank.context
+        if self._count is not None and context is not None and context.attempt and not self._is_loading:
+            with self._count.between_steps():
+                self._begin_training()
         return result
 
     def _should_continue(self, method: Callable[[], bool]) -> bool:
@@ -216,12 +265,16 @@ class Steps:
             self._draws += early.count
             rank.dataloader.load_state_dict(early.state)
         rank.begin_training()
-        if early is not None and rank.step:
+        if early is not None and (rank.step or self._needs_peer_state):
             # The run continues, but the loop holds the first batches of the data, and we cannot take them back.
-            rank.checks.warn("train", code_checks.NO_LOAD)
+            rank.has_stale_batch = True
         elif early is not None:
             # The run is new, and the loop still holds its batches. Without this draw, it would get them a second time.
             self.feed.discard(early.count)
+
+    @property
+    def _needs_peer_state(self) -> bool:
+        return self._rank.loop is not None and self._rank.loop.sync.needs_peer_state
 
     def _finish(self) -> None:
         rank = self._rank
@@ -264,8 +317,6 @@ class Steps:
         clock = rank.clock
         assert rank.loop is not None
         loop = rank.loop
-        if rank.has_peers:
-            rank.checks.warn("train", code_checks.EARLY_RETURN)
         clock.request(ends=True)
         if self._is_synchronous:  # the outer step needs gradients
             self._take_further_step()
@@ -303,10 +354,14 @@ class Steps:
         is_replica = rank.context is not None and self._thread is not None
         if is_replica and not self._prepare_next_step():
             # A loop such as ``for step in range(1000)`` knows nothing of a stop, or of the 600 steps before a restart.
-            # It would train beyond the last step, where no peer joins its quorums.
-            if rank.stepped and not rank.clock.interrupted:
-                rank.checks.warn("train", code_checks.OWN_COUNT)
-            raise _Ended
+            # It would train beyond the last step, where no peer joins its quorums. Its remaining calls do nothing, so
+            # that it reaches the lines after it.
+            self._surplus_calls += 1
+            if rank.clock.interrupted or self._steps_begun + self._surplus_calls > rank.clock.last_step:
+                raise _Ended
+            if self._count is not None:
+                self._count.rewind()
+            return self._last_result
         self.feed.open()
         self._outside_update = None
         taken = self._steps_begun
@@ -325,6 +380,8 @@ class Steps:
             self._in_step = False
         self._step_follows = None
         self._has_drawn = False
+        self._has_returned = True
+        self._last_result = result
         return result
 
     def _take_whole(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
@@ -398,8 +455,6 @@ class Steps:
         except _EpochEnded:
             raise titan.Trainer.DataExhausted from None
         self._last_finished_step = self._rank.step  # a subclass may exit after its call of super().train_step()
-        context = self._rank.context
-        self._was_idle = context is not None and context.idle and not self._is_synchronous
         return results[-1]
 
     def _passes(self, train_step: Callable[[], Any], *, is_users: bool) -> Any:
@@ -408,8 +463,13 @@ class Steps:
         self._has_gradients = False
         self._in_passes = True
         self._in_users_step = self._awaits_batch = is_users
+        has_own_data = rank.shares_shards and rank.stepped and not self._draws
         try:
-            with rank.progress.in_users_code() if is_users else contextlib.nullcontext():
+            with (
+                rank.progress.in_users_code() if is_users else contextlib.nullcontext(),
+                self._batches.comparing_inputs() if has_own_data else contextlib.nullcontext(),
+                rank.keeping_buffers() if self._only_passes_step else contextlib.nullcontext(),
+            ):
                 result = train_step()
         except titan.Trainer.DataExhausted:
             rank.clock.move_to(step)  # a user's train_step may have decremented the step counter
@@ -423,22 +483,22 @@ class Steps:
         finally:
             self._in_passes = False
             self._awaits_batch = False
-        # The replica trains again after steps without data, in which a user's method has run at most up to its draw.
-        if self._was_idle and rank.clock.passes_all_steps:
-            rank.checks.warn("train_step", code_checks.MISSED_STEPS)
         if rank.loop is not None and rank.dataloader is not rank.followed_dataloader:
-            rank.checks.warn("self.dataloader", code_checks.REPLACED)
-        if rank.loop is not None and not self._has_gradients:
-            if self._is_synchronous:
-                rank.checks.refuse("train_step", code_checks.ONE_UPDATE)
-            rank.checks.warn("train_step", code_checks.NO_UPDATE)
-        elif not self._draws:
-            rank.checks.warn("train_step", code_checks.NO_DRAW)
+            rank.refuse("self.dataloader", code_checks.REPLACED)
+        if self._is_synchronous and not self._has_gradients:
+            rank.checks.refuse("train_step", code_checks.ONE_UPDATE)
         return result
 
     @property
     def _is_synchronous(self) -> bool:
         return self._rank.loop is not None and self._rank.loop.sync.averages_gradients
+
+    @property
+    def _only_passes_step(self) -> bool:
+        """Whether the step has no new data, and runs only so that a user's code sees its number."""
+        rank = self._rank
+        lacks_data = rank.has_stale_batch or (rank.context is not None and rank.context.idle)
+        return lacks_data and not self._is_synchronous
 
     def note_gradients(self) -> None:
         """Note that the gradients of the step are complete."""
@@ -454,14 +514,16 @@ class Steps:
             rank.checks.refuse("train_step", code_checks.ONE_UPDATE)
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if self._in_passes and self._only_passes_step:
+            optimizer.zero_grad(set_to_none=True)
         if self._in_passes and self._has_gradients:
             return
         # A user's step with its own passes has never reached the place where TorchTitan's gradients are complete. This
         # is the last moment before the weights change. Without it, synchronous replicas would each apply their own
         # gradients, and DiLoCo would neither count the step's tokens nor measure it.
         if self._in_passes:
-            if self._is_synchronous:
-                self._rank.checks.warn("train_step", code_checks.LATE_AVERAGE)
+            if self._is_synchronous and self._rank.shares_shards and self._clips:
+                self._rank.checks.refuse("train_step", code_checks.LATE_AVERAGE)
             self.note_gradients()
         # A user's loop updates the weights by itself, which no replica averages. An update in the lines around
         # ``super().train_step()``, or after the last step, is ordinary code, and must get no warning or refusal.
@@ -469,9 +531,16 @@ class Steps:
             # Loading an optimizer's state takes a step with lr = 0, which is no training.
             trains = any(group.get("lr") for group in optimizer.param_groups)
             if trains:
-                self._note_outside_update()
+                self._note_outside_update(optimizer)
 
-    def _note_outside_update(self) -> None:
+    @functools.cached_property
+    def _clips(self) -> bool:
+        """Whether a step with its own passes clips its gradients, as TorchTitan's does."""
+        return "train_step" not in self._rank.methods or any(
+            "clip_grad" in name for name in names_in(*self._rank.users_classes)
+        )
+
+    def _note_outside_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Refuse a loop that counts steps without ``train_step``. Other updates may only prepare the training."""
         rank = self._rank
         # One update before the first step may be a warm-up. A second at another step number, with no ``train_step``
@@ -479,7 +548,9 @@ class Steps:
         if self._outside_update not in (None, rank.step):
             rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
         self._outside_update = rank.step
-        rank.checks.warn("train", code_checks.OUTSIDE_UPDATE)
+        has_gradients = any(each.grad is not None for group in optimizer.param_groups for each in group["params"])
+        if has_gradients and self._is_synchronous and rank.shares_shards:
+            rank.checks.refuse("train", code_checks.OUTSIDE_UPDATE)
 
     def _after_update(self, *_: object) -> None:
         if self._in_passes and self._in_users_step:
@@ -487,6 +558,9 @@ class Steps:
             self._rank.progress.end_update()
 
     # Batches ---------------------------------------------------------------------------------------------------------
+
+    def _open_iterator(self, loader: Any, make: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        return self._batches.pulled_from(self._rank.open_iterator(loader, make))
 
     def _generator(self, data_iterable: Any, *arguments: Any, **keywords: Any) -> Iterator[Any]:
         rank = self._rank
@@ -506,36 +580,16 @@ class Steps:
         if self._awaits_batch:
             self._awaits_batch = False
             rank.progress.begin_passes()
-        if self._is_synchronous and not self._in_passes:
-            rank.checks.warn("train_step", code_checks.EARLY_DRAW)
+        # A synchronous replica heals within its step, so this batch is from a position that it is about to leave.
+        is_stale = self._needs_peer_state
+        rank.has_stale_batch |= is_stale
         if rank.shares_shards and not self._in_passes:
             next_batch = functools.partial(rank.one_pass.own_batch, next_batch)
         # Only the first batch of a step is compared with the peers': one shows whether replicas read the same data. An
         # idle step's filler is from shard 0, and would look like a repeat.
-        if self._has_drawn or rank.context.idle or not self._checks_batches:
+        if self._has_drawn or rank.context.idle or is_stale or not self._batches.are_checked:
             return next_batch()
         self._has_drawn = True
         batch = next_batch()
-        self._check(batch)
+        self._batches.check(batch)
         return batch
-
-    @functools.cached_property
-    def _users_data(self) -> bool:
-        rank = self._rank
-        return not is_stock(type(rank.dataloader)) or rank.has_users_generator
-
-    @property
-    def _checks_batches(self) -> bool:
-        return self._users_data or not isinstance(self._rank.dataloader, titan.LocalTextDataLoader)
-
-    def _check(self, batch: Any) -> None:
-        rank = self._rank
-        name = type(rank.dataloader).__name__
-        assert rank.loop is not None
-        if (shards := rank.loop.data.shared_batches) is None:
-            rank.checks.report_batch(batch, 0, rank.step, name, is_users=self._users_data)
-        else:
-            current = shards.present
-            rank.checks.report_batch(batch, current.shard, current.drawn, name, is_users=self._users_data)
-        if self._users_data and not rank.stepped and not rank.dataloader.state_dict():
-            rank.checks.warn(f"{name}.state_dict", code_checks.NO_POSITION)

@@ -234,8 +234,8 @@ class _Run(Watcher):
         return number
 
     def _note_gap(self, passed, step):
-        """Steps without data do not reach a user's step. The run warns of them once the replica trains again."""
-        if not (self._history.option("dataloader.lengths") or self._result.of(CodeWarning)):
+        """Only a stop with too few replicas keeps steps from a user's step, and the run warns of that."""
+        if not self._result.of(CodeWarning):
             self._note_broken("missed steps", f"a plain trainer went from step {passed} to {step} without a warning")
 
     def at_moment(self, name, replica, batch=None):

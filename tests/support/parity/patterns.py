@@ -373,7 +373,7 @@ def variables_and_a_lock(config):
     return config
 
 
-# Those that get a warning with replicas ------------------------------------------------------------------------------
+# Those that are refused with several replicas ------------------------------------------------------------------------
 
 
 def rank_from_torch_distributed(config):
@@ -411,6 +411,9 @@ def loop_over_a_range(config):
     return extended(config, Ranging)
 
 
+# Those that are always refused ---------------------------------------------------------------------------------------
+
+
 def own_checkpoint_writer(config):
     class Writing:
         def __init__(self, config, **keywords):
@@ -422,9 +425,6 @@ def own_checkpoint_writer(config):
 
     setattr(config, CHECKPOINTER, extended(getattr(config, CHECKPOINTER), Writing))
     return config
-
-
-# The one that is refused ---------------------------------------------------------------------------------------------
 
 
 def loop_without_train_step(config):

@@ -43,9 +43,11 @@ class Reference:
             self._update(replica, loss, step)
             self.tokens[replica] += tokens
 
-    def outer_step(self, step, *, lr=0.7, momentum=0.9):
+    def outer_step(self, step, *, lr=0.7, momentum=0.9, edited=()):
         """Apply the mean update of all tokens with Nesterov momentum, and start all replicas from the result."""
-        for name in TRAINED:
+        for name in edited:
+            self.weights[name], self._velocity[name] = self._mean(name).clone(), 0.0
+        for name in set(TRAINED) - set(edited):
             gradient = self.weights[name] - self._mean(name)
             self._velocity[name] = momentum * self._velocity[name] + gradient
             self.weights[name] -= lr * (gradient + momentum * self._velocity[name])

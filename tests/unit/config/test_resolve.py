@@ -206,17 +206,3 @@ def test_sum_on_gpus_has_ten_minutes_unless_the_user_sets_another_limit(tmp_path
     assert limit("cluster=slurm", "fault_tolerance.process_group_timeout_ms=30000") == 30_000
     (stored := tmp_path / "config.toml").write_text("fault_tolerance.process_group_timeout_ms = 30000\n")
     assert limit("cluster=slurm", previous=ResumePoint(step=5, config_file=stored)) == 600_000
-
-
-def test_start_names_a_file_of_the_trainer_that_is_not_the_tested_one(monkeypatch):
-    from monarch_titan import stock
-    from monarch_titan.config.notes import edited_trainer_notes
-
-    config = mt.load("llama3_debug")
-    assert edited_trainer_notes(config) == []
-    file_hash = stock.file_hash
-    monkeypatch.setattr(
-        stock, "file_hash", lambda file: "" if file.endswith("torchtitan/trainer.py") else file_hash(file)
-    )
-    (note,) = edited_trainer_notes(config)
-    assert "torchtitan/trainer.py differs from the tested TorchTitan" in note and "peers wait" in note

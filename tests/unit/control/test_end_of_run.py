@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from monarch_titan.control import end_of_run
-from monarch_titan.control.events import CodeWarning, OnEndMissed, ReplicaFailed, ReplicaFinished
+from monarch_titan.control.events import OnEndMissed, ReplicaFailed, ReplicaFinished
 from monarch_titan.runtime.tasks import ConditionSignal
 from tests.support.controller import RESPAWN, START, fail, policy, settle, train
 
@@ -241,21 +241,14 @@ def test_replica_that_dies_of_the_release_does_not_fail_the_run():
 
 
 @pytest.mark.parametrize(
-    ("field", "last", "reason", "warnings"),
-    [
-        ("biases", "other", "the replicas' routing biases differ at the end, on rank 0", 0),
-        ("biases", "", None, 0),
-        ("buffers", "other", None, 1),
-        ("buffers", "same", None, 0),
-    ],
+    ("last", "reason"), [("other", "the replicas' routing biases differ at the end, on rank 0"), ("", None)]
 )
-def test_buffers_of_synchronous_replicas_are_compared_at_the_end(field, last, reason, warnings):
+def test_biases_of_synchronous_replicas_are_compared_at_the_end(last, reason):
     async def scenario(run):
         for replica_id, digest in enumerate(["same", "same", last]):
-            run[replica_id].finish(**{field: digest})
+            run[replica_id].finish(biases=digest)
 
-    run = train(scenario)
-    assert (run.reason, len(run.events(CodeWarning))) == (reason, warnings)
+    assert train(scenario).reason == reason
 
 
 def test_global_parameters_that_differ_at_the_end_fail_the_run():

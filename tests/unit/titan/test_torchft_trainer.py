@@ -62,9 +62,7 @@ def test_subclass_of_its_optimizers_is_refused(config):
         as_monarch(config)
 
 
-def test_edited_trainer_of_a_fork_is_named(monkeypatch):
-    assert torchft_trainer.notes() == []
+def test_edited_trainer_of_a_fork_is_refused(config, monkeypatch):
     monkeypatch.setattr("torchtitan.experiments.torchft.trainer.__file__", __file__)
-    assert torchft_trainer.notes()[0].startswith(
-        "your changes in torchtitan.experiments.torchft.trainer have no effect"
-    )
+    with pytest.raises(ConfigError, match=r"your changes in torchtitan\.experiments\.torchft\.trainer would have no"):
+        as_monarch(config)

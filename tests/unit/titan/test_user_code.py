@@ -1,15 +1,19 @@
 """A user's module on its way from the controller to a rank. This process plays both."""
 
 import importlib
+import inspect
 import os
+import pickle
 import sys
 import textwrap
 import threading
+import types
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
+from torch.nn import functional
 from torchtitan.trainer import Trainer
 
 from monarch_titan.config.loader import load
@@ -17,9 +21,11 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed
 from monarch_titan.titan.user_code import packing
-from monarch_titan.titan.user_code.agreement import FileScan, FileVersions, OwnValues, RankValues, Value
+from monarch_titan.titan.user_code.agreement import OwnValues, RankValues, Value
 from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_replica, from_entry_point
-from monarch_titan.titan.user_code.unpacking import check_patches, unpack
+from monarch_titan.titan.user_code.settings import torch_settings
+from monarch_titan.titan.user_code.source_files import freeze
+from monarch_titan.titan.user_code.unpacking import unpack
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +65,6 @@ class Project:
         self.folder = folder
         self.monkeypatch = monkeypatch
         self.name = f"own_{uuid.uuid4().hex}"
-        self.warnings = []
         self.values = None
         """The controller's record, from ``pack`` on."""
 
@@ -74,7 +79,7 @@ class Project:
         to_toml(config)  # a start calls the function again
         packing.require_packable(config)
         self.values = RankValues(drawn_paths(config))
-        return packing.pack(config, packing.Program.running())
+        return packing.pack(config, packing.Program.running(config))
 
     def _agree(self, report):
         answers = []
@@ -88,7 +93,7 @@ class Project:
         for name, value in ({"RANK": "0"} | variables).items():
             self.monkeypatch.setenv(name, value)
         with ThreadPoolExecutor(1) as thread:
-            return thread.submit(unpack, packed, self.folder / "run", self._agree, self.warnings.append).result(60)
+            return thread.submit(unpack, packed, self.folder / "run", self._agree).result(60)
 
     def in_rank(self, config, **variables):
         """Return the configuration of a rank. Rank 0 has started before."""
@@ -114,7 +119,6 @@ def test_rank_calls_the_function_once_and_keeps_the_options(project):
     config = project.in_rank(project.load("config.training.steps = 5", "training.steps=7"))
     assert sys.modules[project.name].CALLS == [1]
     assert config.training.steps == 7
-    assert project.warnings == []
 
 
 def test_controller_sees_the_sizes_of_a_replica_only_in_the_users_code(project):
@@ -144,7 +148,17 @@ def test_values_follow_the_rank_unless_an_option_or_the_run_owns_them(project):
     assert config.own == {"files": ["a", "a"]}
     assert config.training.steps == 7
     assert config.dump_folder == "run_0"
-    assert "own value of dump_folder:" in project.warnings[0]
+
+
+def test_own_files_for_each_rank_are_refused_where_the_run_divides_them(project):
+    for rank in "01":
+        (project.folder / f"{rank}.txt").write_text("text")
+    body = f"""
+        from monarch_titan.titan import LocalTextDataLoader
+        config.dataloader = LocalTextDataLoader.Config(dataset_path=f"{project.folder}/{{os.getenv('RANK', 0)}}.txt")
+    """
+    with pytest.raises(ConfigError, match=r"gives each rank its own dataloader\.dataset_path"):
+        project.in_rank(project.load(body), RANK="1")
 
 
 def test_random_value_is_the_controllers(project):
@@ -162,10 +176,9 @@ def test_host_gets_only_the_variables_that_the_function_looks_up(project, monkey
     assert b"stays here" not in packed
 
 
-def test_function_that_fails_in_a_rank_gives_a_warning(project):
+def test_function_that_fails_in_a_rank_gives_the_controllers_result(project):
     body = 'config.own = lambda: 5\nif os.getenv("RANK"): raise SystemExit("no such file")'
     assert project.in_rank(project.load(body), RANK="0").own() == 5
-    assert "SystemExit: no such file" in project.warnings[0]
 
 
 def test_function_may_work_only_once(project):
@@ -206,7 +219,6 @@ def test_changes_of_a_program_stay(project):
     box, scale = project.in_rank(config).own
     assert box.size == 2
     assert scale() == 3
-    assert project.warnings[0].startswith("own.1 uses other values in a rank")
 
 
 def test_flags_of_the_entry_point_stay(project):
@@ -227,27 +239,135 @@ def test_unpicklable_object_of_a_program_is_refused(project):
 
 
 @pytest.mark.parametrize("at_import", [True, False])
-def test_patch_of_a_program_is_imported_or_named(project, at_import):
+def test_patch_from_a_module_of_the_program_is_made_once(project, at_import):
     name = f"{project.name}_patch"
     (project.folder / f"{name}.py").write_text(PATCH + ("apply()" if at_import else ""))
     config = project.load("pass")
     original = Trainer.close
-    importlib.import_module(name).apply()
+    module = importlib.import_module(name)
+    if not at_import:
+        module.apply()
     packed = project.pack(config)
     Trainer.close = original
     del sys.modules[name]
     project.unpack(packed)
-    check_patches(packed, project.warnings.append)
-    assert (Trainer.close is not original) == at_import
-    assert any("change to torchtitan.trainer.Trainer.close:" in text for text in project.warnings) != at_import
+    assert Trainer.close.__wrapped__ is original
 
 
-def test_setting_of_a_program_is_named(project, monkeypatch):
+def in_main(monkeypatch, code, **names):
+    """Run code as a program or a notebook does."""
+    main = types.ModuleType("__main__")
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    vars(main).update(names)
+    exec(textwrap.dedent(code), vars(main))
+    return main
+
+
+@pytest.mark.parametrize("decorator", ["", "@functools.wraps(plain)"])
+def test_patch_of_main_reaches_the_rank_and_shares_its_globals_with_the_configuration(project, monkeypatch, decorator):
+    config = project.load("pass")
+    original = Trainer.close
+    code = f"""
+        import functools
+        plain = Trainer.close
+        SCALE = 1
+        {decorator}
+        def close(self):
+            return plain, SCALE
+        def double():
+            global SCALE
+            SCALE *= 2
+        Trainer.close = close
+        config.own = double
+    """
+    in_main(monkeypatch, code, Trainer=Trainer, config=config)
+    packed = project.pack(config)
+    Trainer.close = original
+    in_main(monkeypatch, "")
+    project.unpack(packed).own()
+    assert Trainer.close(None) == (original, 2)
+
+
+def test_patch_that_cannot_be_sent_is_refused_before_the_start(project, monkeypatch):
+    config = project.load("pass")
+    in_main(monkeypatch, "Trainer.close = lambda self: lock", Trainer=Trainer, lock=threading.Lock())
+    with pytest.raises(ConfigError, match=r"change to torchtitan\.trainer\.Trainer\.close cannot be sent.*lock"):
+        packing.require_packable(config)
+
+
+MODEL = """
+SCALE = 1
+NAME: str = "small"
+CALLED = False
+
+def activation(x):
+    return x
+
+class Block:
+    width = 4
+
+    def forward(self):
+        global CALLED
+        CALLED = True
+        return SCALE
+"""
+
+
+def test_changes_to_the_users_model_reach_the_rank_but_not_those_that_it_makes_itself(project, monkeypatch):
+    config = project.load("pass", top=MODEL)
+    code = """
+        import math
+        model.Block().forward()
+        plain = model.Block.forward
+        model.Block.forward = lambda self: -plain(self)
+        model.SCALE, model.NAME, model.Block.width, model.activation = 3, "large", 8, math.sqrt
+    """
+    in_main(monkeypatch, code, model=sys.modules[project.name])
+    project.in_rank(config)
+    model = sys.modules[project.name]
+    assert (model.CALLED, model.NAME, model.Block.width, model.activation(9)) == (False, "large", 8, 3)
+    assert model.Block().forward() == -3
+
+
+def test_one_of_torchs_functions_in_place_of_another_reaches_the_rank(project, monkeypatch):
+    monkeypatch.setattr(packing, "LIBRARIES", ("torch.nn.functional",))
+    monkeypatch.setattr(functional, "silu", functional.silu)
     with monkeypatch.context() as program:
-        program.setattr(torch.backends.cudnn, "benchmark", True)
+        program.setattr(functional, "silu", functional.mish)
         packed = project.pack(project.load("pass"))
     project.unpack(packed)
-    assert "torch.backends.cudnn.benchmark" in project.warnings[0]
+    assert functional.silu is functional.mish
+
+
+def test_program_that_changes_nothing_has_no_patches(project):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(packing, "LIBRARIES", ("torchtitan", "torch.nn"))
+        patches = packing.Program.running(project.load("pass")).patches
+    assert [each for each in patches if not each.module.startswith(("tests", "own_"))] == []
+
+
+SETTINGS = """
+torch.set_float32_matmul_precision(["highest", "high"][on])
+torch.use_deterministic_algorithms(bool(on), warn_only=bool(on))
+torch.backends.cuda.enable_flash_sdp(not on)
+torch.backends.cudnn.benchmark = bool(on)
+torch._dynamo.config.recompile_limit = [8, 64][on]
+"""
+
+
+def test_settings_of_a_program_reach_the_rank(project, monkeypatch):
+    monkeypatch.setenv("RANK", "0")
+    config = project.load("pass")
+    try:
+        exec(SETTINGS, {"torch": torch, "on": 1})
+        wanted = torch_settings()
+        packed = project.pack(config)
+        exec(SETTINGS, {"torch": torch, "on": 0})
+        unpack(packed, project.folder, project._agree)  # on this thread, since the compiler has settings for each
+        assert torch_settings() == wanted
+        assert (torch.get_float32_matmul_precision(), torch._dynamo.config.recompile_limit) == ("high", 64)
+    finally:
+        exec(SETTINGS, {"torch": torch, "on": 0})
 
 
 DRAWS = {"in the function": ("", "os.urandom(8).hex()"), "at import": ("DRAWN = os.urandom(8).hex()", "DRAWN")}
@@ -260,9 +380,6 @@ def test_drawn_value_is_the_controllers_beside_one_that_follows_the_rank(project
     config = project.load(f"config.own = [{drawn}, int({rank})]", top=top)
     packed = project.pack(config)
     assert [project.unpack(packed, RANK=rank).own for rank in "0101"] == [[config.own[0], int(each)] for each in "0101"]
-    assert set(project.warnings) == {
-        "your function gives another own.0 in another call: all ranks use the controller's value"
-    }
 
 
 @pytest.mark.parametrize("place", DRAWS)
@@ -274,27 +391,34 @@ def test_same_rank_has_the_same_values_if_the_controller_is_not_like_rank_0(proj
     assert (first, second) == (first_again, second_again)
     assert (first[1], second[1]) == (0, 1)
     assert (first[0] == second[0] == config.own[0]) == (place == "in the function")
-    kept = "own.1" if place == "in the function" else "own.0, own.1"
-    assert any(line.startswith(f"each rank keeps its own {kept}, and even") for line in project.warnings)
 
 
 def test_tensor_that_follows_the_rank_is_not_taken_for_drawn(project):
     config = project.load('import torch; config.own = torch.tensor([int(os.getenv("RANK", 0))])')
     assert project.in_rank(config, RANK="1").own.tolist() == [1]
-    assert project.warnings == []
 
 
-def test_edit_changes_no_value_of_a_restarted_rank_and_is_named(project):
-    config = project.load('config.own = ["web", "web" + os.getenv("RANK", "0")]')
-    files = FileVersions()
-    assert files.take(FileScan(project.name).new_files()) == ""
+@pytest.mark.parametrize("edit", ["change", "delete"])
+@pytest.mark.parametrize("late", ["late.py", "late/__init__.py", "late/inner.py"])
+def test_rank_imports_the_files_of_the_start(project, monkeypatch, edit, late):
+    file = project.folder / f"{project.name}_{late}"
+    file.parent.mkdir(exist_ok=True)
+    file.write_text("def kind():\n    return 'web'\n")
+    name = f"{project.name}_{late}".removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+    config = project.load('CALLS.append("web")')
     packed = project.pack(config)
-    before = [project.unpack(packed, RANK=rank).own for rank in "01"]
-    assert files.take(FileScan(project.name).new_files()) == ""
-    file = project.folder / f"{project.name}.py"
-    file.write_text(file.read_text().replace("web", "code"))
-    assert [project.unpack(packed, RANK=rank).own for rank in "01"] == before == [["web", "web0"], ["web", "web1"]]
-    assert files.take(FileScan(project.name).new_files()).startswith(f"{file} changed after the start")
+    sources = pickle.loads(pickle.dumps(freeze(config)))
+    for each in (file, project.folder / f"{project.name}.py"):
+        each.write_text(each.read_text().replace("web", "code")) if edit == "change" else each.unlink()
+    assert sources.is_edited(project.name)
+    importlib.invalidate_caches()
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    sources.install()
+    project.unpack(packed)
+    assert sys.modules[project.name].CALLS == [1, "web"]
+    module = importlib.import_module(name)
+    assert (module.kind(), module.__file__) == ("web", str(file))
+    assert "web" in inspect.getsource(module.kind)
 
 
 def test_rank_gets_no_answer_before_rank_0_has_shown_what_is_drawn():
@@ -342,7 +466,6 @@ def test_set_up_of_rank_0_leaves_the_live_run_alone(project, clearing):
     project.unpack(packed)
     assert saved.exists()
     assert sorted(each.name for each in folder.iterdir()) == ["replica_0", "tokens"]
-    assert [line.partition(",")[0] for line in project.warnings] == [f"{project.name} deletes or moves the run's files"]
 
 
 def test_set_up_that_has_another_program_clear_the_folder_is_named(project):

@@ -9,14 +9,13 @@ import torch
 
 from monarch_titan import Callback
 from monarch_titan.actors.rank_runner import cause_of
-from monarch_titan.config.loader import load
-from monarch_titan.config.notes import callback_notes
 from monarch_titan.control.events import CodeWarning, Metrics, ReplicaFailed, ReplicaFinished
 from monarch_titan.errors import CallbackFailed, ConfigError, RunFailed
 from monarch_titan.training.callbacks import call
 from monarch_titan.training.state.erased import erased, values_of
-from tests.support.threads.actions import kill
-from tests.support.threads.run import CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
+from monarch_titan.training.trainer import rank_of
+from tests.support.threads.actions import kill, kill_for, scale_weights, wait_until
+from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
 
@@ -104,14 +103,6 @@ class AppliesLater(Counting):
     on_heal = on_begin
 
 
-class NewObject(Counting):
-    def on_begin(self):
-        self.count = SimpleNamespace(best=9.0)
-
-    def on_outer_step(self, outer_step):
-        self.count.best = 1.0
-
-
 class EmptyList(Counting):
     def on_begin(self):
         self.count = []
@@ -146,12 +137,52 @@ class RegisteringLate(Registering):
         pass
 
 
+class CopiesInto(InBegin):
+    def load_state_dict(self, state):
+        self.count.copy_(state["count"])
+
+
+class CopiesIfThere(InBegin):
+    def load_state_dict(self, state):
+        if hasattr(self, "count"):
+            self.count.copy_(state["count"])
+
+
+class RegisteringAndClearing(Registering):
+    def on_begin(self):
+        self.state["count"].zero_()
+
+
+class MovesAndErases(InBegin):
+    """Its double precision stands for the GPU."""
+
+    def on_setup(self):
+        self.moved = torch.arange(4.0)
+
+    def on_begin(self):
+        super().on_begin()
+        self.moved = self.moved.double()
+
+    def on_end(self):
+        assert self.moved.dtype == torch.float64
+
+    def state_dict(self):
+        return {"count": self.count, "moved": self.moved.float()}
+
+    def load_state_dict(self, state):
+        self.count, self.moved = state.values()
+
+
 def last_counts(run):
     return {event.replica: event.values["count"] for event in run.events(Metrics)}
 
 
 @pytest.mark.parametrize(
-    "callback", [InSetup, Copying, OnlyIfEmpty, Adding, AppliesLater, Registering, RegisteringLate]
+    "callback",
+    [
+        *(InSetup, Copying, OnlyIfEmpty, Adding, AppliesLater, Registering, RegisteringLate),
+        *(InBegin, InBoth, InPlace, Zero, CopiesInto, CopiesIfThere, RegisteringAndClearing, MovesAndErases),
+    ],
 )
 def test_state_survives_a_kill_and_a_resume_without_a_warning(run, callback):
     run.before(step=6, replica=1, do=kill)
@@ -168,13 +199,92 @@ def test_callback_that_registers_a_state_can_be_added_to_a_run(run):
     assert last_counts(run) == {0: 1, 1: 1}
 
 
-@pytest.mark.parametrize("callback", [InBegin, InBoth, EmptyList, NewObject, Zero, InPlace])
-def test_state_that_on_begin_erases_is_named_once_it_has_been_loaded(run, callback):
+def only_callback(run, replica=0):
+    (callback,) = rank_of(run.replicas[replica].trainer).callbacks._callbacks.values()
+    return callback
+
+
+@pytest.mark.parametrize(
+    ("callback", "state"), [(EmptyList, {"count": [0.5, 0.5]}), (Adding, {"starts": 2, "steps": (0, 4)})]
+)
+def test_on_begin_may_add_to_a_loaded_state_but_not_erase_it(run, callback, state):
     run.train(CHECKPOINTS, chosen(callback), "training.steps=4")
-    assert not run.events(CodeWarning)
     run.train(CHECKPOINTS, chosen(callback))
-    (reason,) = set(run.events(CodeWarning, "reason"))
-    assert f"{callback.__name__}.on_begin replaces ['count']" in reason and "on_setup" in reason
+    assert {key: only_callback(run).state_dict()[key] for key in state} == state
+
+
+class NeverLoads(InBegin):
+    def load_state_dict(self, state):
+        raise KeyError("typo")
+
+
+def test_state_that_cannot_be_loaded_after_on_begin_either_is_an_error(run):
+    run.train(CHECKPOINTS, chosen(NeverLoads), "training.steps=4")
+    with pytest.raises(KeyError, match="typo"):
+        run.train(CHECKPOINTS, chosen(NeverLoads))
+
+
+class Numbers(Callback):
+    def on_setup(self):
+        self.seen = []
+
+    def on_step(self):
+        self.seen.append(self.trainer.step)
+
+    def on_outer_step(self, outer_step):
+        self.seen.append(f"outer {outer_step}")
+
+    def state_dict(self):
+        return {"seen": list(self.seen)}
+
+    def load_state_dict(self, state):
+        self.seen = state["seen"]
+
+
+@pytest.mark.parametrize("options", [(), (COPIES,), (COPIES, "monarch.num_replicas=3")], ids=str)
+@pytest.mark.parametrize("action", [kill, kill_for(1)], ids=["short", "long"])
+@pytest.mark.parametrize("step", [2, 5, 6, 8, 12])
+def test_restarted_replica_sees_each_number_once(run, step, action, options):
+    run.before(step=step, replica=1, do=kill if step == 12 else action)
+    run.train(chosen(Numbers), "training.steps=12", *options)
+    expected = [each for outer in (1, 2, 3) for each in (*range(4 * outer - 3, 4 * outer + 1), f"outer {outer}")]
+    assert [only_callback(run, replica).seen for replica in (0, 1)] == [expected] * 2
+
+
+def test_replica_that_is_behind_at_a_stop_sees_the_numbers_that_it_skips(run):
+    run.before(step=5, replica=1, do=wait_until(lambda: run.replicas[1].context.save_now))
+    run.before(step=7, replica=0, do=run.stop)
+    run.train(CHECKPOINTS, chosen(Numbers))
+    assert only_callback(run, 1).seen == [1, 2, 3, 4, "outer 1", 5, 6, 7, "outer 2"]
+    assert len(run.inputs) == 7 + 5
+
+
+def test_undone_window_repeats_no_number(run):
+    for replica in (0, 1):
+        run.before(step=6, replica=replica, do=scale_weights())
+    run.train(chosen(Numbers))
+    assert len(run.inputs) == 2 * 12
+    assert [each for each in only_callback(run).seen if isinstance(each, int)] == [*range(1, 9)]
+
+
+class Ramp(Callback):
+    def on_step(self):
+        self.trainer.gradient_accumulation_steps = 1 + self.trainer.step // 4
+
+
+def test_fixed_global_batch_follows_a_callbacks_gradient_accumulation(run):
+    run.train(chosen(Ramp), "monarch.global_batch=fixed")
+    assert len(run.inputs) == 2 * (4 * 1 + 4 * 2)
+
+
+class FailsAtTheEnd(Callback):
+    def on_end(self):
+        raise OSError("the upload has failed")
+
+
+def test_run_fails_if_no_replica_has_got_past_on_end(run):
+    with pytest.raises(RunFailed, match="the upload has failed"):
+        run.train(CHECKPOINTS, chosen(FailsAtTheEnd), "monarch.recovery.max_failures=2", survives=CallbackFailed)
 
 
 def cycle():
@@ -227,9 +337,22 @@ class Habit(Callback):
         super().on_step_end()
 
 
-def test_method_that_nobody_calls_is_named():
-    (note,) = callback_notes(load(CONFIG, chosen(Habit)))
-    assert note.startswith("Habit.on_step_end is never called") and "on_setup, on_begin, on_step," in note
+class Hooks(Callback):
+    def on_setup(self):
+        self.hooks = [lambda *_: self.on_forward(), getattr(self, "on_backward")]  # noqa: B009
+
+    def on_forward(self):
+        pass
+
+    def on_backward(self):
+        pass
+
+
+def test_method_that_nobody_calls_is_refused(run):
+    with pytest.raises(ConfigError, match=r"nothing calls Habit\.on_step_end: .*on_setup, on_begin, on_step,"):
+        run.train(chosen(Habit))
+    assert not run.replicas
+    run.train(chosen(Hooks))
 
 
 def test_error_names_the_users_line_and_the_log_ends_with_its_traceback(capsys):

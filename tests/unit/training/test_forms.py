@@ -23,8 +23,13 @@ PROJECTS = {
     "own_loop": "own_step_with_metrics while_loop own_optimizer",
     "bare_loop": "own_passes loop_over_the_dataloader state_that_is_shared_with_the_loader",
     "epochs": "epochs own_end",
-    "warned": "rank_from_torch_distributed prefetching_generator loop_over_a_range own_checkpoint_writer",
-    "refused": "loop_without_train_step",
+}
+REFUSED = {
+    "rank_from_torch_distributed": "ByWorld gives several replicas the same batches",
+    "prefetching_generator": "reads ahead of the batch that it hands out",
+    "loop_over_a_range": "Ranging.train sets self.step from the variable of its loop",
+    "own_checkpoint_writer": "Writing.dcp_save is not used",
+    "loop_without_train_step": "Inline.train must take each step with self.train_step()",
 }
 FOR_MONARCH = {
     "subclasses": PROJECTS["subclasses"],
@@ -67,12 +72,12 @@ def train(folder, form, names, *, for_monarch):
             patch.setattr(home, "__path__", [*home.__path__, str(folder)])
         else:
             patch.setattr(sys, "path", [str(folder), *sys.path])
-        if names != PROJECTS["refused"]:
+        if names not in REFUSED:
             run.before(step=6, replica=1, do=kill)
         try:
             run.train(config=folder / "job.toml", survives=ConfigError)
         except RunFailed as failure:
-            return {"refusal": str(failure).partition(";")[0]}
+            return {"refusal": str(failure), "outer steps": run.events(OuterStep)}
     return {
         "weights": [digest(run.replicas[each].model.parameters()) for each in run.events(ReplicaFinished, "replica")],
         "calls": sorted(calls),
@@ -93,9 +98,16 @@ def trained(tmp_path_factory):
 @pytest.mark.ci(case="through_a_mixin")
 def test_plain_trainer(trained, name, form):
     expected = trained(forms.as_written, PROJECTS[name], for_monarch=False)
-    assert ("refusal" in expected) == (name == "refused")
-    assert name == "refused" or bool(expected["warnings"]) == (name == "warned")
+    assert expected["warnings"] == []
     assert trained(form, PROJECTS[name], for_monarch=False) == expected
+
+
+@pytest.mark.parametrize("form", [forms.as_written, *forms.FORMS], ids=lambda form: form.__name__)
+@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.ci(case="as_written")
+def test_pattern_that_replicas_cannot_train_is_refused_before_an_outer_step(trained, name, form):
+    result = trained(form, name, for_monarch=False)
+    assert REFUSED[name] in result["refusal"] and not result["outer steps"]
 
 
 @pytest.mark.parametrize("form", forms.FORMS, ids=lambda form: form.__name__)

@@ -9,10 +9,11 @@ import torch
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.trainer import Trainer
 
-from monarch_titan.control.events import CodeWarning, ReplicaFailed, ReplicaFinished, SourceUsed
+from monarch_titan.control.events import CodeWarning, OuterStep, ReplicaFailed, ReplicaFinished, SourceUsed
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.titan.compat import owner
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
+from monarch_titan.training.user_loop.code_checks import NO_LOSS
 from tests.support.threads import model
 from tests.support.threads.actions import fall_behind, kill, wait_until
 from tests.support.threads.reference import Reference
@@ -26,8 +27,11 @@ from tests.support.titan import (
     core,
     count_step,
     current_step,
+    finished_steps,
     microbatch,
+    optim,
     rows_of,
+    update,
     with_core,
 )
 
@@ -44,6 +48,14 @@ def subclass(monkeypatch):
 
 def warnings(run):
     return " ".join(run.events(CodeWarning, "reason"))
+
+
+def assert_refused(run, line, *options):
+    """Assert that a run fails with a line, without a restart and before its first outer step."""
+    with pytest.raises(RunFailed, match=line):
+        run.train(*options, survives=ConfigError)
+    assert not run.events(ReplicaFailed)
+    assert SYNCHRONOUS in options or not run.events(OuterStep)
 
 
 class DrawsFirst(MonarchTrainer):
@@ -89,7 +101,7 @@ def test_loop_that_returns_early_ends_with_a_checkpoint_as_soon_as_its_peers_can
         expected = Reference().windows()
         expected.step = 5
         run.assert_weights(expected)
-    assert ("has returned before training.steps" in warnings(run)) == (options != WITHOUT_PEERS)
+    assert warnings(run) == ""
 
 
 @pytest.mark.parametrize(("last", "options"), [(4, []), (6, []), (7, [SYNCHRONOUS])])
@@ -101,7 +113,7 @@ def test_replicas_end_with_equal_weights_if_only_one_loop_returns(run, subclass,
     assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
 
 
-def test_loop_that_counts_after_its_step_trains_all_steps_and_is_told(run, subclass):
+def test_loop_that_counts_after_its_step_is_refused_if_it_would_see_other_numbers(run, subclass):
     class CountsLate(MonarchTrainer):
         def train(self):
             batches = self.batch_generator(self.dataloader)
@@ -110,9 +122,11 @@ def test_loop_that_counts_after_its_step_trains_all_steps_and_is_told(run, subcl
                 self.step += 1
 
     subclass(CountsLate)
-    run.train()
-    run.assert_weights(Reference().windows(2))
-    assert warnings(run).startswith("CountsLate.train " + by_release("must add 1 to self.step before", "keeps its own"))
+    if MINOR == 3:
+        assert_refused(run, "CountsLate.train must add 1 to self.step before")
+    else:  # the engine counts
+        run.train()
+        run.assert_weights(Reference().windows(2))
 
 
 def test_iterator_that_a_step_passes_on_is_the_one_that_is_trained(run, subclass):
@@ -159,36 +173,105 @@ class OwnPass(MonarchTrainer):
             return Trainer.forward_backward_step(self, **keywords)
 
 
-class OtherData(MonarchTrainer):
-    def train_step(self, batches):
-        super().train_step(self.batch_generator([one_batch(0)]))
-
-
 class Silent(MonarchTrainer):
     def train_step(self, batches):
         next(batches)
 
 
-@pytest.mark.parametrize(
-    ("trainer", "options", "line"),
-    [
-        pytest.param(
-            OwnPass,
-            [SYNCHRONOUS],
-            "the gradients are averaged after any clipping",
-            marks=pytest.mark.until(3, "later releases have no such method"),
-        ),
-        (DrawsFirst, [SYNCHRONOUS], "a failure may repeat one batch"),
-        (OtherData, [], "OtherData.train_step draws no batch from self.dataloader"),
-        (Silent, [], "Silent.train_step has not stepped the trainer's optimizers"),
-        (Silent, [], "Silent.train_step logs no loss"),
-    ],
-)
-def test_hook_that_is_missed_gets_one_warning_in_the_first_window(run, subclass, trainer, options, line):
+def test_step_without_a_loss_gets_one_notice_in_the_first_window(run, subclass):
+    subclass(Silent)
+    run.train("training.steps=4")
+    assert run.events(CodeWarning, "reason") == [f"Silent.train_step {NO_LOSS}"]
+
+
+@pytest.mark.parametrize(("shard", "moves"), [(None, True), (0, False), (0, True)], ids=["own", "constant", "same"])
+def test_step_with_its_own_data_is_refused_only_if_the_replicas_have_the_same(run, subclass, shard, moves):
+    class OtherData(MonarchTrainer):
+        def train_step(self, batches):
+            tokens, labels = model.batch(self.context.replica if shard is None else shard, self.step * moves)
+            super().train_step(self.batch_generator([microbatch(tokens[0], labels[0])]))
+
+    subclass(OtherData)
+    if shard == 0 and moves:
+        assert_refused(
+            run,
+            "OtherData.train_step gives several replicas the same",
+            "fault_tolerance.sync_steps=80",
+            "training.steps=80",
+        )
+    else:
+        run.train()
+        assert warnings(run) == ""
+
+
+class OwnUpdate(MonarchTrainer):
+    def train_step(self, batches):
+        self.optimizers.zero_grad()
+        loss = backward(self, next(batches))
+        self.after_backward()
+        update(self, loss)
+
+    def after_backward(self):
+        pass
+
+
+class Clips(OwnUpdate):
+    def after_backward(self):
+        torch.nn.utils.clip_grad_norm_(self.model_parts[0].parameters(), 1.0)
+
+
+@pytest.mark.parametrize("trainer", [Clips, pytest.param(OwnPass, marks=pytest.mark.until(3, "it has that method"))])
+def test_own_passes_that_clip_before_the_average_are_refused(run, subclass, trainer):
     subclass(trainer)
-    run.train(*options, "training.steps=4")
-    assert warnings(run).count(line) == 1
+    assert_refused(run, "clips gradients that are not averaged yet", SYNCHRONOUS)
+    run.train(SYNCHRONOUS, ALONE)
+
+
+def test_own_passes_that_do_not_clip_are_averaged(run, subclass):
+    subclass(OwnUpdate)
+    run.train(SYNCHRONOUS)
     assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
+
+
+def test_batch_that_a_synchronous_replica_draws_before_it_heals_is_not_trained_twice(run, subclass):
+    subclass(DrawsFirst)
+    run.before(step=6, replica=1, do=kill)
+    run.train(SYNCHRONOUS)
+    run.assert_weights(Reference().synchronous_steps(5).synchronous_steps(1, shards=[0]).synchronous_steps(2))
+
+
+class Second(MonarchTrainer):
+    registers = "never"
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.second = torch.optim.SGD([self.model_parts[0].head], lr=0.01, momentum=0.9)
+        self.register("at the start")
+
+    def register(self, moment):
+        if moment == self.registers:
+            self.checkpointer.states["second"] = self.second
+
+    def train_step(self, batches):
+        self.register("in a step")
+        super().train_step(batches)
+        self.model_parts[0].head.grad = torch.ones_like(self.model_parts[0].head)
+        self.second.step()
+
+
+@pytest.mark.parametrize(
+    ("registers", "line"),
+    [("never", "steps an optimizer whose state a failure would lose"), ("in a step", "adds second to checkpointer")],
+)
+def test_second_optimizer_that_a_failure_would_lose_is_refused(run, subclass, registers, line):
+    subclass(type("Second", (Second,), {"registers": registers}))
+    assert_refused(run, line, CHECKPOINTS)
+
+
+def test_step_of_a_second_optimizer_is_training_and_no_edit(run, subclass):
+    subclass(type("Second", (Second,), {"registers": "at the start"}))
+    run.train(CHECKPOINTS)
+    assert all(each is not None for each in rank_of(run.replicas[0].trainer).loop.sync.fragments[0].state.momentum())
 
 
 TwoPasses = around_passes(lambda _, passes: (passes(), passes())[1])
@@ -239,10 +322,19 @@ def test_dataloader_that_ignores_its_position_is_named_after_a_recovery(run, mon
     assert warnings(run).startswith("NumberedBatches gives other batches after a recovery")
 
 
-def test_dataloader_without_a_position_is_named_at_once(run, monkeypatch):
+@pytest.mark.parametrize("options", [(), WITHOUT_PEERS])
+def test_dataloader_without_a_position_is_refused(run, monkeypatch, options):
     monkeypatch.setattr(model.NumberedBatches, "state_dict", lambda _: {})
-    run.train("training.steps=1")
-    assert warnings(run).startswith("NumberedBatches.state_dict is empty")
+    assert_refused(run, "NumberedBatches.state_dict does not change from batch to batch", *options)
+
+
+@pytest.mark.parametrize("number", [lambda: 0, lambda: int(torch.randint(10**6, ()))], ids=["constant", "random"])
+def test_constant_or_random_data_needs_no_position(run, monkeypatch, number):
+    batch = model.batch
+    monkeypatch.setattr(model, "batch", lambda *_: batch(0, number()))
+    monkeypatch.setattr(model.NumberedBatches, "state_dict", lambda _: {})
+    run.train()
+    assert warnings(run) == ""
 
 
 def test_based_on_keeps_both_trainers_and_their_fields():
@@ -316,30 +408,32 @@ def test_second_dataloader_from_the_configuration_leaves_the_first_in_charge(run
 
 
 @pytest.mark.parametrize("options", [(ALONE,), WITHOUT_PEERS])
-def test_dataloader_that_is_replaced_during_training_is_read_and_named(run, subclass, options):
+def test_dataloader_that_is_replaced_during_training_ends_the_run_with_a_checkpoint(run, subclass, options):
     class Curriculum(MonarchTrainer):
         def train_step(self, batches):
-            if self.step == 2:
+            if self.step == 12:
                 self.dataloader = other_loader(self)
                 batches = self.batch_generator(self.dataloader)
             super().train_step(batches)
 
     subclass(Curriculum)
-    run.train(*options, "training.steps=2")
-    assert run.inputs == [model.batch(shard, 0)[0][0].tolist() for shard in (0, 1)]
-    assert warnings(run).startswith("self.dataloader was replaced")
+    with pytest.raises(RunFailed, match=r"self\.dataloader was replaced.*have saved step") as failure:
+        run.train(CHECKPOINTS, *options, "training.steps=90")
+    assert run.checkpoint(str(failure.value).split()[-1]).is_dir() and len(run.inputs) < 90
 
 
 @pytest.mark.parametrize("is_finite", [True, False])
-def test_wrapper_that_a_peer_would_lack_for_finite_data_is_named(run, subclass, is_finite):
+def test_wrapper_that_a_peer_would_lack_for_finite_data_is_refused(run, subclass, is_finite):
     class Wraps(MonarchTrainer):
         def __init__(self, config):
             super().__init__(config)
             self.dataloader = copy.copy(self.dataloader)
 
     subclass(Wraps)
-    run.train(*["dataloader.infinite=false", "dataloader.lengths=[4,4]"] * is_finite)
-    assert ("without your wrapper" in warnings(run)) == is_finite
+    if is_finite:
+        assert_refused(run, "without your wrapper", "dataloader.infinite=false", "dataloader.lengths=[4,4]")
+    else:
+        run.train()
 
 
 class Peeks(MonarchTrainer):
@@ -394,14 +488,27 @@ def test_plain_trainer_may_load_in_its_constructor(run, subclass):
     class LoadsEarly(Trainer):
         def __init__(self, config):
             super().__init__(config)
-            self.checkpointer.load()
+            core(self).checkpointer.load()
+            self.reference = core(self).model_parts[0].head.detach().clone()
 
     subclass(type("Combined", (MonarchTrainer, LoadsEarly), {}))
     run.train(CHECKPOINTS, ALONE, "training.steps=4")
-    assert warnings(run) == ""
+    saved = run.replicas[0].model.head
     run.train(CHECKPOINTS, ALONE)
     run.assert_weights(Reference(1).windows(2))
-    assert warnings(run).startswith("checkpointer.load in __init__")
+    assert torch.equal(run.replicas[0].trainer.reference, saved)
+
+
+def test_load_during_training_ends_the_run(run, subclass):
+    class GoesBack(MonarchTrainer):
+        def train_step(self, batches):
+            super().train_step(batches)
+            if self.step == 5:
+                self.checkpointer.load()
+
+    subclass(GoesBack)
+    with pytest.raises(RunFailed, match=r"checkpointer\.load cannot go back.*have saved step"):
+        run.train(CHECKPOINTS, "training.steps=90")
 
 
 def test_plain_trainer_may_take_a_step_in_its_constructor(run, subclass):
@@ -428,7 +535,7 @@ def test_second_call_of_train_ends_the_run_instead_of_hanging(run, subclass):
         run.train("training.steps=4", survives=ConfigError)
 
 
-def test_training_beyond_the_configured_steps_is_named(run, subclass):
+def test_training_beyond_the_configured_steps_takes_its_steps(run, subclass):
     class Longer(MonarchTrainer):
         def should_continue_training(self):
             return self.step < 6
@@ -436,7 +543,6 @@ def test_training_beyond_the_configured_steps_is_named(run, subclass):
     subclass(Longer)
     run.train("training.steps=4")
     assert run.commits("step") == [4, 5, 6]
-    assert warnings(run).startswith("Longer.should_continue_training continues beyond training.steps")
 
 
 def test_users_own_load_decides_about_the_initial_weights(run, monkeypatch):
@@ -502,15 +608,60 @@ def test_load_takes_back_a_batch_that_was_drawn_before_it(run, subclass, options
     assert run.inputs == [model.batch(0, number)[0][0].tolist() for number in range(8)]
 
 
-def test_update_before_the_loop_gets_a_warning(run, subclass):
-    class Prepares(Trainer):
+def test_update_between_steps_is_refused_only_where_no_outer_step_averages_it(run, subclass):
+    class Updates(Trainer):
         def train(self):
-            self.optimizers.step()
-            super().train()
+            batches = getattr(self, GENERATOR)(self.dataloader)
+            while self.should_continue_training():
+                count_step(self)
+                self.train_step(batches)
+                if finished_steps(self) == 1:
+                    backward(self, next(batches))
+                    optim(core(self)).optimizers.step()
 
-    subclass(plain(Prepares))
+    subclass(plain(Updates))
     run.train()
-    assert warnings(run).startswith("Prepares.train steps an optimizer outside")
+    assert warnings(run) == ""
+    assert_refused(run, "Updates.train must step its optimizers in self.train_step", SYNCHRONOUS)
+
+
+@pytest.mark.parametrize("first", [lambda trainer: 0, finished_steps], ids=["from 0", "from the loaded step"])
+def test_loop_over_a_range_ends_at_the_last_step_after_a_restart_and_reaches_its_last_lines(run, subclass, first):
+    numbers = []
+
+    class Ranges(Trainer):
+        def train(self):
+            core(self).checkpointer.load()
+            batches = getattr(self, GENERATOR)(self.dataloader)
+            for number in range(first(self), 8):
+                count_step(self)
+                self.train_step(batches)
+                numbers.append(number)
+            self.published = finished_steps(self)
+
+    subclass(plain(Ranges))
+    run.before(step=7, replica=0, do=kill)
+    run.train(CHECKPOINTS, COPIES, ALONE)
+    run.assert_weights(Reference(1).windows(2))
+    assert run.replicas[0].trainer.published == 8
+    assert numbers == [*range(6), *range(5 if first is finished_steps else 0, 8)]
+
+
+def test_plain_step_sees_the_numbers_at_which_its_shard_has_no_data(run, subclass):
+    seen = []
+
+    class Notes(Trainer):
+        def train_step(self, batches):
+            super().train_step(batches)
+            seen.append(finished_steps(self))
+
+    data = "dataloader.infinite=false", "dataloader.lengths=[8,2]"
+    run.train(*data)
+    expected = run.replicas[0].model.state_dict()
+    subclass(plain(Notes))
+    run.train(*data)
+    assert sorted(seen) == sorted([*range(1, 9)] * 2)
+    torch.testing.assert_close(run.replicas[0].model.state_dict(), expected, atol=0, rtol=0)
 
 
 class KeepsCount:
@@ -625,7 +776,7 @@ def test_set_up_after_a_look_at_the_dataloader_precedes_the_start_and_each_recov
 
 @pytest.mark.parametrize("loads", [False, True])
 @pytest.mark.parametrize("options", [(), WITHOUT_PEERS])
-def test_loop_over_the_dataloader_needs_its_load_only_after_a_restart(run, subclass, options, loads):
+def test_loop_over_the_dataloader_trains_no_batch_twice_even_without_a_load(run, subclass, options, loads):
     class Iterates(Trainer):
         def train(self):
             if loads:
@@ -643,7 +794,12 @@ def test_loop_over_the_dataloader_needs_its_load_only_after_a_restart(run, subcl
     numbers = range(8) if loads else [0, 1, 2, 3, 0, 4, 5, 6]
     first_shard = [model.batch(0, number)[0][0].tolist() for number in range(9)]
     assert [first_shard.index(each) for each in run.inputs if each in first_shard] == list(numbers)
-    assert warnings(run).startswith("Iterates.train reads self.dataloader before it loads") != loads
+    if not loads and not options:  # the batch that it holds in step 5 has no update
+        expected = Reference().windows()
+        for replica in (0, 1):
+            expected.train(replica, [6, 7, 8])
+        expected.outer_step(8)
+        run.assert_weights(expected)
 
 
 @pytest.mark.parametrize("options", [(ALONE,), WITHOUT_PEERS])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -49,7 +49,7 @@ class Fragment:
 
     def __init__(self, state: OuterState) -> None:
         self.state = state
-        self._names = [name for name, _ in state.parameters]
+        self.names = [name for name, _ in state.parameters]
         self._parameters = [parameter for _, parameter in state.parameters]
         self.steps = 0
         """Inner steps since this fragment's last outer step."""
@@ -111,6 +111,14 @@ class Fragment:
             values *= weight
         return survey
 
+    def rewrite(self, values: torch.Tensor, names: Collection[str]) -> None:
+        """Do that again for some parameters."""
+        for name, parameter, value, view in zip(
+            self.names, self._parameters, self.state.globals, self.state.views(values), strict=True
+        ):
+            if name in names and (weight := self.weight):
+                torch.sub(value.to(view.device), local(parameter), out=view).mul_(weight)
+
     def norm(self, buffer: torch.Tensor) -> torch.Tensor:
         """Return the norm of all ranks' pseudo-gradient, without its weight. They must call this together."""
         norms: dict[int, list[torch.Tensor]] = {}
@@ -122,14 +130,15 @@ class Fragment:
             dist.all_reduce(squares)
         return squares.sqrt() / (self.weight or 1.0)
 
-    def divisor(self, weight: torch.Tensor, shares: torch.Tensor) -> torch.Tensor:
+    def divisor(self, weight: torch.Tensor, shares: torch.Tensor, *, is_exact: bool = False) -> torch.Tensor:
         """Return the number that turns a sum into the mean, given the sum of the members' weights, which may be 0.
 
         Args:
             shares: the sum of the members' ``share``.
+            is_exact: whether the sum has no residuals, although the state has one.
         """
         weight = weight.where(weight > 0, 1.0)
-        if self.state.residual is None:
+        if self.state.residual is None or is_exact:
             return weight
         whole_window = weight / shares.where(shares > 0, 1.0)
         return weight.clamp(min=MIN_WEIGHT_WITH_FEEDBACK * whole_window)
@@ -140,11 +149,16 @@ class Fragment:
         momentum: float | None = None,
         alpha: float = 0.0,
         check: OuterStepCheck | None = None,
+        *,
+        edited: Collection[str] = (),
+        kept: Collection[str] = (),
     ) -> None:
         """Update the global parameters from the mean pseudo-gradient, and ``restore``. Raises StateDamaged.
 
         Args:
             momentum: replaces SGD's.
+            edited: the parameters that get the plain mean of the replicas' values.
+            kept: the parameters that keep their local values.
         """
         state = self.state
         if (outer := state.optimizer) is None:
@@ -163,28 +177,28 @@ class Fragment:
             pairs = list(zip(shards[piece], state.globals, strict=True))
             if check is not None:
                 check.measure(pairs, state.moments())
-            state.update(means[piece])
+            state.update(means[piece], {index for index, name in enumerate(self.names[piece]) if name in edited})
             if check is not None:
                 check.measure(pairs, state.moments())
-            _mix(pairs, alpha)
+            _mix(self.names[piece], pairs, alpha, kept)
         self._begin_window()
 
     def _pairs_on_device(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         return zip(map(local, self._parameters), self.state.globals_on_device(), strict=True)
 
-    def restore(self, alpha: float = 0.0) -> None:
-        """Start a new window: set the parameters to ``(1 - alpha) * global + alpha * local``."""
-        _mix(self._pairs_on_device(), alpha)
+    def restore(self, alpha: float = 0.0, kept: Collection[str] = ()) -> None:
+        """Start a new window: set the parameters that are not ``kept`` to ``(1 - alpha) * global + alpha * local``."""
+        _mix(self.names, self._pairs_on_device(), alpha, kept)
         self._begin_window()
 
     def _begin_window(self) -> None:
         self.load_own_state((0, 0, 0.0))
         self.state.version += 1
 
-    def restart(self) -> None:
-        """Set the parameters to the global ones, and count the steps since their outer step as skipped."""
+    def restart(self, kept: Collection[str] = ()) -> None:
+        """``restore`` the global parameters, and count the steps since their outer step as skipped."""
         steps = self.steps
-        self.restore()
+        self.restore(kept=kept)
         self.steps = self.skipped = steps
 
     def equal_parameters(self) -> list[tuple[torch.Tensor, torch.Tensor]] | None:
@@ -208,7 +222,7 @@ class Fragment:
             return
         finite = torch.stack([local(parameter).isfinite().all() for parameter in self._parameters]).tolist()
         if not all(finite):
-            raise FloatingPointError(f"{self._names[finite.index(False)]} is not finite after this window")
+            raise FloatingPointError(f"{self.names[finite.index(False)]} is not finite after this window")
 
     def state_dict(self) -> dict[str, Any]:
         """Return the part of the fragment that all replicas share, without copying it."""
@@ -233,9 +247,12 @@ class Fragment:
         self._tokens.clear()
 
 
-def _mix(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]], alpha: float) -> None:
-    for shard, globals_ in pairs:
-        shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
+def _mix(
+    names: Iterable[str], pairs: Iterable[tuple[torch.Tensor, torch.Tensor]], alpha: float, kept: Collection[str]
+) -> None:
+    for name, (shard, globals_) in zip(names, pairs, strict=True):
+        if name not in kept:
+            shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
 
 
 def split(parameters: list[tuple[str, torch.Tensor]], num_fragments: int) -> list[list[tuple[str, torch.Tensor]]]:

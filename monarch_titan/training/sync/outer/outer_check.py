@@ -23,11 +23,13 @@ class OuterStepCheck:
     Args:
         largest_mean: a bound for the elements of the mean pseudo-gradient.
         is_sgd: False for a user's optimizer, whose arithmetic is unknown.
+        has_edits: whether some parameters move by the whole mean, whatever the learning rate is.
     """
 
-    def __init__(self, largest_mean: torch.Tensor, *, is_sgd: bool) -> None:
+    def __init__(self, largest_mean: torch.Tensor, *, is_sgd: bool, has_edits: bool = False) -> None:
         self._largest_mean = largest_mean
         self._is_sgd = is_sgd
+        self._has_edits = has_edits
         self._figures: list[torch.Tensor] = []
 
     def measure(self, pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], moments: Sequence[torch.Tensor]) -> None:
@@ -44,7 +46,7 @@ class OuterStepCheck:
         old_distance, old_moment, distance, moment = (max(figures[kind::4]) for kind in range(4))
         longest_step, moment_limit = self._limits(mean, old_moment, settings)
         # The nearest float32 to a moved weight is at most twice as far from the old weight.
-        distance_limit = old_distance + 2 * longest_step
+        distance_limit = old_distance + 2 * max(longest_step, mean if self._has_edits else 0.0)
         for name, value, limit in (("an update", distance, distance_limit), ("a momentum", moment, moment_limit)):
             if value > ROUNDING * limit:
                 raise StateDamaged(f"the outer optimizer has computed {name} of {value:.3g} (limit {limit:.3g})")

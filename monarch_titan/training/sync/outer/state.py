@@ -23,6 +23,7 @@ from monarch_titan.snapshots.snapshot import VERSION
 from monarch_titan.training.state.host_tensors import HostTensors
 from monarch_titan.training.sync.comparison import StateChanged
 from monarch_titan.training.sync.exchange import has_error_feedback
+from monarch_titan.training.sync.outer.float_buffers import MEAN_ROUNDING
 from monarch_titan.training.sync.outer.outer_optimizer import moment_count
 from monarch_titan.training.sync.outer.residual import Residual
 from monarch_titan.training.tensors import (
@@ -190,11 +191,16 @@ class OuterState:
         verify()
         self.committed = Checksums(*new)
 
-    def update(self, gradients: Sequence[torch.Tensor]) -> None:
-        """Take the outer optimizer's step."""
+    def update(self, gradients: Sequence[torch.Tensor], edited: Collection[int] = ()) -> None:
+        """Take the outer optimizer's step. The tensors with the ``edited`` indices get the plain mean instead."""
         assert self.optimizer is not None
-        for gradient, globals_ in zip(gradients, self.globals, strict=True):
-            globals_.grad = gradient
+        for index, (gradient, globals_) in enumerate(zip(gradients, self.globals, strict=True)):
+            if index in edited:
+                globals_.sub_(gradient)
+                globals_.masked_fill_(globals_.abs() <= MEAN_ROUNDING * gradient.abs(), 0.0)  # a pruned weight
+                self.optimizer.state.pop(globals_, None)
+            else:
+                globals_.grad = gradient
         self.optimizer.step()
         self.optimizer.zero_grad(set_to_none=True)
 

@@ -10,6 +10,7 @@ Everything else that the update depends on is in ``training.sync.synchronous.sha
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
@@ -24,9 +25,10 @@ from monarch_titan.training.batches.data_position import CommittedBatches, Shard
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import StepLoss
+from monarch_titan.training.state.randomness import all_seeded
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.attempt import Outcome, SumAttempt
-from monarch_titan.training.sync.base import NO_TOKENS, BufferDigests, PeerSync, Request, StepTokens, SyncResult
+from monarch_titan.training.sync.base import NO_TOKENS, PeerSync, Request, StepTokens, SyncResult
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.sync.comparison import SharedState, StateDamaged
 from monarch_titan.training.sync.frozen import Frozen
@@ -106,6 +108,7 @@ class GradientSync(PeerSync):
         # One replica has no peer, so it adds no counts or buffers to the sum.
         shared_parts = [] if self._is_only_replica else model_parts
         self._update = SharedUpdate(shared_parts, self._device, seed)
+        self._seed = seed
         self._loss: StepLoss | None = None
         """That of the step in progress, if it has data."""
         self._headroom = Headroom(self._device)
@@ -296,6 +299,10 @@ class GradientSync(PeerSync):
     def end_step(self) -> None:
         self._update.end_update()
 
+    def running_callbacks(self) -> contextlib.AbstractContextManager[None]:
+        # A callback that adds noise to the weights must add the same in all replicas.
+        return contextlib.nullcontext() if self._is_only_replica else all_seeded(self._seed, self._clock.step)
+
     def outer_steps(self, request: Request) -> Iterator[SyncResult]:
         """Yield the committed exchange, now that the optimizer has applied it."""
         result = self._committed
@@ -318,13 +325,8 @@ class GradientSync(PeerSync):
         """Return a hash of the parameters, which are also the global parameters."""
         return digest(parameters_of(self._model_parts))
 
-    def buffer_digests(self) -> BufferDigests:
-        # The buffers are now a peer's. If that peer's last passes had no update, they hold values from its own batch,
-        # such as running statistics, and we cannot know that. The controller would wrongly warn that the buffers
-        # differ.
-        if self._manager.healed:
-            return BufferDigests()
-        return self._update.digests()
+    def bias_digest(self) -> str:
+        return "" if self._manager.healed else self._update.bias_digest()  # the biases are now a peer's
 
     def checksum(self) -> str:
         return f"{quick_checksum(parameters_of(self._model_parts)):x}"

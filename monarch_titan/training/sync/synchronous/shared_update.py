@@ -22,7 +22,6 @@ import torch
 from monarch_titan import upstream
 from monarch_titan.titan.model.step_figures import StepFigures
 from monarch_titan.training.state.randomness import seeded
-from monarch_titan.training.sync.base import BufferDigests
 from monarch_titan.training.sync.buffer import SumBuffer
 from monarch_titan.training.tensors import digest, local, persistent_buffers, rank_count
 
@@ -88,11 +87,9 @@ class SharedUpdate:
         self._update.close()
         self._figures.clear()  # or the next sum would count them once for each member
 
-    def digests(self) -> BufferDigests:
-        """Return hashes of the shared buffers, which are empty if this rank's last passes had no update."""
-        if not self._has_shared_buffers:
-            return BufferDigests()
-        return BufferDigests(digest(self._figures.biases()), digest(self._buffers))
+    def bias_digest(self) -> str:
+        """Return a hash of the routing biases, or "" if this rank's last passes had no update."""
+        return digest(self._figures.biases()) if self._has_shared_buffers else ""
 
 
 def _is_shared(buffer: torch.Tensor) -> bool:

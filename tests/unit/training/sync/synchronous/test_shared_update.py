@@ -111,14 +111,14 @@ def test_counts_that_came_with_a_peers_state_are_dropped():
     assert trio.values("router.tokens_per_expert_E") == [6] * 3
 
 
-def test_digests_tell_a_bias_from_another_buffer_and_are_empty_before_an_update():
+def test_digest_tells_a_bias_from_another_buffer_and_is_empty_before_an_update():
     trio = Trio()
-    assert trio.syncs[0].buffer_digests() == ("", "")
+    assert trio.syncs[0].bias_digest() == ""
     trio.until_update()
     trio.models[1].running_mean += 1
     trio.models[2].expert_bias_E += 1
-    first, second, third = (sync.buffer_digests() for sync in trio.syncs)
-    assert first.biases == second.biases != third.biases and first.buffers != second.buffers
+    first, second, third = (sync.bias_digest() for sync in trio.syncs)
+    assert first == second != third
 
 
 def test_users_optimizer_draws_the_same_numbers_in_each_replica_and_other_ones_in_each_step():

@@ -1,0 +1,92 @@
+"""Finds the constants, functions and classes of a module that are no longer what its source has made them."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import importlib.util
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from operator import attrgetter
+from types import BuiltinFunctionType, FunctionType, NoneType
+from typing import Any
+
+from monarch_titan.frozen_sources import read_source
+from monarch_titan.stock import file_of
+
+CONSTANTS = (NoneType, bool, int, float, str, tuple)
+
+
+def rebound(module: str, attributes: list[tuple[str, Any]]) -> set[str]:
+    """Return those of a module's attributes, such as ``SCALE`` or ``Block.forward``, that other code has replaced.
+
+    That is sure only for a name which the source binds once, to a literal or with a plain ``def`` or ``class``.
+    """
+    if not file_of(module).endswith(".py") or (content := read_source(file_of(module))) is None:
+        return set()
+    with contextlib.suppress(SyntaxError, ValueError):  # the file is being edited
+        source = importlib.util.decode_source(content)
+        if suspects := {path for path, value in attributes if _may_be_rebound(module, path, value, source)}:
+            syntax = ast.parse(source)
+            bindings = Counter(name for node in ast.walk(syntax) for name in _bound_by(node))
+            once = (
+                (path, node)
+                for path, node in _definitions(syntax)
+                if bindings[path.rpartition(".")[2]] == isinstance(node, ast.expr)
+            )
+            return {path for path, node in once if path in suspects and _differs(module, path, node)}
+    return set()
+
+
+def _may_be_rebound(module: str, path: str, value: Any, source: str) -> bool:
+    """Return False for nearly all attributes, so that few sources have to be parsed."""
+    name = path.rpartition(".")[2]
+    if type(value) in CONSTANTS:
+        written = re.escape(repr(value)).replace("'", "['\"]")
+        return not name.startswith("__") and not re.search(rf"{name}(: [^=\n]+)? = {written}(?![\w.])", source)
+    is_defined = f"def {name}(" in source or f"class {name}" in source
+    return is_defined and _is_code(value) and not _is_defined_as(value, module, path)
+
+
+def _is_code(value: Any) -> bool:
+    return issubclass(type(value), FunctionType | BuiltinFunctionType | type)
+
+
+def _is_defined_as(value: Any, module: str, path: str) -> bool:
+    if type(value) is FunctionType:  # functools.wraps overwrites the other names
+        return (value.__globals__.get("__name__"), value.__code__.co_qualname) == (module, path)
+    return (value.__module__, value.__qualname__) == (module, path)
+
+
+def _bound_by(node: ast.AST) -> list[str]:
+    """Return the names that a node assigns to. A ``def`` is not counted, because many classes have a ``forward``."""
+    match node:
+        case ast.Name(name, ast.Store()) | ast.Attribute(_, name, ast.Store()):
+            return [name]
+        case ast.Global(names):
+            return names
+        case ast.alias(name, alias):
+            return [alias or name] * 2
+    return []
+
+
+def _definitions(scope: ast.Module | ast.ClassDef, prefix: str = "") -> Iterator[tuple[str, ast.AST]]:
+    for node in scope.body:
+        match node:
+            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
+                yield prefix + name, value
+            case ast.FunctionDef(name, decorator_list=[]) | ast.ClassDef(name, decorator_list=[]):
+                yield prefix + name, node
+        if isinstance(node, ast.ClassDef):
+            yield from _definitions(node, f"{prefix}{node.name}.")
+
+
+def _differs(module: str, path: str, node: ast.AST) -> bool:
+    value = attrgetter(path)(sys.modules[module])
+    if isinstance(node, ast.FunctionDef | ast.ClassDef):
+        return _is_code(value) and not _is_defined_as(value, module, path)
+    with contextlib.suppress(ValueError, TypeError):  # no literal
+        return type(value) in CONSTANTS and value != ast.literal_eval(node)  # type: ignore[arg-type]
+    return False

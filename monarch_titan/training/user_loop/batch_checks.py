@@ -1,0 +1,96 @@
+"""Checks in a rank's first steps that a user's data survives a failure, and lets the controller compare its batches."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import pickle
+from collections.abc import Generator, Iterator
+from typing import Any
+
+from monarch_titan import titan
+from monarch_titan.control.batch_checks import FIRST
+from monarch_titan.stock import is_stock
+from monarch_titan.training.batches.batch_feed import Draws
+from monarch_titan.training.rank import Rank
+from monarch_titan.training.state.randomness import random_state, set_random_state
+from monarch_titan.training.user_loop.code_checks import NO_POSITION, READS_AHEAD, fingerprint
+
+PROBED_STEPS = 2
+
+MOST_PULLS = 1000
+
+
+class UsersBatches:
+    """Sees the first batch of each step of a replica's rank."""
+
+    def __init__(self, rank: Rank) -> None:
+        self._rank = rank
+        self._first: list[tuple[int, bytes]] = []
+        """The fingerprint of each of the first batches, and the dataloader's state after it."""
+        self._pulled: list[int] = []
+        """The fingerprints of the first batches that a user's generator has taken from the dataloader."""
+        self._compared_inputs = 0
+
+    @functools.cached_property
+    def _is_users(self) -> bool:
+        return not is_stock(type(self._rank.dataloader)) or self._rank.has_users_generator
+
+    @property
+    def are_checked(self) -> bool:
+        return self._is_users or not isinstance(self._rank.dataloader, titan.LocalTextDataLoader)
+
+    def pulled_from(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Return a dataloader's batches for a generator, and note the first ones if that is a user's."""
+
+        def pull() -> Any:
+            batch = next(batches)
+            if len(self._first) < PROBED_STEPS and len(self._pulled) < MOST_PULLS:
+                self._pulled.append(fingerprint(batch))
+            return batch
+
+        return Draws(pull) if self._rank.shares_shards and self._rank.has_users_generator else batches
+
+    def check(self, batch: Any) -> None:
+        """Report a batch that the trainer has drawn. Raises ConfigError."""
+        rank = self._rank
+        assert rank.loop is not None
+        name = type(rank.dataloader).__name__
+        shards = rank.loop.data.shared_batches
+        shard, number = (0, rank.step) if shards is None else (shards.present.shard, shards.present.drawn)
+        probes = self._is_users and len(self._first) < PROBED_STEPS and not rank.loop.context.attempt
+        found = fingerprint(batch) if probes or rank.loop.context.rank == 0 else 0
+        rank.checks.report_batch(found, shard, number, name, is_users=self._is_users)
+        if not probes:
+            return
+        if found and found in self._pulled and found != self._pulled[-1]:
+            generator = next(each for each in rank.generator_names() if each in rank.methods)
+            rank.checks.refuse(generator, READS_AHEAD)
+        self._first.append((found, pickle.dumps(rank.dataloader.state_dict())))
+        if len(self._first) == PROBED_STEPS and self._begins_anew(shard):
+            rank.checks.refuse(f"{name}.state_dict", NO_POSITION)
+
+    def _begins_anew(self, shard: int) -> bool:
+        """Return whether a restart would repeat the first batches. Constant or random data needs no position."""
+        (first, state), (second, later_state) = self._first
+        if state != later_state or first == second or self._rank.loop is None:
+            return False
+        random = random_state()
+        batches = self._rank.loop.data.loaders.batches(shard)
+        begins_anew = fingerprint(next(batches)) == first
+        set_random_state(random)
+        return begins_anew
+
+    @contextlib.contextmanager
+    def comparing_inputs(self) -> Generator[None]:
+        """Enclose a step that has its own data. The controller compares the model's inputs in place of its batches."""
+        rank = self._rank
+        self._compared_inputs += 1
+        if rank.context is None or self._compared_inputs > FIRST:
+            yield
+            return
+        inputs = []
+        with rank.model_parts[0].register_forward_pre_hook(lambda _, *given: inputs.append(given), with_kwargs=True):
+            yield
+        method = rank.methods.get("train_step") or rank.methods.get("train", "the trainer")
+        rank.checks.report_batch(fingerprint(inputs[:1]), rank.context.replica, rank.step, method, is_users=False)
