@@ -68,6 +68,7 @@ class MonarchCluster:
     def __init__(
         self,
         config: MonarchTrainer.Config,
+        program: Program,
         folder: Path,
         launcher: MeshLauncher,
         log: Callable[[Event], None],
@@ -78,7 +79,7 @@ class MonarchCluster:
         self._folder = folder
         self._launcher = launcher
         self._log = log
-        self._program = Program.running(config)
+        self._program = program
         self._pickled = pack(config, self._program)
         self._values = RankValues(drawn_paths(config))
         self._sources = freeze(config)

@@ -256,7 +256,7 @@ class Callbacks:
         self._seen = _Seen(self._clock.step, outer_step)
         self._running = running
 
-    def begin(self, keeping: Callable[[set[str]], AbstractContextManager[None]] = contextlib.nullcontext) -> None:
+    def begin(self, keeping: Callable[[set[str]], AbstractContextManager[Any]] = contextlib.nullcontext) -> None:
         """Call ``on_begin``, once. ``keeping`` guards some entries of the checkpointer's ``states`` against it."""
         if self._has_begun:
             return

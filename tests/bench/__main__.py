@@ -21,6 +21,7 @@ BENCHES = [
     "overlap",
     "regions",
     "state",
+    "weight_edits",
     "control_plane",
     "growth",
     "events_of_a_month",

@@ -130,9 +130,7 @@ def pack(config: Any, program: Program) -> bytes:
 
 
 def require_packable(config: Any) -> None:
-    """Raise ConfigError for an object or a patch that can neither be pickled nor be made by the ranks."""
-    if not plugin.ends_with_its_run:
-        _require_packable_patches(config)
+    """Raise ConfigError for an object that can neither be pickled nor be made by the ranks."""
     if tree.pickled(config):
         return
     objects = _made_by_function(config)
@@ -143,8 +141,8 @@ def require_packable(config: Any) -> None:
                 raise ConfigError.must(tree.option_of(path), rule, path_of(node), cause=error)
 
 
-def _require_packable_patches(config: Any) -> None:
-    program = Program.running(config)
+def require_packable_patches(config: Any, program: Program) -> None:
+    """Raise ConfigError for such a patch. Whether a rank makes one of another module shows only there."""
     objects = _made_by_function(config)
     with _by_value(program.unfinished):
         for patch in program.patches:

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import functools
 import importlib.util
 import re
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from operator import attrgetter
 from types import BuiltinFunctionType, FunctionType, NoneType
 from typing import Any
 
 from monarch_titan.frozen_sources import read_source
-from monarch_titan.stock import file_of
+from monarch_titan.stock import file_of, is_stock_module
 
 CONSTANTS = (NoneType, bool, int, float, str, tuple)
+
+ASSIGNMENT = re.compile(
+    r"^[ \t]*(?P<name>\w+) *(:[^=\n]+)?= *(?P<value>([-+.\d(]|\w?['\"]|None|True|False)[^#\n]*)", re.M
+)
 
 
 def rebound(module: str, attributes: list[tuple[str, Any]]) -> set[str]:
@@ -30,24 +35,32 @@ def rebound(module: str, attributes: list[tuple[str, Any]]) -> set[str]:
         source = importlib.util.decode_source(content)
         if suspects := {path for path, value in attributes if _may_be_rebound(module, path, value, source)}:
             syntax = ast.parse(source)
-            bindings = Counter(name for node in ast.walk(syntax) for name in _bound_by(node))
-            once = (
-                (path, node)
-                for path, node in _definitions(syntax)
-                if bindings[path.rpartition(".")[2]] == isinstance(node, ast.expr)
-            )
-            return {path for path, node in once if path in suspects and _differs(module, path, node)}
+            found = [(path, node) for path, node in _definitions(syntax) if path in suspects]
+            found = [(path, node) for path, node in found if _differs(module, path, node)]
+            bindings = Counter(name for node in ast.walk(syntax) for name in _bound_by(node)) if found else Counter()
+            return {path for path, node in found if bindings[path.rpartition(".")[2]] == isinstance(node, ast.expr)}
     return set()
 
 
 def _may_be_rebound(module: str, path: str, value: Any, source: str) -> bool:
     """Return False for nearly all attributes, so that few sources have to be parsed."""
     name = path.rpartition(".")[2]
+    if name.startswith("__") and not callable(value):
+        return False
     if type(value) in CONSTANTS:
-        written = re.escape(repr(value)).replace("'", "['\"]")
-        return not name.startswith("__") and not re.search(rf"{name}(: [^=\n]+)? = {written}(?![\w.])", source)
-    is_defined = f"def {name}(" in source or f"class {name}" in source
-    return is_defined and _is_code(value) and not _is_defined_as(value, module, path)
+        lines = _assignments(source).get(name, ())
+        return bool(lines) and repr(value).replace("'", '"') not in lines
+    is_other_code = _is_code(value) and not _is_defined_as(value, module, path)
+    return is_other_code and (f"def {name}(" in source or f"class {name}" in source)
+
+
+@functools.lru_cache(maxsize=1)
+def _assignments(source: str) -> dict[str, list[str]]:
+    """Return name -> the texts that lines assign to it, if they begin like a literal."""
+    found = defaultdict(list)
+    for match in ASSIGNMENT.finditer(source):
+        found[match["name"]].append(match["value"].strip())
+    return found
 
 
 def _is_code(value: Any) -> bool:
@@ -55,8 +68,12 @@ def _is_code(value: Any) -> bool:
 
 
 def _is_defined_as(value: Any, module: str, path: str) -> bool:
-    if type(value) is FunctionType:  # functools.wraps overwrites the other names
-        return (value.__globals__.get("__name__"), value.__code__.co_qualname) == (module, path)
+    """A stock wrapper that has taken the name counts too: a library adds that in each process."""
+    if type(value) is FunctionType:
+        if (value.__globals__.get("__name__"), value.__code__.co_qualname) == (module, path):
+            return True
+        if not is_stock_module(value.__globals__.get("__name__", "")):  # functools.wraps overwrites the other names
+            return False
     return (value.__module__, value.__qualname__) == (module, path)
 
 
@@ -75,7 +92,7 @@ def _bound_by(node: ast.AST) -> list[str]:
 def _definitions(scope: ast.Module | ast.ClassDef, prefix: str = "") -> Iterator[tuple[str, ast.AST]]:
     for node in scope.body:
         match node:
-            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
+            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value) if value is not None:
                 yield prefix + name, value
             case ast.FunctionDef(name, decorator_list=[]) | ast.ClassDef(name, decorator_list=[]):
                 yield prefix + name, node

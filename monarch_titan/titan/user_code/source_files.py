@@ -43,9 +43,9 @@ def freeze(config: Any) -> Sources:
     packages = [Path(imported[name]).parent for name in own if Path(imported[name]).stem == "__init__"]
     on_path = [Path(each).resolve() for each in map(str, sys.path) if "/lib/python" not in each]
     files = {}
-    for file in itertools.chain(imported.values(), _python_files([*packages, *on_path])):
+    for file in {*imported.values(), *_python_files([*packages, *on_path])}:
         with contextlib.suppress(OSError):
-            files[file] = files.get(file) or zlib.compress(Path(file).read_bytes(), 1)
+            files[file] = zlib.compress(Path(file).read_bytes(), 1)
     return Sources(files, {name: file for name, file in imported.items() if file in files})
 
 

@@ -88,7 +88,7 @@ class CodeChecks:
         """End the run without a restart. Raises ConfigError."""
         line = self._line(method, text)
         if (context := self._context) is not None:
-            context.report(CodeRefused(**context.ids(), reason=line))
+            context.report(CodeRefused(**context.ids(), reason=line, saves=False))
             with context.progress.waiting(), contextlib.suppress(queue.Empty):  # a failure would cause a restart
                 context.commands.get(timeout=REFUSAL_SECONDS)
         raise ConfigError(line)

@@ -292,7 +292,7 @@ def test_patch_that_cannot_be_sent_is_refused_before_the_start(project, monkeypa
     config = project.load("pass")
     in_main(monkeypatch, "Trainer.close = lambda self: lock", Trainer=Trainer, lock=threading.Lock())
     with pytest.raises(ConfigError, match=r"change to torchtitan\.trainer\.Trainer\.close cannot be sent.*lock"):
-        packing.require_packable(config)
+        packing.require_packable_patches(config, packing.Program.running(config))
 
 
 MODEL = """
