@@ -27,6 +27,8 @@ from typing import Any
 from monarch_titan.errors import one_line
 from monarch_titan.frozen_sources import read_source
 
+TORCHTITAN = "torchtitan"
+
 RECORD = Path(__file__).with_name("stock.json")
 
 OWN_PACKAGE = __name__.partition(".")[0]
@@ -100,20 +102,18 @@ def _is_of_patch_release(file: str) -> bool:
 def _patch_release() -> dict[str, str]:
     """Return file -> ``file_hash`` for the installed TorchTitan, if it is a patch release of a supported one."""
     try:
-        installed = importlib.metadata.distribution("torchtitan")
+        found = importlib.metadata.distribution(TORCHTITAN)
     except importlib.metadata.PackageNotFoundError:
         return {}
-    version = re.fullmatch(r"(\d+\.\d+\.)\d+(\.post\d+)?", installed.version)
-    origin = json.loads(installed.read_text("direct_url.json") or "{}")
+    version = re.fullmatch(r"(\d+\.\d+\.)\d+(\.post\d+)?", found.version)
+    origin = json.loads(found.read_text("direct_url.json") or "{}")
     # A fork is installed from its source, or has the version that it was forked from, or one such as 0.4.0+ours.
-    if not version or installed.version in releases() or origin.keys() & {"vcs_info", "dir_info"}:
+    if not version or found.version in releases() or origin.keys() & {"vcs_info", "dir_info"}:
         return {}
     if not any(each.startswith(version[1]) for each in releases()):
         return {}
-    hashes = ((each, each.hash) for each in installed.files or ())
-    return {
-        str(each.locate()): base64.urlsafe_b64decode(f"{found.value}==").hex()[:12] for each, found in hashes if found
-    }
+    hashes = ((file, file.hash) for file in found.files or ())
+    return {str(file.locate()): base64.urlsafe_b64decode(f"{own.value}==").hex()[:12] for file, own in hashes if own}
 
 
 def is_stock_module(module: str) -> bool:

@@ -273,13 +273,13 @@ class Callbacks:
         seen = self._seen
         if clock.went_back and clock.lost_edits and clock.step:
             # The window from step 100 is dropped with an edit of the weights. The hooks that made it run again.
-            self._seen = seen._replace(step=clock.step)
+            self._seen = _Seen(clock.step, seen.outer_step)
             self._call_on_all_ranks("on_step")
             self._call_on_all_ranks("on_outer_step", seen.outer_step)
             return
         self.follow_step()
         if clock.committed and outer_step > seen.outer_step:
-            self._seen = self._seen._replace(outer_step=outer_step)
+            self._seen = _Seen(self._seen.step, outer_step)
             self._call_on_all_ranks("on_outer_step", outer_step)
 
     def follow_step(self) -> None:
@@ -289,7 +289,7 @@ class Callbacks:
             self._call_on_all_ranks("on_heal")
         # After a dropped window, the steps 101 to 120 come again. A moving average would count them twice.
         if self._clock.step > self._seen.step:
-            self._seen = self._seen._replace(step=self._clock.step)
+            self._seen = _Seen(self._clock.step, self._seen.outer_step)
             self._call_on_all_ranks("on_step")
 
     def _call_on_all_ranks(self, hook: str, *arguments: Any) -> None:

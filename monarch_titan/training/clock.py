@@ -36,14 +36,20 @@ class Clock:
 
     Args:
         on_skip: given for a trainer that has to pass every step number, and called if it cannot.
+        before_skip: called at each step number that ``skip`` leaves.
     """
 
-    def __init__(self, counter: StepCounter, options: TitanOptions, on_skip: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self,
+        counter: StepCounter,
+        options: TitanOptions,
+        on_skip: Callable[[], None] | None = None,
+        before_skip: Callable[[], None] = lambda: None,
+    ) -> None:
         self._counter = counter
         self._options = options
         self._on_skip = on_skip
-        self.before_skip: Callable[[], None] = lambda: None
-        """Is called at each step number that ``skip`` leaves."""
+        self._before_skip = before_skip
         self.hides_stop = False
         self._hidden_end: int | None = None
         self.schedule_steps = 0
@@ -114,7 +120,7 @@ class Clock:
             self._on_skip()
         for _ in range(steps):
             if on_all_ranks:
-                self.before_skip()
+                self._before_skip()
             self._counter.step += 1
             self.pass_step()
 

@@ -49,9 +49,10 @@ def test_replica_without_a_copy_heals_in_the_quorum_and_trains_its_lost_batches_
     assert run.events(SourceUsed, "replica", "source", "step") == [(1, "outer step", 8)]
     assert run.commits("contributed", "weight", "update_norm", replica=1)[1] == (False, 0, None)
     assert run.events(CheckpointSaved, "step", replica=1) == [8, 10]
-    assert run.events(Metrics, "step", "values", replica=1)[-7:] == [
+    assert run.events(Metrics, "step", "values", replica=1)[-8:] == [
         (8, {"begin": 1}),
         (8, {"heal": 1}),
+        (8, {"step": 1}),  # the peer has sent its state before its own on_step
         (8, {"outer_step": 2}),
         (9, {"step": 2}),
         (10, {"step": 2}),

@@ -224,7 +224,7 @@ def test_calls_are_those_of_torchfts_manager():
     replica.train(0.0)
     assert replica.join().committed
     names = [part.name for part in manager.serve.call_args.args[0]]
-    assert names == ["batches", "frozen_summary", "outer_0", "buffers", "window"]
+    assert names == ["batches", "frozen_summary", "outer_0", "edited_parameters", "buffers", "window"]
     assert replica.values() == [[pytest.approx(1 - 0.7 * 1.9)]]
 
 
@@ -465,7 +465,8 @@ def test_an_empty_fragment_has_its_buffer_where_the_parameters_are():
     # NCCL reduces nothing that lies in the CPU's memory.
     elsewhere = torch.nn.Linear(8, 1, bias=False, device="meta")
     replica = Replica(Peers(1).managers[0], elsewhere, num_fragments=3)
-    assert {replica.sync._terms(part)["weight"].device.type for part in replica.sync.fragments} == {"meta"}
+    terms = [replica.sync._terms(part, (), has_edits=False) for part in replica.sync.fragments]
+    assert {each["weight"].device.type for each in terms} == {"meta"}
 
 
 # Healing
@@ -478,7 +479,7 @@ def test_ranks_that_healed_from_peers_at_different_steps_continue_at_the_furthes
     healthy.sync.count_steps(1, trained=True)
     healed.sync._clock = clock = SimpleNamespace(step=1, last_step=8, passes_all_steps=all_steps)
     healed.manager.discard_state = heal_again = Mock()
-    clock.skip = lambda steps: setattr(clock, "step", clock.step + steps)
+    clock.skip = lambda steps, on_all_ranks: setattr(clock, "step", clock.step + steps)
     healed.manager.heal_from, healed.manager.publish_step = healthy.manager, lambda _: None
     monkeypatch.setattr(diloco, "from_all_ranks", lambda step: [step, 3])
     healthy.manager.peers.together([healthy.sync.join_quorum, healed.sync.join_quorum])
