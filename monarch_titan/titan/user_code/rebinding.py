@@ -15,7 +15,7 @@ from types import BuiltinFunctionType, FunctionType, NoneType
 from typing import Any
 
 from monarch_titan.frozen_sources import read_source
-from monarch_titan.stock import file_of, is_stock_module
+from monarch_titan.stock import OWN_PACKAGE, file_of, is_stock_module, package_of
 
 CONSTANTS = (NoneType, bool, int, float, str, tuple)
 
@@ -68,7 +68,9 @@ def _is_code(value: Any) -> bool:
 
 
 def _is_defined_as(value: Any, module: str, path: str) -> bool:
-    """A stock wrapper that has taken the name counts too: a library adds that in each process."""
+    """Our own patch counts too, and a stock wrapper that has taken the name: each process adds those itself."""
+    if package_of(str(value.__module__)) == OWN_PACKAGE:
+        return True
     if type(value) is FunctionType:
         if (value.__globals__.get("__name__"), value.__code__.co_qualname) == (module, path):
             return True

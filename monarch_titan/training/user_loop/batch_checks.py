@@ -58,8 +58,11 @@ class UsersBatches:
         name = type(rank.dataloader).__name__
         shards = rank.loop.data.shared_batches
         shard, number = (0, rank.step) if shards is None else (shards.present.shard, shards.present.drawn)
-        probes = self._is_users and len(self._first) < PROBED_STEPS and not rank.loop.context.attempt
-        found = fingerprint(batch) if probes or rank.loop.context.rank == 0 else 0
+        context = rank.loop.context
+        # The dataloader's state rightly stays while the batches are a peer's, or only fill a step without data.
+        is_from_dataloader = shard == context.replica and not context.idle
+        probes = self._is_users and is_from_dataloader and len(self._first) < PROBED_STEPS and not context.attempt
+        found = fingerprint(batch) if probes or context.rank == 0 else 0
         rank.checks.report_batch(found, shard, number, name, is_users=self._is_users)
         if not probes:
             return

@@ -58,7 +58,7 @@ def read(trainer):
     parameters = _of_tally(rank.model_parts[0].named_parameters())
     own = global_ = _rows(parameters)
     if sync.window:
-        pairs = (pair for each in sync.fragments for pair in zip(each._names, each.state.globals, strict=True))
+        pairs = (pair for each in sync.fragments for pair in zip(each.names, each.state.globals, strict=True))
         global_ = _rows(_of_tally(pairs))
     return Reading(
         replica=context.replica,

@@ -75,8 +75,8 @@ class Audit(mt.Callback):
         """This rank's shard of the embedding, as of the last outer step."""
         if not (sync := rank_of(self.trainer).membership.sync).window:
             return local(self._embedding).detach()
-        (fragment,) = (each for each in sync.fragments if EMBEDDING in each._names)
-        return fragment.state.globals[fragment._names.index(EMBEDDING)]
+        (fragment,) = (each for each in sync.fragments if EMBEDDING in each.names)
+        return fragment.state.globals[fragment.names.index(EMBEDDING)]
 
     def damage(self):
         """After a backward pass, spoil a gradient if the batch is a bad one, or by chance a weight or a moment."""
