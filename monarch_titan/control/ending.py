@@ -189,7 +189,8 @@ class Ending:
         ends = [report for record in self._records for report in record.attempt.finished.values()]
         step = ends[0].step
         if self.is_failing:
-            raise RunFailed(self._describe_verdict() or f"{self._reason}; the others have saved step {step}")
+            saved = "the run has saved step" if len(self._records) == 1 else "the others have saved step"
+            raise RunFailed(self._describe_verdict() or f"{self._reason}; {saved} {step}")
         if self._spike is not None and ends[0].interrupted:
             limit = f"monarch.recovery.max_spike_steps = {max_spike_steps}"
             saved = "" if self._saved_batches is None else f"; step {step} has the state before it. {GO_BACK}"

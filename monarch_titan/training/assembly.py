@@ -159,6 +159,7 @@ def _peer_sync(
     layers = {type(module) for model in built.model_parts for module in model.modules()}
     has_user_code = built.has_user_code or not all(map(is_stock, layers))
     compares_exactly = config.monarch.compare_replicas == "outer_step"
+    seed = installed.titan_options(config).seed or 0
     if config.fault_tolerance.semi_sync_method == "none":
         return GradientSync(
             manager,
@@ -171,7 +172,7 @@ def _peer_sync(
             frozen,
             has_user_code=has_user_code,
             compares_exactly=compares_exactly,
-            seed=installed.titan_options(config).seed or 0,
+            seed=seed,
             writer=manager.server.writer,
         )
     return OuterSync(
@@ -185,6 +186,7 @@ def _peer_sync(
         frozen=frozen,
         has_user_code=has_user_code,
         may_edit_weights=built.may_edit_weights,
+        seed=seed,
         compares_exactly=compares_exactly,
         saves_residuals=config.monarch.save_inner_optimizer == "each",
         guard=guard,

@@ -30,7 +30,7 @@ CALLBACKS = "callbacks"
 
 DURING_TRAINING = ("on_step", "on_log", "on_validation", "on_outer_step", "on_heal", "on_end")
 
-ON_ALL_RANKS = ("on_begin", "on_heal", "on_step", "on_outer_step")
+MAY_EDIT = ("on_begin", "on_heal", "on_step", "on_outer_step", "on_log", "on_validation")
 """The hooks that may edit the weights of a run that goes on."""
 
 SHARDS = "callback_shards"
@@ -61,7 +61,7 @@ class Callback:
         """
 
     def on_step(self) -> None:
-        """Called on every rank after each inner step, also for one that this replica skips."""
+        """Called on every rank after each inner step, also for one that this replica skips without a forward pass."""
 
     def on_log(self, metrics: Mapping[str, float]) -> None:
         """Called whenever TorchTitan logs, on the first rank that knows the loss.
@@ -192,7 +192,8 @@ def unknown_hooks(callback: type[Callback]) -> list[str]:
     """List the methods that are named like hooks, but that neither the run nor the class's own methods call."""
     used = names_in(*callback.__mro__)
     named = [name for name in dir(callback) if name.startswith("on_") and callable(getattr(callback, name))]
-    return [name for name in named if not hasattr(Callback, name) and name not in used]
+    prefixes = tuple(each for each in used if each.startswith("on_") and each.endswith("_"))  # f"on_{phase}"
+    return [name for name in named if not (hasattr(Callback, name) or name in used or name.startswith(prefixes))]
 
 
 def _overrides(callback: Callback, hook: str) -> bool:
@@ -207,15 +208,24 @@ class _Seen(NamedTuple):
 
 
 class Callbacks:
-    """The callbacks of one rank. ``trainer`` is only handed on to them."""
+    """The callbacks of one rank.
 
-    def __init__(self, config: Monarch, clock: Clock, trainer: object) -> None:
+    Args:
+        trainer: is only handed on to them.
+        after_untrained: called after the ``on_step`` of a step without a forward pass, with its error or "".
+    """
+
+    def __init__(
+        self, config: Monarch, clock: Clock, trainer: object, after_untrained: Callable[[str], None] = lambda _: None
+    ) -> None:
         self._clock = clock
+        self._after_untrained = after_untrained
+        self._trained_step = 0
         self._callbacks = build_callbacks(config, config.callbacks)
         for callback in self._callbacks.values():
             callback.trainer = trainer
         self._overridden = {
-            hook: {path for path, each in self._callbacks.items() if _overrides(each, hook)} for hook in ON_ALL_RANKS
+            hook: {path for path, each in self._callbacks.items() if _overrides(each, hook)} for hook in MAY_EDIT
         }
         self._running: Callable[[], AbstractContextManager[None]] = contextlib.nullcontext
         self._healed = False
@@ -238,7 +248,7 @@ class Callbacks:
         self._seen = _Seen(*seen)
 
     def overrides(self, hook: str) -> bool:
-        """Return whether any callback has its own version of a hook of ``ON_ALL_RANKS``."""
+        """Return whether any callback has its own version of a hook of ``MAY_EDIT``."""
         return bool(self._overridden[hook])
 
     # The hooks, in the order of their calls --------------------------------------------------------------------------
@@ -273,26 +283,43 @@ class Callbacks:
         seen = self._seen
         if clock.went_back and clock.lost_edits and clock.step:
             # The window from step 100 is dropped with an edit of the weights. The hooks that made it run again.
-            self._seen = _Seen(clock.step, seen.outer_step)
-            self._call_on_all_ranks("on_step")
-            self._call_on_all_ranks("on_outer_step", seen.outer_step)
+            self._on_step()
+            self._call_watched("on_outer_step", seen.outer_step)
             return
         self.follow_step()
         if clock.committed and outer_step > seen.outer_step:
             self._seen = _Seen(self._seen.step, outer_step)
-            self._call_on_all_ranks("on_outer_step", outer_step)
+            self._call_watched("on_outer_step", outer_step)
 
     def follow_step(self) -> None:
         """Call the first two of those."""
         if self._healed:
             self._healed = False
-            self._call_on_all_ranks("on_heal")
+            self._call_watched("on_heal")
         # After a dropped window, the steps 101 to 120 come again. A moving average would count them twice.
         if self._clock.step > self._seen.step:
-            self._seen = _Seen(self._clock.step, self._seen.outer_step)
-            self._call_on_all_ranks("on_step")
+            self._on_step()
 
-    def _call_on_all_ranks(self, hook: str, *arguments: Any) -> None:
+    def note_passes(self) -> None:
+        """Note that this replica runs the model in the present step."""
+        self._trained_step = self._clock.step
+
+    def _on_step(self) -> None:
+        self._seen = _Seen(self._clock.step, self._seen.outer_step)
+        if self._trained_step == self._clock.step or not self._overridden["on_step"]:
+            self._call_watched("on_step")
+            return
+        # A hook may divide by the number of this step's activations. After a restart, it would fail at the next skip.
+        errors = [""]
+        with self._running():
+            for path, callback in self._callbacks.items():
+                try:
+                    call({path: callback}, "on_step")
+                except CallbackFailed as error:
+                    errors.append(str(error))
+        self._after_untrained(errors[-1])
+
+    def _call_watched(self, hook: str, *arguments: Any) -> None:
         if self._overridden[hook]:
             with self._running():
                 self.call(hook, *arguments)
@@ -304,9 +331,9 @@ class Callbacks:
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Pass TorchTitan's metrics to the callbacks, but not the metrics that they log themselves."""
         if (loss := metrics.get("validation_metrics/loss")) is not None:
-            self.call("on_validation", float(loss))
+            self._call_watched("on_validation", float(loss))
         elif "loss_metrics/global_avg_loss" in metrics:
-            self.call("on_log", metrics)
+            self._call_watched("on_log", metrics)
 
     def request(self, **fields: Any) -> None:
         """Set fields of the request that all replicas apply after their next outer step."""

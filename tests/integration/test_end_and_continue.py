@@ -68,7 +68,9 @@ def test_data_that_ends_does_so_on_all_ranks_at_once(tmp_path: Path) -> None:
     options = ("monarch.num_replicas=1", "monarch.procs_per_host=2", "dataloader.infinite=false", "validator.freq=5")
     validation = ("validator.enable=true", "validator.steps=-1", "validator.dataloader.dataset=local_text")
     paths = (f"dataloader.dataset_path={data}", f"validator.dataloader.dataset_path={data}")
-    with TrainingRun(tmp_path, *options, *validation, *paths, "training.steps=60", "checkpoint.last_save_in_hf=true") as run:
+    with TrainingRun(
+        tmp_path, *options, *validation, *paths, "training.steps=60", "checkpoint.last_save_in_hf=true"
+    ) as run:
         assert run.finish() == 0, run.terminal()
         assert [event.step for event in run.events(Validation)] == [1, *range(5, 38, 5)]
         assert run.events(OuterStep)[-1].step == 38, "4 * 301 tokens for one rank, 32 a step"

@@ -17,10 +17,10 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 from monarch_titan import plugin, upstream
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.options.sections import SECTIONS
-from monarch_titan.stock import is_stock, is_stock_module, package_of
+from monarch_titan.stock import OWN_PACKAGE, is_stock, is_stock_module, package_of
 from monarch_titan.titan import compat
 from monarch_titan.titan.user_code import live_folder, tree
-from monarch_titan.titan.user_code.patches import is_installed
+from monarch_titan.titan.user_code.patches import LIBRARIES, is_installed, users_attributes
 
 T = TypeVar("T")
 
@@ -150,6 +150,8 @@ class UserModule:
         """The full name of the imported module, if it is a user's."""
         self.sizes: dict[str, str] = {}
         self.variables = Variables()
+        self.assigned: dict[tuple[str, str], Any] = {}
+        """Module and attribute -> the value that an import or a call has given it. Each rank gets its own that way."""
         self._results: collections.deque[Result] = collections.deque(maxlen=KEPT_CALLS)
 
     def expect_replica(self, hosts: int | None, procs_per_host: int | None) -> None:
@@ -161,8 +163,13 @@ class UserModule:
 
     def run(self, code: Callable[[], T]) -> T:
         """Import or call with a replica's sizes in the environment."""
-        keeping = contextlib.nullcontext() if self.run_folder is None else live_folder.kept(self.run_folder)
-        with _environment(self.sizes), reading_variables(self.name, self.variables, {}), keeping:
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(_environment(self.sizes))
+            stack.enter_context(reading_variables(self.name, self.variables, {}))
+            if self.run_folder is not None:
+                stack.enter_context(live_folder.kept(self.run_folder))
+            if not (plugin.ends_with_its_run or package_of(self.name) in (*LIBRARIES, OWN_PACKAGE)):
+                stack.callback(self._note_changes, users_attributes())
             missing = {name: value for name, value in STAND_INS.items() if name not in os.environ}
             try:
                 return code()
@@ -171,6 +178,9 @@ class UserModule:
                     raise
             with _environment(missing):
                 return code()
+
+    def _note_changes(self, before: dict[tuple[str, str], Any]) -> None:
+        self.assigned |= {key: value for key, value in users_attributes().items() if before.get(key, ...) is not value}
 
     def call(self, call: Call) -> Any:
         """Make and record a call. A function that works only once, as with a registration, keeps its first result."""

@@ -28,12 +28,11 @@ from monarch_titan.titan.user_code.patches import (
     PROGRAM,
     Patch,
     find_patches,
-    find_replacements,
     is_installed,
     modules_in,
 )
+from monarch_titan.titan.user_code.program_changes import further_changes
 from monarch_titan.titan.user_code.settings import torch_settings
-from monarch_titan.titan.user_code.source_files import users_files
 
 UNSENT = (
     "your program's change to {} cannot be sent to the ranks: make it in the module or the function that [torchtitan] "
@@ -68,7 +67,7 @@ class Program:
         if is_users:
             models = (name for name in libraries if name in LAYERS or name.startswith("torchtitan"))
             known = {(patch.module, patch.attribute) for patch in patches}
-            further = find_replacements({*models, *users_files(config)} - unfinished, unfinished)
+            further = further_changes(config, set(models), libraries, unfinished)
             patches |= {patch for patch in further if (patch.module, patch.attribute) not in known}
         sources = {patch.source for patch in patches if not patch.is_by_library} - unfinished
         return cls(

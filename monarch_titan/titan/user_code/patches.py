@@ -41,14 +41,14 @@ class Patch(NamedTuple):
         """Return what the attribute holds now. Of a registry, that is only the user's entries."""
         owner, name = self._place()
         value = vars(owner)[name]
-        if issubclass(type(value), dict):
+        if self.source and issubclass(type(value), dict):
             return {key: entry for key, entry in value.items() if self.source in users_modules(entry)}
         return value
 
     def apply(self, value: Any) -> None:
         """Give the attribute the ``value`` of another process."""
         owner, name = self._place()
-        if type(value) is dict and issubclass(type(vars(owner).get(name)), dict):
+        if self.source and type(value) is dict and issubclass(type(vars(owner).get(name)), dict):
             vars(owner)[name].update(value)
         else:
             setattr(owner, name, value)
@@ -104,6 +104,13 @@ def find_replacements(modules: Iterable[str], program: Collection[str]) -> set[P
             sources = ((attribute, source) for attribute, value in attributes for source in users_modules(value))
             found |= {Patch(module, attribute, source) for attribute, source in sources if source in program}
     return found
+
+
+def users_attributes() -> dict[tuple[str, str], Any]:
+    """Return module and attribute -> value, for the imported modules that are neither stock nor installed."""
+    names = (name for name in list(sys.modules) if not is_installed(name) and package_of(name) not in LIBRARIES)
+    own = (name for name in names if file_of(name).endswith(".py") and not is_stock_module(name))
+    return {(name, attribute): value for name in own for attribute, value in _attributes(name)}
 
 
 def _attributes(module: str) -> Iterator[tuple[str, Any]]:

@@ -42,6 +42,16 @@ def rebound(module: str, attributes: list[tuple[str, Any]]) -> set[str]:
     return set()
 
 
+def has_imported(module: str, name: str, value: Any) -> bool:
+    """Return whether a module has a value by ``from ... import name``. A rank imports it before any change."""
+    if vars(sys.modules[module]).get(name, ...) is not value:
+        return False
+    with contextlib.suppress(SyntaxError, ValueError):
+        imports = (node for node in ast.parse(read_source(file_of(module)) or b"").body if type(node) is ast.ImportFrom)
+        return any(alias.name in (name, "*") for node in imports for alias in node.names)
+    return False
+
+
 def _may_be_rebound(module: str, path: str, value: Any, source: str) -> bool:
     """Return False for nearly all attributes, so that few sources have to be parsed."""
     name = path.rpartition(".")[2]
@@ -63,20 +73,26 @@ def _assignments(source: str) -> dict[str, list[str]]:
     return found
 
 
+def is_original(value: Any, module: str, path: str) -> bool:
+    """Return whether a value is the function or the class that a module defines under a name."""
+    return _is_code(value) and _is_defined_as(value, module, path)
+
+
 def _is_code(value: Any) -> bool:
-    return issubclass(type(value), FunctionType | BuiltinFunctionType | type)
+    return issubclass(type(value), FunctionType | BuiltinFunctionType | type | functools.partial)
 
 
 def _is_defined_as(value: Any, module: str, path: str) -> bool:
     """Our own patch counts too, and a stock wrapper that has taken the name: each process adds those itself."""
-    if package_of(str(value.__module__)) == OWN_PACKAGE:
+    is_partial = issubclass(type(value), functools.partial)
+    if package_of(str(getattr(value.func if is_partial else value, "__module__", ""))) == OWN_PACKAGE:
         return True
     if type(value) is FunctionType:
         if (value.__globals__.get("__name__"), value.__code__.co_qualname) == (module, path):
             return True
         if not is_stock_module(value.__globals__.get("__name__", "")):  # functools.wraps overwrites the other names
             return False
-    return (value.__module__, value.__qualname__) == (module, path)
+    return (value.__module__, getattr(value, "__qualname__", "")) == (module, path)
 
 
 def _bound_by(node: ast.AST) -> list[str]:

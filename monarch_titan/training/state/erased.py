@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import dis
 import itertools
 import math
 from collections import deque
@@ -18,6 +19,7 @@ import torch
 import xxhash
 
 from monarch_titan.snapshots.snapshot import is_plain
+from monarch_titan.stock import code_in, is_stock
 from monarch_titan.training.tensors import local, quick_checksum
 
 Values: TypeAlias = dict[str, Hashable]
@@ -46,22 +48,27 @@ class LoadedState:
     def __init__(self, callback: Any, state: Any, read: Callable[[], Any]) -> None:
         self._callback = callback
         self.read = read
+        containers = {name: each.copy() for name, each in vars(callback).items() if type(each) in (list, dict, set)}
         try:
             callback.load_state_dict(state)
             self._is_loaded = True
         except Exception:  # noqa: BLE001 (it may copy into a tensor that on_begin creates; the second try raises)
             self._is_loaded = False
+            vars(callback).update(containers)  # or the second try would extend a list again
 
     @contextlib.contextmanager
     def kept(self) -> Generator[None]:
         """Enclose ``on_begin``."""
         callback = self._callback
         before = self._values() if self._is_loaded else {}
+        overwritten = {name: vars(callback)[name] for name in _overwritten(type(callback)) & vars(callback).keys()}
         yield
         state = self.read()
         if not self._is_loaded:
             callback.load_state_dict(state)
-        elif lost := erased(values_of(state), before, self._values()):
+            return
+        vars(callback).update(overwritten)
+        if lost := erased(values_of(state), before, self._values()):
             self._load_again(state, lost)
 
     def _load_again(self, state: Any, lost: list[str]) -> None:
@@ -85,6 +92,26 @@ class LoadedState:
             return values_of(self._callback.state_dict())
         except Exception:  # noqa: BLE001 (it may return an attribute that only on_begin or a step creates)
             return {}
+
+
+def _overwritten(kind: type) -> set[str]:
+    """Return the attributes that ``load_state_dict`` sets, and that ``on_begin`` then sets without reading them.
+
+    The values would not show that: a ``left = 1`` after a loaded 0 looks like a count of the starts.
+    """
+    methods = code_in(*(each for each in kind.__mro__ if not is_stock(each)))
+
+    def attributes(method: str, operation: str) -> set[str]:
+        names = [method]
+        found = set()
+        for name in names:  # the list grows by the methods that it calls
+            for code in (each for each in methods if name in each.co_qualname.split(".")):
+                found |= {each.argval for each in dis.get_instructions(code) if each.opname.startswith(operation)}
+                names += (each for each in code.co_names if each not in names and callable(getattr(kind, each, None)))
+        return found
+
+    blind = attributes("on_begin", "STORE_ATTR") - attributes("on_begin", "LOAD_")
+    return blind & attributes("load_state_dict", "STORE_ATTR")
 
 
 def hash_of_tensors(state: object) -> int:

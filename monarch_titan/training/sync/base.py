@@ -16,6 +16,7 @@ from monarch_titan.training.clock import Clock
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import Drift, StepLoss
 from monarch_titan.training.state.parts import Part, Use
+from monarch_titan.training.state.randomness import all_seeded
 from monarch_titan.training.state.server import MANAGER
 from monarch_titan.training.sync.attempt import Outcome, SumAttempt
 from monarch_titan.training.sync.comparison import StateDamaged
@@ -268,6 +269,7 @@ class PeerSync(Sync):
         consumed: the committed positions of all shards.
         float8: options for sending one byte per element.
         guard: by default, one that looks for no outliers.
+        seed: the run's.
     """
 
     has_peers = True
@@ -281,7 +283,9 @@ class PeerSync(Sync):
         float8: Float8Comm | None,
         guard: Guard | None,
         frozen: Frozen,
+        seed: int,
     ) -> None:
+        self._seed = seed
         self._guard = guard or Guard(consumed)
         self._frozen = frozen
         self._manager = manager
@@ -298,6 +302,12 @@ class PeerSync(Sync):
         manager = self._manager  # in a quorum, TorchFT transfers this part itself
         own = Part(MANAGER, Use.ALL & ~Use.QUORUM, manager.state_dict, manager.load_state_dict)
         return [own, *self._guard.parts(), *self._frozen.parts()]
+
+    def running_callbacks(self) -> contextlib.AbstractContextManager[None]:
+        # A callback that draws new weights must draw the same in all replicas. The mean of 16 draws has a quarter of
+        # their deviation, and synchronous replicas would differ.
+        has_one_shard = len(self._consumed.counts) == 1
+        return contextlib.nullcontext() if has_one_shard else all_seeded(self._seed, self._clock.step)
 
     def join_quorum(self) -> None:
         if self._in_quorum:

@@ -46,6 +46,11 @@ class Pace:
         """Whether the last two windows have ended early. A single one may be due to a stall."""
         return self._cut_windows >= 2
 
+    def stop_cutting(self) -> None:
+        """Train whole windows from now on."""
+        self.may_cut = False
+        self._vote = None
+
     def _seconds(self) -> dict[TimeCategory, float]:
         return {
             category: total - self._began[category]

@@ -37,7 +37,7 @@ LATE_AVERAGE = (
     f'clips gradients that are not averaged yet, {SYNCHRONOUS}: call the inherited passes and update, or use "diloco"'
 )
 OUTSIDE_UPDATE = f"must step its optimizers in self.train_step(), {SYNCHRONOUS}: no replica averages another update"
-LOST_OPTIMIZER = "steps an optimizer whose state a failure would lose: add it to checkpointer.states in __init__"
+LOST_OPTIMIZER = "steps an optimizer whose state a failure would lose: return that from the trainer's state_dict"
 LATE_STATE = "adds {} to checkpointer.states, where a restart could not restore it in time: add it in __init__"
 OWN_COUNT = (
     "sets self.step from the variable of its loop, which misses the steps that a replica gets from its peers: loop "
@@ -61,6 +61,7 @@ OWN_WRITER = "is not used for a replica's checkpoints, which have their own writ
 
 # These are warnings:
 NO_LOSS = "logs no loss through TorchTitan's metrics processor and its logger, so the run shows no steps"
+NO_FORWARD_PASS = "in a step without a forward pass, so this replica goes on without the rest of that call"
 MISSED_STEPS = "has missed step numbers in a stop with too few replicas: test self.step with >=, not =="
 
 

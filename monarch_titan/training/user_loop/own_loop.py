@@ -62,16 +62,18 @@ def sets_step_from_loop(code: CodeType) -> bool:
     """Return whether a ``train`` has ``for n in ...: self.step = n``. Running it shows that only after a failure."""
     instructions = list(dis.get_instructions(code)) if code.co_name == "train" else []
 
-    def variables(instruction: dis.Instruction) -> set[object]:
-        names = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
-        return set(names) if "FAST" in instruction.opname else set()
+    def variables(instruction: dis.Instruction) -> tuple[object, ...]:
+        names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+        return names if "FAST" in instruction.opname else ()
 
-    counters = {
-        name
-        for loop, first in itertools.pairwise(instructions)
-        if loop.opname == "FOR_ITER"
-        for name in variables(first)
+    pairs = list(itertools.pairwise(each for each in instructions if each.opname != "UNPACK_SEQUENCE"))
+    counters = {name for loop, first in pairs if loop.opname == "FOR_ITER" for name in variables(first)[:1]}
+    lines = {
+        store.positions.lineno
+        for owner, store in pairs
+        if (store.opname, store.argval) == ("STORE_ATTR", "step")
+        and variables(owner)[-1:] == code.co_varnames[:1]
+        and store.positions
     }
-    stores = (each for each in instructions if (each.opname, each.argval) == ("STORE_ATTR", "step"))
-    lines = {each.positions.lineno for each in stores if each.positions}
-    return any(variables(each) & counters for each in instructions if each.positions and each.positions.lineno in lines)
+    on_lines = (each for each in instructions if each.positions and each.positions.lineno in lines)
+    return any(counters.intersection(variables(each)) for each in on_lines)

@@ -483,7 +483,7 @@ class Steps:
         finally:
             self._in_passes = False
             self._awaits_batch = False
-        if rank.loop is not None and rank.dataloader is not rank.followed_dataloader:
+        if rank.has_peers and rank.dataloader is not rank.followed_dataloader:
             rank.refuse("self.dataloader", code_checks.REPLACED)
         if self._is_synchronous and not self._has_gradients:
             rank.checks.refuse("train_step", code_checks.ONE_UPDATE)

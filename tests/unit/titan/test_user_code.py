@@ -1,5 +1,6 @@
 """A user's module on its way from the controller to a rank. This process plays both."""
 
+import functools
 import importlib
 import inspect
 import os
@@ -10,6 +11,7 @@ import threading
 import types
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import torch
@@ -327,6 +329,59 @@ def test_changes_to_the_users_model_reach_the_rank_but_not_those_that_it_makes_i
     model = sys.modules[project.name]
     assert (model.CALLED, model.NAME, model.Block.width, model.activation(9)) == (False, "large", 8, 3)
     assert model.Block().forward() == -3
+
+
+KNOBS = """
+FRACTION = 1 / 8
+TABLE = {"a": 1}
+IS_MAIN = False
+SCALE = 1
+
+def part(value):
+    FRACTION = 0
+    return value
+"""
+
+
+@pytest.fixture
+def knobs(project):
+    names = [f"{project.name}_knobs", f"{project.name}_user"]
+    (project.folder / f"{names[0]}.py").write_text(KNOBS)
+    (project.folder / f"{names[1]}.py").write_text(f"from {names[0]} import SCALE")
+    importlib.invalidate_caches()
+    return importlib.import_module(names[0])
+
+
+def knobs_in_rank(project, config, knobs, **variables):
+    packed = project.pack(config)
+    if variables:
+        project.unpack(packed)
+    for name in (knobs.__name__, f"{project.name}_user"):
+        sys.modules.pop(name, None)
+    project.unpack(packed, **variables)
+    return sys.modules[knobs.__name__]
+
+
+def test_assignments_in_the_programs_text_reach_the_rank(project, knobs):
+    knobs.FRACTION = 0.5
+    knobs.TABLE["a"] = 2
+    knobs.part = functools.partial(abs, -7)
+    knobs.SCALE = 2
+    config = project.load("pass", top=f"import {project.name}_user")
+    found = knobs_in_rank(project, config, knobs)
+    assert found is not knobs and (found.FRACTION, found.TABLE, found.part()) == (0.5, {"a": 2}, 7)
+    assert sys.modules[f"{project.name}_user"].SCALE == 2
+
+
+def test_flag_that_the_function_sets_is_the_ranks_own(project, knobs):
+    config = project.load('knobs.IS_MAIN = os.environ.get("RANK", "0") == "0"', top=f"import {knobs.__name__} as knobs")
+    assert knobs.IS_MAIN and not knobs_in_rank(project, config, knobs, RANK="1").IS_MAIN
+
+
+def test_constant_of_a_file_that_was_edited_since_its_import_is_no_patch(project, knobs):
+    config = project.load("pass", top=f"import {knobs.__name__}")
+    Path(knobs.__file__).write_text(KNOBS.replace("False", "'edited'"))
+    assert knobs_in_rank(project, config, knobs).IS_MAIN == "edited"
 
 
 def test_one_of_torchs_functions_in_place_of_another_reaches_the_rank(project, monkeypatch):

@@ -213,6 +213,54 @@ def test_on_begin_may_add_to_a_loaded_state_but_not_erase_it(run, callback, stat
     assert {key: only_callback(run).state_dict()[key] for key in state} == state
 
 
+class UsedUp(Callback):
+    def on_begin(self):
+        self.reset()
+        self.total = torch.zeros(1)
+
+    def reset(self):
+        self.left, self.todo, self.hits = 1, [1, 2], [0] * 200
+
+    def on_step(self):
+        self.left, self.todo = 0, []
+        self.hits[150] += 1
+
+    def state_dict(self):
+        return {"left": self.left, "todo": self.todo, "hits": self.hits}
+
+    def load_state_dict(self, state):
+        self.left, self.todo, self.hits = state.values()
+
+
+class Extends(Callback):
+    def on_setup(self):
+        self.steps = []
+
+    def on_begin(self):
+        self.count = torch.zeros(2)
+
+    def on_step(self):
+        self.steps.append(self.trainer.step)
+
+    def state_dict(self):
+        return {"steps": self.steps, "count": self.count}
+
+    def load_state_dict(self, state):
+        self.steps.extend(state["steps"])
+        self.count.copy_(state["count"])
+
+
+@pytest.mark.parametrize(
+    ("callback", "state"),
+    [(UsedUp, {"left": 0, "todo": [], "hits": [0] * 150 + [4] + [0] * 49}), (Extends, {"steps": [1, 2, 3, 4]})],
+)
+def test_state_is_as_it_was_saved_after_on_begin(run, monkeypatch, callback, state):
+    run.train(CHECKPOINTS, chosen(callback), "training.steps=4")
+    monkeypatch.setattr(callback, "on_step", lambda self: None)
+    run.train(CHECKPOINTS, chosen(callback))
+    assert {key: only_callback(run).state_dict()[key] for key in state} == state
+
+
 class NeverLoads(InBegin):
     def load_state_dict(self, state):
         raise KeyError("typo")
@@ -249,6 +297,27 @@ def test_restarted_replica_sees_each_number_once(run, step, action, options):
     run.train(chosen(Numbers), "training.steps=12", *options)
     expected = [each for outer in (1, 2, 3) for each in (*range(4 * outer - 3, 4 * outer + 1), f"outer {outer}")]
     assert [only_callback(run, replica).seen for replica in (0, 1)] == [expected] * 2
+
+
+class ReadsActivations(Numbers):
+    def on_setup(self):
+        super().on_setup()
+        self.outputs = []
+        self.trainer.model_parts[0].register_forward_hook(lambda *_: self.outputs.append(1))
+
+    def on_step(self):
+        self.outputs.pop()
+        super().on_step()
+
+
+@pytest.mark.parametrize("options", [(), (COPIES,)], ids=str)
+@pytest.mark.parametrize("step", [5, 6, 7])
+def test_hook_that_needs_a_forward_pass_fails_no_replica_that_skips_steps(run, step, options):
+    run.before(step=step, replica=1, do=kill_for(1))
+    run.train(chosen(ReadsActivations), "training.steps=24", *options)
+    assert len(run.events(ReplicaFailed)) == 1 and run.commits("weight", replica=1)[-2:] == [1, 1]
+    missed = [each for each in only_callback(run).seen if each not in only_callback(run, 1).seen]
+    assert len(missed) == len(run.events(CodeWarning)) <= 1, "only that of the outer step in which it has healed"
 
 
 def test_replica_that_is_behind_at_a_stop_sees_the_numbers_that_it_skips(run):
@@ -340,6 +409,10 @@ class Habit(Callback):
 class Hooks(Callback):
     def on_setup(self):
         self.hooks = [lambda *_: self.on_forward(), getattr(self, "on_backward")]  # noqa: B009
+        self.hooks += [getattr(self, f"on_{phase}") for phase in ("warm_up",)]
+
+    def on_warm_up(self):
+        pass
 
     def on_forward(self):
         pass

@@ -14,6 +14,7 @@ from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.titan.compat import owner
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
 from monarch_titan.training.user_loop.code_checks import NO_LOSS
+from monarch_titan.training.user_loop.own_loop import sets_step_from_loop
 from tests.support.threads import model
 from tests.support.threads.actions import fall_behind, kill, wait_until
 from tests.support.threads.reference import Reference
@@ -407,18 +408,24 @@ def test_second_dataloader_from_the_configuration_leaves_the_first_in_charge(run
     assert torch.equal(rows_of(next(iter(components.loaders.open(0))))[1], model.batch(0, 0)[1])
 
 
-@pytest.mark.parametrize("options", [(ALONE,), WITHOUT_PEERS])
-def test_dataloader_that_is_replaced_during_training_ends_the_run_with_a_checkpoint(run, subclass, options):
-    class Curriculum(MonarchTrainer):
-        def train_step(self, batches):
-            if self.step == 12:
-                self.dataloader = other_loader(self)
-                batches = self.batch_generator(self.dataloader)
-            super().train_step(batches)
+class Curriculum(MonarchTrainer):
+    def train_step(self, batches):
+        if self.step == 12:
+            self.dataloader = other_loader(self)
+            batches = self.batch_generator(self.dataloader)
+        super().train_step(batches)
 
+
+def test_dataloader_may_be_replaced_without_fault_tolerance(run, subclass):
     subclass(Curriculum)
-    with pytest.raises(RunFailed, match=r"self\.dataloader was replaced.*have saved step") as failure:
-        run.train(CHECKPOINTS, *options, "training.steps=90")
+    run.train(CHECKPOINTS, *WITHOUT_PEERS, "training.steps=16")
+    assert run.inputs[10:12] == [model.batch(*each)[0][0].tolist() for each in ((0, 10), (1, 0))]
+
+
+def test_dataloader_that_is_replaced_during_training_ends_the_run_with_a_checkpoint(run, subclass):
+    subclass(Curriculum)
+    with pytest.raises(RunFailed, match=r"self\.dataloader was replaced.*the run has saved step") as failure:
+        run.train(CHECKPOINTS, ALONE, "training.steps=90")
     assert run.checkpoint(str(failure.value).split()[-1]).is_dir() and len(run.inputs) < 90
 
 
@@ -968,3 +975,17 @@ def test_exit_in_the_first_step_after_a_restart_saves_the_restored_step(run, sub
     run.before(step=4, replica=0, do=kill)
     run.train(CHECKPOINTS, COPIES, *WITHOUT_PEERS)
     assert run.events(ReplicaFinished, "step") == [3] and run.checkpoint(3).is_dir()
+
+
+@pytest.mark.parametrize(
+    ("loop", "is_refused"),
+    [
+        ("for number in range(9): self.step = number", True),
+        ("for number, batch in enumerate(batches): self.step = number + 1", True),
+        ("for meter in self.meters: meter.step = self.step", False),
+        ("for batch in batches:\n        self.step += 1", False),
+    ],
+)
+def test_only_a_step_from_the_variable_of_a_loop_is_refused(loop, is_refused):
+    (train, *_) = compile(f"def train(self):\n    {loop}", "own.py", "exec").co_consts
+    assert sets_step_from_loop(train) == is_refused

@@ -39,6 +39,9 @@ class Zero(Callback):
     def on_outer_step(self, outer_step):
         self.edit("on_outer_step", outer_step)
 
+    def on_log(self, metrics):
+        self.edit("on_log", self.trainer.step)
+
 
 def zero(hook="on_step", at=6):
     return f"monarch.callbacks=[{__name__}.Zero]", f"monarch.callback_options.Zero={{hook:{hook},at:{at}}}"
@@ -79,6 +82,24 @@ def test_replica_that_fails_does_not_dilute_the_edit(run, step, action, options)
     run.before(step=step, replica=1, do=action)
     run.train(LONG, *zero(), *options)
     assert_zero(run)
+
+
+def test_edit_in_on_log_stays(run):
+    run.train(LONG, "metrics.log_freq=2", *zero("on_log"))
+    assert_zero(run)
+
+
+class Redraws(Callback):
+    def on_step(self):
+        if self.trainer.step == 7:
+            self.drawn = self.trainer.model_parts[0].embedding.data[UNUSED].normal_().clone()
+        if self.trainer.step == 8:
+            torch.testing.assert_close(self.trainer.model_parts[0].embedding[UNUSED], self.drawn, atol=0, rtol=0.05)
+
+
+def test_row_that_is_drawn_anew_is_not_averaged_with_other_draws(run):
+    run.train(f"monarch.callbacks=[{__name__}.Redraws]")
+    assert not run.events(ReplicaFailed)
 
 
 def test_replica_that_is_behind_at_a_stop_does_not_dilute_the_edit(run):

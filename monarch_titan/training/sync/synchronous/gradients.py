@@ -10,7 +10,6 @@ Everything else that the update depends on is in ``training.sync.synchronous.sha
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import time
@@ -25,7 +24,6 @@ from monarch_titan.training.batches.data_position import CommittedBatches, Shard
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import StepLoss
-from monarch_titan.training.state.randomness import all_seeded
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.attempt import Outcome, SumAttempt
 from monarch_titan.training.sync.base import NO_TOKENS, PeerSync, Request, StepTokens, SyncResult
@@ -88,7 +86,8 @@ class GradientSync(PeerSync):
         seed: int = 0,
         writer: SnapshotWriter | None = None,
     ) -> None:
-        super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
+        kept = Frozen(frozen, has_user_code=has_user_code)
+        super().__init__(manager, clock, batches, consumed, float8, guard, kept, seed)
         self._device = parameters_of(model_parts)[0].device
         self._model_parts = model_parts
         self._compares_exactly = compares_exactly
@@ -108,7 +107,6 @@ class GradientSync(PeerSync):
         # One replica has no peer, so it adds no counts or buffers to the sum.
         shared_parts = [] if self._is_only_replica else model_parts
         self._update = SharedUpdate(shared_parts, self._device, seed)
-        self._seed = seed
         self._loss: StepLoss | None = None
         """That of the step in progress, if it has data."""
         self._headroom = Headroom(self._device)
@@ -298,10 +296,6 @@ class GradientSync(PeerSync):
 
     def end_step(self) -> None:
         self._update.end_update()
-
-    def running_callbacks(self) -> contextlib.AbstractContextManager[None]:
-        # A callback that adds noise to the weights must add the same in all replicas.
-        return contextlib.nullcontext() if self._is_only_replica else all_seeded(self._seed, self._clock.step)
 
     def outer_steps(self, request: Request) -> Iterator[SyncResult]:
         """Yield the committed exchange, now that the optimizer has applied it."""

@@ -1,0 +1,64 @@
+"""Reads in the text of the running program, or of a notebook's cells, which attributes of modules it assigns to."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import linecache
+import sys
+import traceback
+from collections.abc import Iterator, Mapping
+from types import ModuleType
+from typing import Any
+
+from monarch_titan.stock import is_stock_module
+from monarch_titan.titan.user_code.patches import is_installed
+
+
+class ProgramText:
+    """The user's code that has led to the present call."""
+
+    def __init__(self) -> None:
+        main = vars(sys.modules["__main__"])
+        texts = [(cell, main) for cell in main.get("_ih", ())]  # IPython's inputs
+        for frame, _ in traceback.walk_stack(sys._getframe()):
+            module = str(frame.f_globals.get("__name__"))
+            if not (is_stock_module(module) or is_installed(module)):
+                lines = linecache.getlines(frame.f_code.co_filename)
+                texts.append(("".join(lines), {**frame.f_globals, **frame.f_locals}))
+        self._nodes: list[tuple[ast.AST, Mapping[str, Any]]] = []
+        for text, variables in texts:
+            with contextlib.suppress(SyntaxError, ValueError):  # a cell with a mistake
+                self._nodes += ((node, variables) for node in ast.walk(ast.parse(text)))
+
+    def has_text(self, name: str) -> bool:
+        """Return whether a string names an attribute, as for ``setattr`` or ``mock.patch``."""
+        strings = (node.value for node, _ in self._nodes if isinstance(node, ast.Constant))
+        return any(str(each).rpartition(".")[2] == name for each in strings)
+
+    def assignments(self) -> Iterator[tuple[str, str]]:
+        """Yield the module and the attribute for each ``model.Block.width = ...`` or ``model.SIZES[0] = ...``."""
+        for node, variables in self._nodes:
+            match node:
+                case ast.Attribute(owner, name, ast.Store()) | ast.Subscript(
+                    ast.Attribute(owner, name), _, ast.Store()
+                ):
+                    found: Any = _value_of(owner, variables)
+                    if issubclass(type(found), ModuleType) and name in vars(found):
+                        yield found.__name__, name
+                    elif issubclass(type(found), type) and name in vars(found) and _is_global(found):
+                        yield found.__module__, f"{found.__name__}.{name}"
+
+
+def _value_of(node: ast.AST, variables: Mapping[str, Any]) -> Any:
+    """Evaluate a dotted name without running any code. None if the node is something else."""
+    match node:
+        case ast.Name(name):
+            return variables.get(name)
+        case ast.Attribute(owner, name) if issubclass(type(found := _value_of(owner, variables)), ModuleType):
+            return vars(found).get(name)
+    return None
+
+
+def _is_global(kind: type) -> bool:
+    return getattr(sys.modules.get(kind.__module__), "__dict__", {}).get(kind.__name__) is kind
