@@ -380,7 +380,7 @@ def test_flag_that_the_function_sets_is_the_ranks_own(project, knobs):
 
 def test_constant_of_a_file_that_was_edited_since_its_import_is_no_patch(project, knobs):
     config = project.load("pass", top=f"import {knobs.__name__}")
-    Path(knobs.__file__).write_text(KNOBS.replace("False", "'edited'"))
+    Path(knobs.__file__).write_text(KNOBS.replace("False", "'edited'"), encoding="utf-8")
     assert knobs_in_rank(project, config, knobs).IS_MAIN == "edited"
 
 
