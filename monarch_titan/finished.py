@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 import tomli
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.files import read_options
+from monarch_titan.checkpoints.folder.last_success import LastSuccess
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import RUN_RECORD
 from monarch_titan.config.toml_text import inline
-from monarch_titan.control.events import RunFinished
 from monarch_titan.errors import ConfigError
-from monarch_titan.monitor.event_file import last_event
-from monarch_titan.monitor.run_state import RunState
 from monarch_titan.options.given import lookup
 from monarch_titan.resume.checks import OF_ONE_START, changed_values
 from monarch_titan.resume.data import has_same_files
 from monarch_titan.stored.config import read_config
+from monarch_titan.stored.ending import success_in_events
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import everyday_name
 from monarch_titan.titan.configuration.stored_options import final_outputs
@@ -46,13 +46,22 @@ class AlreadyFinished(Exception):
 
 
 def require_work(
-    config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint, text: str, chosen: Collection[str]
+    config: MonarchTrainer.Config,
+    folder: RunFolder,
+    point: ResumePoint,
+    text: str,
+    chosen: Collection[str],
+    *,
+    reopens: bool = False,
 ) -> list[str]:
     """Raise unless a start from ``point`` has something to do, and return notes.
+
+    If only the end of a finished run is left to do, its configuration gets no further step.
 
     Args:
         text: its ``config.toml``.
         chosen: the options that the user has set.
+        reopens: whether a one-time option acts in this start.
 
     Raises:
         ConfigError: no step is left, so a changed option of the training would never be used.
@@ -61,16 +70,21 @@ def require_work(
     options = installed.titan_options(config)
     if not point.step or point.within_window or point.plain is not None or options.load_only:
         return []
-    if point.step < options.steps and options.data.infinite:
+    ended_by = point.record.ended_by
+    if point.step < options.steps and (reopens or (options.data.infinite and not ended_by)):
         return []
+    last = _last_success(folder, point)
     changed = changed_values(point, text, chosen)
-    last = _successful_start(folder, point.step)
+    of_sweep = changed_values(point, text, chosen, also=OF_A_SWEEP)
     if point.step == options.steps:
-        end = f"has already trained its {point.step} steps"
-    elif last is not None and _has_read_all(last, config, point, list(changed)):
+        end, more = f"has already trained its {point.step} steps", "raise training.steps"
+    elif ended_by == "callback" and not _continues_after_callback(config, point, of_sweep):
+        end, more = f"was ended by a callback at step {point.step}", "raise training.steps or change the callbacks"
+    elif (ended_by == "data" or (last and last.data_ended)) and (more := _way_to_more_data(config, point, changed)):
         end = f"has already trained all its data, in {point.step} steps"
     else:
         return []
+    options.steps = point.step
     last_config = read_config(folder.config)
     outputs = final_outputs(tomli.loads(text))
     # An export that was interrupted has already written its options into the run's config.toml.
@@ -81,9 +95,9 @@ def require_work(
         names = ", ".join(map(everyday_name, _unused(changed)))
         return [f"the run {end}, so the exported model is not trained with the changed {names}"] if names else []
     lacks_model = wants_model and not any(folder.model(each, point.step).is_dir() for each in folder.replicas())
-    is_finished = last is not None and last.missed_on_end is None and has_same_outputs and not lacks_model
+    is_finished = last is not None and not last.missed_on_end and has_same_outputs and not lacks_model
     if is_finished:
-        changed = changed_values(point, text, chosen, also=OF_A_SWEEP)
+        changed = of_sweep
     if last is not None and last.resumed == point.step:  # the last start only exported, and may be repeated
         changed = {name: values for name, values in changed.items() if lookup(last_config, name, ...) != values[1]}
     if unused := _unused(changed):
@@ -97,7 +111,6 @@ def require_work(
             option=option,
         )
     if is_finished:
-        more = "raise training.steps" if point.step == options.steps else "add data"
         line = f"the run in {folder.path} {end}: {more} to continue it, or set another dump_folder"
         raise AlreadyFinished(line, folder)
     return []
@@ -108,19 +121,29 @@ def _unused(changed: dict[str, tuple[Any, Any]]) -> list[str]:
     return [name for name in changed if not name.endswith(OF_ONE_START + OF_READING)]
 
 
-def _successful_start(folder: RunFolder, step: int) -> RunState | None:
+def _last_success(folder: RunFolder, point: ResumePoint) -> LastSuccess | None:
     """Return the last start if it has succeeded at a step. Any other may have left an upload or ``on_end`` undone."""
-    with contextlib.suppress(FileNotFoundError):
-        end = last_event(folder.events)
-        if isinstance(end, RunFinished) and end.status == "succeeded":
-            start = RunState.read(folder.events)
-            return start if start.step == step else None
-    return None
+    last = LastSuccess.read(folder.last_success)
+    if last is None and point.step_dir is not None and RUN_RECORD not in read_options(point.step_dir):
+        last = success_in_events(folder)
+    return last if last is not None and last.step == point.step else None
 
 
-def _has_read_all(last: RunState, config: MonarchTrainer.Config, point: ResumePoint, changed: list[str]) -> bool:
-    # Before monarch-titan 0.7.0, the data ended with the first rank that had none.
-    has_ended = last.data_ended and last.trained.is_known
-    reads_anew = not installed.titan_options(config).loads_data_position
+def _has_more_steps(config: MonarchTrainer.Config, point: ResumePoint) -> bool:
+    return installed.titan_options(config).steps > (point.options.get("training.steps") or 0)
+
+
+def _continues_after_callback(config: MonarchTrainer.Config, point: ResumePoint, changed: Collection[str]) -> bool:
+    has_other_callbacks = any(name.startswith("monarch.callback") for name in changed)
+    return has_other_callbacks or _has_more_steps(config, point) or has_same_files(config, point) is False
+
+
+def _way_to_more_data(config: MonarchTrainer.Config, point: ResumePoint, changed: Collection[str]) -> str:
+    """Return what would continue a run whose data has ended, or "" if this start may have more data."""
+    if installed.titan_options(config).data.infinite:
+        return ""
+    if (is_same := has_same_files(config, point)) is not None:
+        return "add data" if is_same else ""
+    # Only the ranks can see another dataloader's data.
     has_other_data = any(name.startswith("dataloader.") and not name.endswith(OF_READING) for name in changed)
-    return has_ended and not (reads_anew or has_other_data) and has_same_files(config, point)
+    return "" if has_other_data or _has_more_steps(config, point) else "add data and raise training.steps"

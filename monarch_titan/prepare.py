@@ -1,6 +1,6 @@
 """Turns a configuration into a ``RunPlan``: defaults, checks, data, downloads, the checkpoint and observers.
 
-Everything that can refuse a run is here. The optional parts of the package reach ``run.py`` only through the plan.
+``start_check.py`` checks the job. The optional parts of the package reach ``run.py`` only through the plan.
 """
 
 from __future__ import annotations
@@ -17,23 +17,21 @@ from typing import Any
 from monarch_titan import plugin, titan, upstream, versions
 from monarch_titan.checkpoints.folder import users_files
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.checkpoints.folder.files import CONFIG, CheckpointCorrupt
+from monarch_titan.checkpoints.folder.files import CONFIG
 from monarch_titan.checkpoints.folder.replacement import finish_replacements
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.config.checks import check, check_dump_folder, check_here, check_start
+from monarch_titan.config.checks import check_dump_folder
 from monarch_titan.config.copies import return_own_state
 from monarch_titan.config.notes import notes
-from monarch_titan.config.resolve import resolve, with_checkpoints
-from monarch_titan.config.vocabulary import require_same_vocabulary, use_trained_tokenizer
-from monarch_titan.config.writer import require_same_code, to_toml
+from monarch_titan.config.resolve import with_checkpoints
+from monarch_titan.config.vocabulary import require_same_vocabulary
 from monarch_titan.control.events import Event, RunStarted
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_backlog import merge_backlogs
 from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import check_disk, check_memory, gpu_warnings
-from monarch_titan.finished import require_work
+from monarch_titan.estimate.job import gpu_warnings
 from monarch_titan.host.forkserver_early import discard_server
 from monarch_titan.host.host_check import FLOAT8_COMM, FLOAT8_EXPERTS
 from monarch_titan.launch.agents.leases import Lease, end_previous_run, keeping_hosts
@@ -42,33 +40,27 @@ from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.monitor.observers import build_observers
 from monarch_titan.monitor.terminal import messages
+from monarch_titan.monitor.trained_lines import tokens_up_to
 from monarch_titan.monitor.training_time import training_time
 from monarch_titan.options.sections import Monarch
-from monarch_titan.resume.checks import (
-    adapt,
-    changed_options,
-    keep_shards,
-    require_no_experiment,
-    require_resumable,
-    upgrade_notes,
-)
-from monarch_titan.resume.data import RunData, list_data
-from monarch_titan.resume.earlier_starts import kept_checkpoint_notes
+from monarch_titan.resume.data import RunData
+from monarch_titan.resume.earlier_starts import keep_first_model, kept_checkpoint_notes
+from monarch_titan.resume.one_time import set_record
 from monarch_titan.resume.previous import choose, saved_run
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.run_checkpoints import resumed_event
-from monarch_titan.resume.way_in import remove_borrowed
+from monarch_titan.resume.source_tokens import continue_sources
+from monarch_titan.resume.way_in import borrow, remove_borrowed
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import LOCK_SECONDS, REPEAT_SECONDS
-from monarch_titan.stored.config import config_text, is_stored, read_as_written, with_version
+from monarch_titan.start_check import StartCheck
+from monarch_titan.stored.config import config_text, is_stored, read_as_written
 from monarch_titan.stored.step import needs_shared_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.assets import copy_assets_to_run
-from monarch_titan.titan.hf.export import is_exportable
 from monarch_titan.titan.text.tokenizer import is_stock
 from monarch_titan.titan.user_code.calls import keeping_run_folder
-from monarch_titan.titan.user_code.packing import require_packable
 from monarch_titan.training.trainer import MonarchTrainer
 
 PACKAGES = (versions.NAME, "torch", "torchtitan", "torchft", "torchmonarch")
@@ -131,30 +123,12 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             remove_borrowed(folder)  # of a start that was killed
             stack.callback(remove_borrowed, folder)
             saved.open(tell)
-            checkpoint = choose(unresolved, saved)
-
-            resolved = resolve(original, checkpoint)
-            config = resolved.config
-            text = with_version(to_toml(config))  # before adapting it to this host, so that it works on others
-            _adapt_to_host(config)
-
-            check(config, files=False)
-            require_packable(config)
-            changed = changed_options(checkpoint, text, resolved.chosen)
-            require_no_experiment(saved, changed)
-            require_resumable(config, saved, checkpoint)
-            export_notes = require_work(config, folder, checkpoint, text, resolved.chosen)
-            start_notes = resolved.notes + use_trained_tokenizer(config, checkpoint)
-            data = _check_and_download(config, checkpoint)
-            exportable = is_exportable(config, notes=start_notes, previous=checkpoint)
-            shard_notes = keep_shards(config, checkpoint)
-            resume_notes = resolved.kept + shard_notes + export_notes + upgrade_notes(checkpoint, text)
-            checkpoint, data = _adapt_to_checkpoint(config, saved, checkpoint, data)
-            require_same_code(checkpoint, text, folder.config if saved.has_matching_config() else None)
-            copy_assets_to_run(config, folder)
-            # Check the files that were just copied. The user's may have changed during a long download.
-            require_same_vocabulary(config, checkpoint)
-            data.store(folder.path, checkpoint.readers)
+            start = StartCheck(original, saved, choose(unresolved, saved))
+            is_local = _adapt_host(start.config)
+            start.check_job(on_this_device=is_local)
+            start.check_host(allocates=True, downloads=True)
+            config, text, data = start.config, start.text, start.data
+            checkpoint = _write_files(config, folder, start.checkpoint, data)
         configured = build_observers(config, folder.path)
 
         # A job that comes from torchrun is new to this package, and so may be its bugs.
@@ -165,9 +139,9 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         options = installed.titan_options(config)
         requests.require_still_ours(folder.path)
         checkpoint = saved.begin(
-            checkpoint, range(monarch.num_replicas), options.checkpoints_kept, changed=bool(changed)
+            checkpoint, range(monarch.num_replicas), options.checkpoints_kept, changed=bool(start.changed)
         )
-        resume_notes += kept_checkpoint_notes(config, checkpoint)
+        resume_notes = start.resume_notes + kept_checkpoint_notes(config, checkpoint)
         checkpoint = replace(checkpoint, notes=[*checkpoint.notes, *resume_notes])
         if needs_shared_config(folder) and saved.has_matching_config():
             _write_config(config_text(folder.config), folder.config_of_older_steps)
@@ -176,15 +150,17 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         _write_config(text, folder.started_config)
         _write_config(text, folder.config)
         folder.last_failure.unlink(missing_ok=True)
+        if saved.saves:
+            folder.last_success.unlink(missing_ok=True)
         shutil.rmtree(folder.hub_answers, ignore_errors=True)
         if options.bucket:  # replace the URL with the local folder, because trainers write only there
             options.checkpoint_location = options.checkpoint_folder
-        started = _run_started(config, saved, data, start_notes, exportable=exportable)
+        started = _run_started(config, saved, data, start.notes, exportable=start.is_exportable)
         # The run uses a copy of the user's recovery policy. At the end, the original gets that copy's attributes.
         stack.callback(return_own_state, monarch.recovery, original.monarch.recovery)
         first_events: list[Event] = [started]
         if checkpoint.step or checkpoint.ignored:
-            first_events.append(resumed_event(checkpoint))
+            first_events.append(resumed_event(checkpoint, config))
         yield RunPlan(
             config=config,
             saved=saved,
@@ -217,44 +193,31 @@ def _monarch_environment(monarch: Monarch) -> dict[str, str]:
     return timeouts
 
 
-def _adapt_to_host(config: MonarchTrainer.Config) -> None:
-    if config.monarch.scheduler == "local":
+def _adapt_host(config: MonarchTrainer.Config) -> bool:
+    """Set this process up for the run's scheduler, and return whether the ranks run on this host."""
+    if is_local := config.monarch.scheduler == "local":
         set_gpu_environment()
-        installed.cpu().adapt_to_device(config)
     else:
         # The command may have started a local fork server before a configuration function chose a cluster.
         discard_server()
+    return is_local
 
 
-def _check_and_download(config: MonarchTrainer.Config, checkpoint: ResumePoint) -> RunData:
-    """Check the data, weights, host and memory, then fetch a published model. Returns the data."""
-    check_start(config, checkpoint)
-    data = list_data(config, checkpoint)
-    titan.check_weights(config, checkpoint)
-    check_here(config, checkpoint)
-    check_memory(config)
-    check_disk(config, checkpoint)
-    if config.torchtitan.model:  # after the other checks, because a download can take hours
-        titan.fetch_published(config)
-        titan.check_weights(config, checkpoint)
-    titan.check_end_tokens(config, checkpoint, data.end_tokens)
-    return data
-
-
-def _adapt_to_checkpoint(
-    config: MonarchTrainer.Config, saved: SavedRun, checkpoint: ResumePoint, data: RunData
-) -> tuple[ResumePoint, RunData]:
-    """Adapt the configuration to the checkpoint, and return the checkpoint and the data to resume with.
-
-    This may find a damaged file in a checkpoint of format 3. The next intact checkpoint is then tried.
-    """
-    while True:
-        try:
-            return adapt(config, saved, checkpoint), data
-        except CheckpointCorrupt:
-            checkpoint = choose(config, saved)
-            require_resumable(config, saved, checkpoint)
-            data = list_data(config, checkpoint)
+def _write_files(config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint, data: RunData) -> ResumePoint:
+    """Write what the ranks of a checked start read, and complete its record. Returns the checkpoint to load."""
+    if point.step and point.plain is not None:
+        point = borrow(config, folder, point)
+    elif point.step:
+        point = replace(point, notes=[*point.notes, *titan.keep_config_of_older_release(folder)])
+    keep_first_model(config, folder, point)
+    copy_assets_to_run(config, folder)
+    # Check the files that were just copied. The user's may have changed during a long download.
+    require_same_vocabulary(config, point)
+    data.store(folder.path, point.readers)
+    if (record := config.torchtitan.start.record) is not None and record.tokens is None:
+        set_record(config, replace(record, tokens=tokens_up_to(folder.events, point.step)))
+    continue_sources(config, point, data)
+    return point
 
 
 @contextlib.contextmanager

@@ -10,7 +10,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
+from monarch_titan.checkpoints.folder.files import STEP, CheckpointCorrupt
 from monarch_titan.checkpoints.folder.history import new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.commands.arguments import PROGRAM, source_options
@@ -39,6 +39,7 @@ def branch(options: argparse.Namespace) -> int:
         with terminable():
             partial.mkdir(parents=True)
             step = branches.branch(options.run_dir, options.step, partial, _say)
+            _record_parent(options.run_dir, partial, step)
             branches.give_own_address(RunFolder(partial), target)
             for path in sorted(partial.iterdir()):
                 path.rename(target / path.name)
@@ -53,12 +54,23 @@ def branch(options: argparse.Namespace) -> int:
     return 0
 
 
+def _record_parent(source: Path | str, new: Path, step: int) -> None:
+    from monarch_titan.monitor.trained_lines import tokens_up_to
+    from monarch_titan.resume.branch import record_parent
+
+    if isinstance(source, str):
+        record_parent(RunFolder(new), step, source, lambda: None)
+    else:
+        run = (STEP.fullmatch(source.name) and RunFolder.of_step_dir(source)) or RunFolder(source.absolute())
+        record_parent(RunFolder(new), step, str(run.path), lambda: tokens_up_to(run.events, step))
+
+
 def _print_command(folder: RunFolder, step: int) -> None:
     from monarch_titan.monitor.report import resume_command
     from monarch_titan.titan.configuration.stored_options import target_step
 
     steps = target_step(read_config(folder.config))
-    command = None if steps is None else resume_command(folder, step, steps=steps, resumed=0)
+    command = None if steps is None else resume_command(folder, step, steps=steps)
     if command is None:
         _say(f"{folder.path} has step {step}. Start your program or file with this dump_folder, and not the run's URL")
     else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
+import functools
 import os
 import shutil
 import sys
@@ -85,9 +86,10 @@ def _export_run(run: Path, options: argparse.Namespace, holds: contextlib.ExitSt
     if (file := point.config_file or _first_config(run)) is None:
         raise ConfigError(f"{run} must be the dump_folder of a run, or the folder of one of its steps.")
     config = _exportable_of_run(file, found, point.step_dir) if point.step else None  # refuse before the long reads
-    checkpoint = _newest_whole(found, options.step, _verify, holds)
+    checkpoint = _newest_whole(found, options.step, functools.partial(_verify, average=options.ema), holds)
+    suffix = "-ema" if options.ema else ""
     # The default folder may already hold the final model in PyTorch's format.
-    folder = options.output or run / checkpoint.relative_to(run).parts[0] / MODELS / checkpoint.name
+    folder = options.output or run / checkpoint.relative_to(run).parts[0] / MODELS / (checkpoint.name + suffix)
     if any(folder.glob("*.safetensors")):
         raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
     if checkpoint != point.step_dir:
@@ -120,7 +122,7 @@ def _newest_whole(
 
 def _export_for_torchtitan(run: Path, options: argparse.Namespace, holds: contextlib.ExitStack) -> None:
     """Write a run's newest whole checkpoint, or that of ``--step``, where TorchTitan looks for its own."""
-    for flag, value in (("--dtype", options.dtype), ("--weights-only", options.weights_only)):
+    for flag, value in (("--dtype", options.dtype), ("--weights-only", options.weights_only), ("--ema", options.ema)):
         if value:
             raise ConfigError(f"{flag} must be omitted with --for-torchtitan, which keeps the whole state as it is.")
     from monarch_titan.resume.look import find_run, own_step
@@ -166,7 +168,7 @@ def _export_url(url: str, options: argparse.Namespace) -> None:
 
     def plan(checkpoint: Path, name: str) -> set[str]:
         plans[checkpoint] = _planned_step(checkpoint, name, options)
-        return weight_files(checkpoint)
+        return weight_files(checkpoint, options.ema)
 
     with terminable(), _folder_beside(options.output) as staging:
         checkpoint, name = download_weights(url, options.step, Path(staging, "step"), _say, plan)
@@ -178,28 +180,28 @@ def _export_step(checkpoint: Path, options: argparse.Namespace) -> None:
     if options.step is not None:
         raise ConfigError(f"--step must be omitted for the folder of one step, got {options.step}.")
     name = str(checkpoint)
-    _require_whole(checkpoint, name)
+    _require_whole(checkpoint, name, options.ema)
     _carry_out(_planned_step(checkpoint, name, options), name)
 
 
-def _require_whole(checkpoint: Path, name: str) -> None:
+def _require_whole(checkpoint: Path, name: str, average: str) -> None:
     """Raise ConfigError unless a step's folder, which the user knows as ``name``, has intact global weights."""
     try:
         with _console().status(COMPARING):
-            manifests = _verify(checkpoint)
+            manifests = _verify(checkpoint, average)
     except CheckpointCorrupt as error:
         raise ConfigError(f"{name} must be a whole checkpoint: {error}.") from error
     if manifests[0].within_window:
         raise ConfigError(f"{name} must be a whole checkpoint: it was saved within a window; resume the run.")
 
 
-def _verify(checkpoint: Path) -> list[RankManifest]:
+def _verify(checkpoint: Path, average: str) -> list[RankManifest]:
     """Verify the files that an export reads, and the sizes of the others. Raises CheckpointCorrupt."""
     with upstream.quiet_libraries(), importing_libraries():
         from monarch_titan.titan.hf.export import weight_files
 
     verified(checkpoint, read=lambda name: not is_large(name))  # these tell where the weights are
-    return verified(checkpoint, read=weight_files(checkpoint).__contains__)
+    return verified(checkpoint, read=weight_files(checkpoint, average).__contains__)
 
 
 def _planned_step(checkpoint: Path, name: str, options: argparse.Namespace) -> Export:
@@ -239,8 +241,9 @@ def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: ar
     config.torchtitan = config.torchtitan.with_start(start)
     config.torchtitan.tokenization = trained["torchtitan"]["tokenization"]
     model = Export.of(installed.meta_model(config).config, checkpoint, folder, dtype=options.dtype)
+    model = dataclasses.replace(model, average=options.ema)
+    model.require_readable()
     if options.weights_only:
-        model.require_readable()
         model = dataclasses.replace(model, weights_only=True)
     elif obstacle := model.obstacle():
         raise ConfigError(f"the model must be one that transformers can run, got {name}, where {obstacle}. {INSTEAD}")
@@ -290,6 +293,8 @@ def export_options(command: argparse.ArgumentParser) -> None:
     command.add_argument("-o", "--output", type=Path, metavar="FOLDER", help=folder)
     dtype = "data type of the weights (default: the run's checkpoint.export_dtype)"
     command.add_argument("--dtype", choices=["float32", "bfloat16", "float16"], help=dtype)
+    ema = "export the moving average of the weights, to step-N-ema; of several, name one, such as decay_0p999"
+    command.add_argument("--ema", nargs="?", const="any", default="", metavar="NAME", help=ema)
     weights = "write no config.json, also for a model that transformers cannot run"
     command.add_argument("--weights-only", action="store_true", help=weights)
     whole = "write the whole state for TorchTitan without this package (default folder: checkpoint/step-N in RUN_DIR)"

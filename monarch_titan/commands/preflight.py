@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from pathlib import Path
 
-from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes, check_start
-from monarch_titan.config.resolve import resolving
-from monarch_titan.config.vocabulary import use_trained_tokenizer
+from monarch_titan.config.checks import check, check_folder_on_volume, check_kubernetes
 from monarch_titan.config.writer import to_toml
+from monarch_titan.finished import AlreadyFinished
 from monarch_titan.launch.schedulers import manifests, own_job
 from monarch_titan.monitor.prometheus import parse_address
 from monarch_titan.options.given import require
 from monarch_titan.prepare import host_requirements
-from monarch_titan.resume.data import list_data
-from monarch_titan.resume.way_in import plain_notes
+from monarch_titan.start_check import without_starting
 from monarch_titan.titan import installed
 from monarch_titan.training.trainer import MonarchTrainer
 
@@ -23,16 +22,16 @@ def planned(config: MonarchTrainer.Config) -> list[str]:
     """Print the data that ``train`` would read, and return the commands that it would submit. Raises ConfigError."""
     from monarch_titan.launch import launcher
 
-    with resolving(config) as resolved:
-        config = resolved.config
-        previous = resolved.previous
-        notes = use_trained_tokenizer(config, previous)
-        check(config, files=False)
-        check_start(config, previous)
-        for line in (*previous.notes, *notes, *plain_notes(config, previous), *list_data(config, previous).lines):
+    with without_starting(config) as start:
+        try:
+            start.check_job()
+        except AlreadyFinished as finished:
+            print(finished, file=sys.stderr)
+            return []
+        for line in (*start.all_notes, *start.data.lines):
             print(line, file=sys.stderr)
-        check_here(config, previous, create=False)
-    return launcher.planned(config.monarch, Path(config.dump_folder).absolute())
+        start.check_host()
+    return launcher.planned(start.config.monarch, Path(config.dump_folder).absolute())
 
 
 def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
@@ -42,13 +41,12 @@ def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
 
     rule = "name a cluster to test (check without CONFIG tests this host)"
     require(config.monarch.scheduler != "local", "monarch.scheduler", rule, config.monarch.scheduler)
-    with resolving(config) as resolved:
-        config = resolved.config
-        previous = resolved.previous
-        use_trained_tokenizer(config, previous)
-        check(config, files=False)
-        requirements = host_requirements(config, list_data(config, previous), previous)
-        check_here(config, previous)
+    with without_starting(config) as start:
+        with contextlib.suppress(AlreadyFinished):  # its hosts can be tested all the same
+            start.check_job()
+        start.check_host(allocates=True)
+        config = start.config
+        requirements = host_requirements(config, start.data, start.checkpoint)
     if config.monarch.scheduler == "allocation" and (job := own_job.slurm_job()) is not None:  # test what it has
         config.monarch.num_replicas = len(job.resources) // config.monarch.hosts_per_replica
         config.monarch.spares = 0

@@ -28,7 +28,7 @@ def add_run_commands(commands: Any) -> None:
     """Add the commands of this module to the parser."""
     export_options(add(commands, export))
     branch_options(add(commands, branch))
-    for function in (scale, stop, attach, dashboard, logs, report, join):
+    for function in (scale, save, stop, attach, dashboard, logs, report, join):
         command = add(commands, function)
         command.add_argument("run_dir", type=Path, metavar="RUN_DIR", help="the dump_folder of a run")
         if function is scale:
@@ -49,6 +49,20 @@ def add_run_commands(commands: Any) -> None:
 def scale(options: argparse.Namespace) -> int:
     """Change the number of replicas of a live run."""
     return _ask(options.run_dir, replicas=options.replicas)
+
+
+def save(options: argparse.Namespace) -> int:
+    """Make a live run save a checkpoint, and print its step.
+
+    The command returns once the checkpoint is complete, also in the run's bucket. The run trains on.
+    """
+    from monarch_titan.monitor.save_request import save_and_wait
+
+    try:
+        print(f"monarch-titan: saved step {save_and_wait(options.run_dir)}")
+    except requests.Refused as refused:
+        raise ConfigError(str(refused)) from refused
+    return 0
 
 
 def stop(options: argparse.Namespace) -> int:

@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
-from monarch_titan import titan
-from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.commands.imports import importing_libraries
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, load_given
@@ -28,13 +26,13 @@ from monarch_titan.options.given import (
 from monarch_titan.secret_values import with_references
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import current_name, dialect_of
-from monarch_titan.titan.hf import hub
 from monarch_titan.titan.user_code.inspection import InspectionFailed
 
 if TYPE_CHECKING:
     from rich.console import Console
 
     from monarch_titan.estimate.job import Estimate
+    from monarch_titan.start_check import StartCheck
     from monarch_titan.training.trainer import MonarchTrainer
 
 BASE = ("torchtitan.module", "torchtitan.config", "torchtitan.flavor", "torchtitan.model", "torchtitan.revision")
@@ -108,21 +106,15 @@ def validate_options(given: SourcedValue) -> Validation:
     if loaded is None:
         none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
         return Validation(dialect=dialect, rows=rows, errors=errors, **none)
-    from monarch_titan.config.resolve import resolving
-    from monarch_titan.config.writer import to_toml
-    from monarch_titan.resume.checks import upgrade_notes
+    from monarch_titan.start_check import without_starting
 
     rows = loaded.rows + loaded.settings
-    data: list[str] = []
-    with located(rows, given.source), resolving(loaded.config) as resolved:
-        config = resolved.config
-        previous = resolved.previous
-        lost = titan.replace_lost_files(config, previous.step_dir)
-        notes = [*loaded.notes, *lost, *previous.notes, *resolved.kept]
-        if previous.step:
-            notes += upgrade_notes(previous, to_toml(config))
-        estimate, failure = _check_and_measure(config, previous, rows, given.source, data, notes)
-        host_error = "" if errors or failure else _host_error(config, previous)
+    with located(rows, given.source), without_starting(loaded.config) as start:
+        notes = list(loaded.notes)
+        estimate, failure, host_error = _check_and_measure(start, rows, given.source, notes)
+    config = start.config
+    notes = [*start.all_notes, *notes, *start.data.warnings]
+    data = [*start.data.lines, *start.data.sample.splitlines()]
     for each in [failure, *_further_errors([failure], given, rows)] if failure else ():
         rows = [_refused_by(row, each) for row in rows]
         errors = errors + str(each).splitlines()
@@ -229,68 +221,43 @@ def _refused_by(row: OptionStatus, error: ConfigError) -> OptionStatus:
 
 
 def _check_and_measure(
-    config: MonarchTrainer.Config,
-    previous: ResumePoint,
-    rows: list[OptionStatus],
-    source: str,
-    data: list[str],
-    notes: list[str],
-) -> tuple[Estimate | None, ConfigError | None]:
-    """Check the configuration, add lines to ``data`` and ``notes``, and return its estimate and its error."""
-    from monarch_titan.config.checks import check, check_start
-    from monarch_titan.config.vocabulary import require_same_vocabulary, template_notes
+    start: StartCheck, rows: list[OptionStatus], source: str, notes: list[str]
+) -> tuple[Estimate | None, ConfigError | None, str]:
+    """Check a start, and add to ``notes``. Returns its estimate, its error, and why this host cannot run it."""
+    from monarch_titan.finished import AlreadyFinished
+
+    estimate = None
+    try:
+        with located(rows, source):
+            start.check_job()
+            estimate = _measure(start.config, notes)
+            if estimate is not None and (shortage := estimate.shortage()):
+                raise ConfigError(shortage, option="monarch.target_gpu")
+    except AlreadyFinished as finished:
+        notes.append(str(finished))
+        return None, None, ""
+    except ConfigError as error:
+        return estimate, error, ""
+    try:
+        start.check_host()
+    except ConfigError as error:
+        return estimate, None, str(error)
+    return estimate, None, ""
+
+
+def _measure(config: MonarchTrainer.Config, notes: list[str]) -> Estimate | None:
     from monarch_titan.estimate.formats import format_error
     from monarch_titan.estimate.job import measure
     from monarch_titan.estimate.throughput import local_gpu
-    from monarch_titan.resume.data import list_data
-    from monarch_titan.resume.way_in import plain_notes
-    from monarch_titan.titan.hf.export import is_exportable
-    from monarch_titan.titan.user_code.packing import require_packable
 
+    config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
+    if wrong_format := format_error(config):
+        raise wrong_format
     try:
-        with located(rows, source):
-            check(config, files=False)
-            check_start(config, previous)
-            step = previous.step_dir if previous.plain is None else None
-            if step is not None and (step / ".metadata").exists():  # it may still be in the bucket
-                titan.check_resumed(config, step)
-            require_packable(config)
-            notes += require_same_vocabulary(config, previous) + template_notes(config, previous)
-            notes += plain_notes(config, previous)
-            listed = list_data(config, previous)
-            data += [*listed.lines, *listed.sample.splitlines()]
-            titan.check_end_tokens(config, previous, listed.end_tokens)
-            notes += listed.warnings
-            is_exportable(config, notes, previous)
-            config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
-            if wrong_format := format_error(config):
-                raise wrong_format
-            try:
-                estimate = measure(config)
-            except InspectionFailed as failure:
-                notes.append(str(failure))
-                return None, None
-            if shortage := estimate.shortage():
-                return estimate, with_location(ConfigError(shortage, option="monarch.target_gpu"), rows, source)
-    except ConfigError as error:
-        return None, error
-    return estimate, None
-
-
-def _host_error(config: MonarchTrainer.Config, previous: ResumePoint) -> str:
-    from monarch_titan.config.checks import check_here
-    from monarch_titan.estimate.job import check_disk, check_memory
-
-    try:
-        if config.torchtitan.model and hub.is_local(config.torchtitan.model):  # validate downloads no weights
-            titan.use_published_weights(config)
-        titan.check_weights(config, previous)
-        check_here(config, previous, create=False)
-        check_memory(config)
-        check_disk(config, previous)
-    except ConfigError as error:
-        return str(error)
-    return ""
+        return measure(config)
+    except InspectionFailed as failure:
+        notes.append(str(failure))
+        return None
 
 
 def print_validation(result: Validation, source: str, console: Console, *, all_keys: bool = False) -> None:

@@ -34,6 +34,7 @@ from monarch_titan.options.variables import expand_variables
 from monarch_titan.resume.data import list_data, local_sources
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan import installed
+from monarch_titan.titan.checks.checkpoint_checks import check_schedule
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 from monarch_titan.training import callbacks
 from monarch_titan.training.sync.outer.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
@@ -82,8 +83,9 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
         list_data(config)
 
 
-def check_start(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
+def check_outcome(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
     """Raise ConfigError for a start that would succeed, but leave no model or a useless one."""
+    check_schedule(config)
     if not previous.step:
         titan.check_new_run(config)
     check_mount(config)

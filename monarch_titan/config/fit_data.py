@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
-from monarch_titan.data.reading.sampling import Measured, measure
+from monarch_titan.data.reading.sampling import Measured, measure, sequences_in
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.inventory import take_inventory
 from monarch_titan.data.sources import readable
@@ -75,7 +75,7 @@ class DataFit:
     def steps(self, config: MonarchTrainer.Config) -> int | None:
         """Return the steps that one pass roughly takes with the batches of ``config``; None for other data."""
         options = installed.titan_options(config)
-        if not (sequences := _packed(self._documents, max(1, options.seq_len))):
+        if not (sequences := sequences_in(self._documents, max(1, options.seq_len))):
             return None
         return math.ceil(sequences / max(1, options.step_batch * config.monarch.num_replicas))
 
@@ -98,18 +98,3 @@ class DataFit:
                 return [document for corpus in corpora for document in measure(corpus, tokenizer)]
         except ConfigError:  # the checks of every command report it, with its file and line
             return []
-
-
-def _packed(documents: list[Measured], length: int) -> float:
-    """Return the number of sequences that the documents fill. A text is cut anywhere, but a chat never."""
-    tokens = 0.0
-    free = 0
-    for document in documents:
-        if not document.answers:
-            tokens += document.weight * sum(document.lengths)
-        elif max(document.lengths) <= length:
-            for each in document.lengths:
-                padding, free = (free, length) if each > free else (0, free)
-                tokens += document.weight * (padding + each)
-                free -= each
-    return tokens / length

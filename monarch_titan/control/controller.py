@@ -235,6 +235,7 @@ class Controller:
                 _or_run_fails(self._lighthouse.keep(server)),
                 self._absent_shards.keep(),
                 self._barrier.announce_early_end(),
+                self._barrier.announce_saves(),
                 self._scaling.dismiss(),
                 self._replacement.replace_slow_replicas(),
                 *map(self._barrier.help_peers, self._records),
@@ -514,6 +515,13 @@ class Controller:
         if self.ending.has_begun:
             raise Refused("the run is already ending.")
         return self._scaling.to(replicas, reason)
+
+    def save(self) -> int:
+        """Request a checkpoint after the current inner step, and return that step. Raises Refused."""
+        if not (step := max((record.step for record in self._records if record.replica is not None), default=0)):
+            raise Refused("no replica is training yet, so there is nothing new to save.")
+        self._barrier.request_save()
+        return step
 
     def end(self, reason: str) -> bool:
         """Request a final checkpoint after the current inner step. Returns False if nothing trains."""

@@ -7,7 +7,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 
-from monarch_titan.control.contracts import EndEarly, JoinQuorum, Leave
+from monarch_titan.control.contracts import EndEarly, JoinQuorum, Leave, SaveNow
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.runtime.tasks import ConditionSignal, broadcast
 from monarch_titan.runtime.timeouts import ALIGN_SECONDS
@@ -26,8 +26,14 @@ class EndBarrier:
         self._records = records
         self._changes = changes
         self._align = False
+        self._wants_save = False
         self.ends_early = False
         """Whether an early end was requested."""
+
+    def request_save(self) -> None:
+        """Request a checkpoint after the current inner step."""
+        self._wants_save = True
+        self._changes.notify()
 
     def request_early_end(self) -> bool:
         """Request an end after the current inner step. Returns False if no replica has work to save."""
@@ -50,6 +56,13 @@ class EndBarrier:
         while True:
             await broadcast(record.replica.tell(EndEarly()) for record in self._records if record.replica is not None)
             await asyncio.sleep(ANNOUNCE_AGAIN_SECONDS)
+
+    async def announce_saves(self) -> None:
+        """Broadcast each requested checkpoint. Never returns."""
+        while True:
+            await self._changes.until(lambda: self._wants_save)
+            self._wants_save = False
+            await broadcast(record.replica.tell(SaveNow()) for record in self._records if record.replica is not None)
 
     async def help_peers(self, record: ReplicaRecord) -> None:
         """Send a held replica into every quorum that its peers need. Never returns."""

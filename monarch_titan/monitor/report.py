@@ -14,6 +14,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.choice import newest as newest_checkpoint
 from monarch_titan.checkpoints.folder.files import read_manifests
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
@@ -23,13 +24,20 @@ from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, missed_on_end, par
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
-from monarch_titan.monitor.trained_lines import data_line, tokens_line, trained_steps
+from monarch_titan.monitor.trained_lines import (
+    MAX_EARLIER_BYTES,
+    data_line,
+    source_lines,
+    tokens_line,
+    trained_steps,
+    weights_line,
+)
 from monarch_titan.resume.look import find_run
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.plurals import plural
 from monarch_titan.runtime.shared_files import Unreadable
 from monarch_titan.stored.config import config_text, read_config, without_version
-from monarch_titan.titan.configuration.stored_options import overrides_to_resume
+from monarch_titan.titan.configuration.stored_options import overrides_to_resume, target_step
 
 FILES = {
     "config.toml": "the configuration it ran with",
@@ -51,10 +59,6 @@ MAX_FAILURES_SHOWN = 5
 """The report shows this many failures of earlier starts of the run, the newest ones."""
 MAX_NOTES = 6
 """The short report shows this many notes of this start, the newest ones."""
-
-MAX_EARLIER_BYTES = 64 * 2**20
-"""The last lines of a start read its earlier starts up to this size of the events, which takes about 2 s. A month's
-events would take minutes, while the controller's job holds its GPUs or reaches its time limit."""
 
 MAX_EARLIER_HOSTS = 20
 """Limit on the hosts that have failed, but are no longer bad or down."""
@@ -116,11 +120,14 @@ def print_report(
         _print_hosts(console, summary)
         _print_hours(console, summary)
     console.print(_verdict(summary, is_alive=is_alive))
-    if tokens := tokens_line(all_starts):
-        console.print(Text(tokens))
+    point = newest_checkpoint(find_run(Path(dump_folder)).all_checkpoints(), manifests_of=read_manifests)
+    for line in filter(None, (tokens_line(all_starts), weights_line(all_starts))):
+        console.print(Text(line), soft_wrap=True)
+    for line in source_lines(point.record, point.step) if whole else ():
+        console.print(Text(line), soft_wrap=True)
     if not whole and (hours := summary.all_hours().line):
         console.print(Text(hours))
-    _print_resume_command(console, all_starts, Path(dump_folder), is_alive=is_alive)
+    _print_resume_command(console, all_starts, Path(dump_folder), point, is_alive=is_alive)
     _print_way_back(console, summary, Path(dump_folder))
     if notes and not whole:  # so that what happened stays on the screen
         console.print(Text(f"Files in {dump_folder}; monarch-titan report lists them"), overflow="fold")
@@ -271,10 +278,11 @@ def _failure_count(summary: RunSummary) -> str:
     return total + since + (f" ({before} before it resumed from step {summary.resumed})" if before else "")
 
 
-def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path, *, is_alive: bool | None) -> None:
+def _print_resume_command(
+    console: Console, summary: RunSummary, run_dir: Path, point: ResumePoint, *, is_alive: bool | None
+) -> None:
     """Print the last saved step and the command that resumes from it, unwrapped so that it can be copied."""
     run = find_run(run_dir)
-    point = newest_checkpoint(run.all_checkpoints(), manifests_of=read_manifests)
     saved = point.step
     newest = summary.checkpoints.newest
     if newest is not None and newest.cost:
@@ -286,7 +294,10 @@ def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path, 
     elif saved:
         unfinished = point.within_window  # the outer step of that window remains, even after the last step
         completed = saved - 1 if unfinished else saved
-        if (command := resume_command(run, completed, steps=summary.steps, resumed=summary.resumed)) is None:
+        if point.record.ended_by == "callback" and not unfinished:
+            console.print("A callback has ended the run.")
+            completed = max(completed, summary.steps, target_step(read_config(run.config)) or 0)
+        if (command := resume_command(run, completed, steps=summary.steps)) is None:
             more = ", with more training.steps" if completed >= summary.steps else ""
             console.print(f"Saved at step {saved}. To resume, start the same Python program again{more}")
         else:
@@ -319,7 +330,7 @@ def _print_way_back(console: Console, summary: RunSummary, run_dir: Path) -> Non
     if outlier.checkpoint not in run.steps():
         return
     option = skip_option(outlier.checkpoint, outlier.step)
-    command = resume_command(run, outlier.checkpoint, steps=summary.steps, resumed=summary.resumed)
+    command = resume_command(run, outlier.checkpoint, steps=summary.steps)
     advice = f"If the loss has not returned since step {outlier.step}, go back to step {outlier.checkpoint}"
     console.print(f"{advice}:" if command else f"{advice} with this option in your Python program:")
     console.print(Text(f"{command} {option}" if command else option, style="bold"), soft_wrap=True)
@@ -345,7 +356,7 @@ def print_failures(console: Console, summary: RunSummary) -> None:
         console.print(Padding(Text("\n".join(event.last_lines), style="dim"), (0, 0, 1, 4)))
 
 
-def resume_command(run: RunFolder, saved: int, *, steps: int, resumed: int) -> str | None:
+def resume_command(run: RunFolder, saved: int, *, steps: int) -> str | None:
     """Return the command that resumes a run, or None if only the Python program that started it can.
 
     ``config.toml`` holds all options of the last start. The command overrides options that would skip the newest
@@ -354,7 +365,6 @@ def resume_command(run: RunFolder, saved: int, *, steps: int, resumed: int) -> s
     Args:
         saved: the step of the newest checkpoint.
         steps: the target step of the last start.
-        resumed: the step that the last start resumed from.
     """
     try:
         text = config_text(run.config)
@@ -364,7 +374,7 @@ def resume_command(run: RunFolder, saved: int, *, steps: int, resumed: int) -> s
         config = {}
     if without_version(text).startswith("#"):  # a leading comment lists Python objects that the file cannot express
         return None
-    overrides = overrides_to_resume(config, saved=saved, steps=steps, resumed=resumed)
+    overrides = overrides_to_resume(config, saved=saved, steps=steps)
     folder = config.get("dump_folder")
     if folder is not None and Path(folder).resolve() != run.path.resolve():  # moved, or relative to another folder
         overrides.append('dump_folder="{}"'.format(str(run.path.resolve()).replace('"', '\\"')))

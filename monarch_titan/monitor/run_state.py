@@ -9,7 +9,7 @@ import contextlib
 import copy
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from monarch_titan.control import events
 from monarch_titan.monitor.committed_tokens import CommittedTokens
@@ -65,8 +65,9 @@ class RunState:
         self._committed = CommittedTokens()
         self._committed_before = 0
         """Tokens that the earlier starts had committed up to the checkpoint that this run resumed from."""
-        self._tokens_of_torchtitan = 0
-        """The same by TorchTitan's own count, if it has saved that checkpoint."""
+        self.tokens_before = 0
+        """The same by that checkpoint's own count, if it has one."""
+        self.parent: dict[str, Any] | None = None
         self.hosts = HostStates()
         self.hours = GpuHours(started, self.hosts)
         self._seconds_before = dict.fromkeys(Cause, 0.0)
@@ -377,7 +378,8 @@ class RunState:
             case events.Resumed() if event.step:
                 self.step = self.resumed = event.step
                 self._outer_steps_before = event.outer_step
-                self._committed_before = self._tokens_of_torchtitan = event.tokens
+                self._committed_before = self.tokens_before = event.tokens
+                self.parent = event.parent
                 self._find_resumed_run()
             case events.Restarted():
                 self._add_restarted(event)
@@ -425,7 +427,7 @@ class RunState:
         possible = [each for each in runs if each.step >= self.resumed or each in cut_off]
         if runs:
             self._resumed_run = (saved or possible or runs)[0]
-            self._committed_before = self._tokens_of_torchtitan or self._resumed_run._committed_up_to(self.resumed)
+            self._committed_before = self.tokens_before or self._resumed_run._committed_up_to(self.resumed)
             self._seconds_before = self._seconds_of(runs)
 
     def _seconds_of(self, earlier: list[Self]) -> dict[Cause, float]:

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.monitor.run_state import RunState
 from monarch_titan.runtime.plurals import plural
+
+MAX_EARLIER_BYTES = 64 * 2**20
+"""The last lines of a start read its earlier starts up to this size of the events, which takes about 2 s. A month's
+events would take minutes, while the controller's job holds its GPUs or reaches its time limit."""
 
 
 def _spans(run: RunState) -> list[tuple[RunState, int]]:
@@ -44,6 +50,40 @@ def tokens_line(run: RunState) -> str:
         return line
     causes = ", ".join(_causes(run))
     return f"{line}, {planned - trained:,} fewer than the planned {planned:,}" + (f": {causes}" if causes else "")
+
+
+def weights_line(run: RunState) -> str:
+    """Return the line with the tokens of all phases, or "" if ``tokens_line`` has them all."""
+    if not (run.tokens_before and run.parts[0].resumed):
+        return ""
+    line = f"{run.tokens_before + run.trained_tokens(run.step):,} tokens are in the weights"
+    if (parent := run.parent) is None:
+        return line
+    return f"{line}, with {parent['tokens'] or 0:,} of {parent['run']} up to step {parent['step']}"
+
+
+def tokens_up_to(events: Path, step: int) -> int | None:
+    """Count the tokens in a step of an earlier release, which has recorded none. None if the events do not tell."""
+    try:
+        if events.stat().st_size > MAX_EARLIER_BYTES:
+            return None
+        run = RunState.read(events)
+    except OSError:
+        return None
+    first = run.parts[0]
+    if run.step < step or (first.resumed and not first.tokens_before):
+        return None
+    return first.tokens_before + sum(start.trained_tokens(min(end, step)) for start, end in _spans(run))
+
+
+def source_lines(record: RunRecord, step: int) -> list[str]:
+    """Return a line with the tokens and the epochs of each source, as the checkpoint of a step has counted them."""
+    since = f" from step {record.sources_since}" if record.sources_since else ""
+    lines = [
+        f"  {each.path}: {each.tokens:,} tokens" + (f", {each.tokens / each.size:,.2f} epochs" if each.size else "")
+        for each in record.sources
+    ]
+    return [f"Read from each source{since} up to step {step}:", *lines] if lines else []
 
 
 def _step_tokens(start: RunState) -> int:

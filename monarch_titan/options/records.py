@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.secret_values import Carrier
 
 WATCHED = ("monarch", "monarch.recovery", "fault_tolerance", "fault_tolerance.outer_optimizer")
@@ -36,6 +37,9 @@ class Origins:
 @dataclass(frozen=True, kw_only=True, slots=True)
 class StartFacts:
     """The findings of a start that its trainers need."""
+
+    record: RunRecord | None = None
+    """The run's record at the start. None without checkpoints."""
 
     tokenizer_copy: str = ""
     """The folder to which the tokenizer was copied, if any."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import shutil
 from collections.abc import Callable
@@ -15,17 +16,22 @@ from monarch_titan.checkpoints.folder.files import (
     CheckpointCorrupt,
     is_large,
     manifest_path,
+    read_manifest,
     read_manifests,
+    read_options,
     step_of,
     verified,
+    write_options,
 )
 from monarch_titan.checkpoints.folder.retention import holding
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.look import find_run, own_step
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
-from monarch_titan.stored.step import files_beside_steps
+from monarch_titan.stored.options import step_options
+from monarch_titan.stored.step import config_of, files_beside_steps
 from monarch_titan.titan.configuration import stored_options
 
 
@@ -51,6 +57,25 @@ def branch(source: Path | str, step: int | None, target: Path, say: Callable[[st
     if config.is_file():
         shutil.copyfile(config, new.config)
     return step
+
+
+def record_parent(new: RunFolder, step: int, parent: str, count_tokens: Callable[[], int | None]) -> None:
+    """Give the copied step the record of a new run. Raises OSError.
+
+    Args:
+        count_tokens: for a step of an earlier release, which does not know its tokens.
+    """
+    count_once = functools.cache(count_tokens)
+    for step_dir in (new.step_dir(replica, step) for replica in new.replicas()):
+        record = RunRecord.of(step_options(step_dir, config_of(step_dir, new)))
+        if not (options := read_options(step_dir)):  # the oldest steps have none
+            continue
+        if record.tokens is None:
+            record = dataclasses.replace(record, tokens=count_once())
+        write_options(step_dir, options | record.branched(parent, step).as_options())
+        if OPTIONS in (manifest := read_manifest(step_dir, 0)).files:
+            others = {name: each for name, each in manifest.files.items() if name != OPTIONS}
+            manifest.with_files(step_dir, [OPTIONS], others).write(step_dir)
 
 
 def give_own_address(folder: RunFolder, path: Path) -> None:

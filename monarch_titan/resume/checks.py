@@ -12,14 +12,13 @@ import tomli
 
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint, replicas_to_load
-from monarch_titan.checkpoints.folder.files import SKIP_DATA
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import is_within, with_source
 from monarch_titan.options.variables import variables_in
 from monarch_titan.resume.data_layout import with_data_layout
-from monarch_titan.resume.earlier_starts import keep_first_model, keep_special_inputs
+from monarch_titan.resume.earlier_starts import keep_special_inputs
 from monarch_titan.resume.run import SavedRun
-from monarch_titan.resume.way_in import borrow
+from monarch_titan.resume.way_in import require_whole_initial_positions, with_plain_step
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.stored.changes import (
     BEFORE_THEIR_OPTION,
@@ -41,6 +40,8 @@ from monarch_titan.training.checkpoints.save import REPLICA
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
+
+SKIP_DATA = "monarch.skip_data"
 
 OF_THE_CLUSTER = (
     *("dump_folder", "hf_assets_path", "training.steps", "monarch", "parallelism", "comm"),
@@ -72,9 +73,9 @@ def require_resumable(config: MonarchTrainer.Config, saved: SavedRun, point: Res
     saved.require_usable(point)
 
 
-def require_no_experiment(saved: SavedRun, changed: list[str]) -> None:
+def require_no_experiment(config: MonarchTrainer.Config, saved: SavedRun, changed: list[str]) -> None:
     """Raise ConfigError if a start with ``changed`` options would take the URL of a run whose folder is still there."""
-    if saved.remote is None or not saved.saves or (home := saved.other_home()) is None:
+    if saved.remote is None or installed.titan_options(config).load_only or (home := saved.other_home()) is None:
         return
     if changed:
         ways = (
@@ -166,13 +167,14 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
         CheckpointCorrupt: a file that had to be read is damaged. ``saved`` will not choose it again.
     """
     if point.step and point.plain is not None:
-        point = borrow(config, saved.folder, point)
-    elif point.step:
+        point = with_plain_step(config, point)
+    elif not point.step:
+        require_whole_initial_positions(config)
+    else:
         point = with_changes(config, saved, point)
         checkpoint = point.step_dirs[point.replicas[0]]
         titan.check_resumed(config, checkpoint)
         point = dataclasses.replace(point, notes=[*point.notes, *titan.model_notes(config, checkpoint)])
-    keep_first_model(config, saved.folder, point)
     keep_special_inputs(config, point)
     return point
 
@@ -196,14 +198,13 @@ def _require_whole_callback_states(config: MonarchTrainer.Config, point: ResumeP
 
 def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:
     """Adapt a checkpoint to the options that have changed, and to the replicas that start. Raises as ``adapt``."""
-    renamed = titan.keep_config_of_older_release(saved.folder)
     previous = point.options
     titan.check_changes(previous, config)
     _require_whole_callback_states(config, point)
     replicas = replicas_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
     if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
         del replicas[1:]  # averaging gradients requires equal optimizer states, so the other replicas heal
-    notes = [*point.notes, *renamed, *titan.change_notes(previous, config, point)]
+    notes = [*point.notes, *titan.change_notes(previous, config, point)]
     return with_data_layout(dataclasses.replace(point, replicas=replicas, notes=notes), config, saved)
 
 

@@ -9,8 +9,11 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 
 from monarch_titan.checkpoints.bucket.objects import Bucket
+from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
+from monarch_titan.checkpoints.folder.announced import Announced
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import is_borrowed
+from monarch_titan.checkpoints.folder.history import History, new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.run import SavedRun
@@ -50,22 +53,35 @@ def look(
 
     If the bucket cannot be read, the answer is a new run with a note.
     """
-    saved = SavedRun(folder)
-    saved.open()
-    if (point := choose(saved)).step:
-        try:
-            saved.require_usable(point)
-        except ConfigError as error:
-            point = dataclasses.replace(point, notes=[f"train refuses this, because {error.message.rstrip('.')}"])
-    if (point.step and point.plain is None) or not url:
+    with look_with_run(folder, url, choose) as (_, point):
         yield point
+
+
+@contextlib.contextmanager
+def look_with_run(
+    folder: RunFolder, url: str, choose: Callable[[SavedRun], ResumePoint], *, saves: bool = False
+) -> Generator[tuple[SavedRun, ResumePoint]]:
+    """As ``look``, with the checkpoints among which it has chosen. ``saves`` is that of the start in question."""
+    here = SavedRun(folder, saves=saves)
+    here.open()
+    own = choose(here)
+    if (own.step and own.plain is None) or not url:
+        yield here, own
         return
-    here = point
     with tempfile.TemporaryDirectory(prefix="monarch-titan-") as temporary:
         try:
-            saved = SavedRun(RunFolder(Path(temporary)), Bucket(url).with_timeout(BUCKET_PROBE_SECONDS))
-            saved.open()
-            point = choose(saved)
+            there = SavedRun(RunFolder(Path(temporary)), Bucket(url).with_timeout(BUCKET_PROBE_SECONDS))
+            there.open()
+            stored = choose(there)
         except ConfigError as error:
-            point = ResumePoint(notes=[f"this is checked as a new run, because {error.message.rstrip('.')}"])
-        yield point if point.step or here.plain is None else here
+            note = f"this is checked as a new run, because {error.message.rstrip('.')}"
+            yield here, own if own.plain else dataclasses.replace(own, notes=[note])
+            return
+        yield (there, stored) if stored.step or stored.ignored else (here, own)
+
+
+def require_own_bucket(folder: RunFolder, bucket: Bucket) -> None:
+    """Raise ConfigError if a bucket has another run than the folder. It may be out of this host's reach."""
+    with contextlib.suppress(OSError):
+        remote = RunBucket(bucket.with_timeout(BUCKET_PROBE_SECONDS), folder, new_id(), Announced(folder))
+        remote.compare(folder.history() if folder.steps() else History(), lambda _: None, saves=False)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections.abc import Generator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.checkpoints.folder.files import SKIP_DATA
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.options.given import SourcedValue, leaves
-from monarch_titan.resume.look import find_run, look
+from monarch_titan.resume.look import find_run, look, look_with_run, require_own_bucket
 from monarch_titan.resume.plain import or_plain
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.titan import installed
@@ -43,11 +43,27 @@ def choose(config: MonarchTrainer.Config, saved: SavedRun) -> ResumePoint:
     def of_step(step: int | None) -> ResumePoint:
         return or_plain(config, saved, saved.choose(step), step)
 
-    point = of_step(None if options.load_step == -1 else options.load_step)
+    load_step = None if options.load_step == -1 else options.load_step
+    # The run has gone back to step 100, and has saved step 150 since. The next queued job goes on from there.
+    if load_step is not None and not options.load_only and saved.choose().record.one_time.load_step == load_step:
+        load_step = None
+    point = of_step(load_step)
     skip = config.monarch.skip_data
-    if skip and point.step != skip[0] and point.options.get(SKIP_DATA) != skip:  # it has not skipped the data yet
+    if skip and point.step != skip[0] and point.record.one_time.skip_data != skip:  # it has not skipped the data yet
         return of_step(skip[0])
     return point
+
+
+@contextlib.contextmanager
+def looking_at(config: MonarchTrainer.Config) -> Generator[tuple[SavedRun, ResumePoint]]:
+    """Yield a run's checkpoints and the one to resume from, without a lock. Raises ConfigError for a wrong bucket."""
+    folder = run_folder(config)
+    options = installed.titan_options(config)
+    saves = options.checkpoints and not options.load_only
+    if options.bucket:
+        require_own_bucket(folder, Bucket(options.bucket, installed.option_name("checkpoint.folder")))
+    with look_with_run(folder, options.bucket, functools.partial(choose, config), saves=saves) as found:
+        yield found
 
 
 def previous_of(

@@ -12,16 +12,18 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.bucket.transfers import Transfers
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import SKIP_DATA, CheckpointCorrupt
+from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import Event, Resumed
 from monarch_titan.control.restart import Checkpoint, Damage
 from monarch_titan.errors import ConfigError, RunFailed
-from monarch_titan.resume.checks import adapt
+from monarch_titan.resume.checks import SKIP_DATA, adapt
 from monarch_titan.resume.data import list_data
 from monarch_titan.resume.download import download_missing
+from monarch_titan.resume.one_time import apply_once
 from monarch_titan.resume.run import SavedRun
+from monarch_titan.resume.source_tokens import continue_sources
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import BUCKET_OUTAGE_SECONDS, RETRY_SECONDS
@@ -109,7 +111,7 @@ class RunCheckpoints:
         if self.first is not before:
             self._on_adapted()
         if self.first.step != before.step:
-            self._log(resumed_event(point))
+            self._log(resumed_event(point, self._config))
         self._request_download(point.step)
         positions = await run_in_thread(lambda: self.ledger(point))
         return Checkpoint(step=point.step, outer_step=point.outer_step, replicas=point.replicas, ledger=positions)
@@ -123,12 +125,15 @@ class RunCheckpoints:
             if point.step == self.first.step and set(self.first.replicas) <= set(point.replicas):
                 return dataclasses.replace(self.first, ignored=point.ignored)
             self._require_allowed(point)
+            apply_once(self._config, point)  # this step may be from before the phase
             try:
                 self.first = adapt(self._config, self._saved, point)
             except CheckpointCorrupt:
                 self._has_damage = True
                 continue
-            list_data(self._config, self.first).store(self._saved.folder.path, self.first.readers)
+            data = list_data(self._config, self.first)
+            data.store(self._saved.folder.path, self.first.readers)
+            continue_sources(self._config, self.first, data)
             return self.first
 
     def _newest_usable(self) -> ResumePoint:
@@ -158,7 +163,7 @@ class RunCheckpoints:
         skip = self._config.monarch.skip_data
         if installed.titan_options(self._config).load_step not in (-1, point.step):
             raise RunFailed(f"the step of {installed.option_name('checkpoint.load_step')} is damaged: {reason}")
-        if skip and point.step != skip[0] and point.options.get(SKIP_DATA) != skip:
+        if skip and point.step != skip[0] and point.record.one_time.skip_data != skip:
             raise RunFailed(f"the step of {SKIP_DATA} is damaged: {reason}")
 
     def _return_to(self, point: ResumePoint, replicas: Sequence[int]) -> ResumePoint:
@@ -180,13 +185,15 @@ class RunCheckpoints:
         return DataLedger()
 
 
-def resumed_event(point: ResumePoint) -> Resumed:
+def resumed_event(point: ResumePoint, config: MonarchTrainer.Config) -> Resumed:
     """Return the event for the checkpoint that a start resumes from."""
+    record = config.torchtitan.start.record or point.record
     return Resumed(
         step=point.step,
         outer_step=point.outer_step,
         replicas=point.replicas,
         ignored=point.ignored,
         notes=point.notes,
-        tokens=point.tokens,
+        tokens=record.tokens or 0,
+        parent=None if record.parent is None else dataclasses.asdict(record.parent),
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import shlex
 import shutil
 import tempfile
 from collections.abc import Mapping
@@ -21,10 +22,12 @@ from monarch_titan.checkpoints.folder.choice import ResumePoint, move_aside, new
 from monarch_titan.checkpoints.folder.files import (
     BORROWED,
     DATA_LAYOUT,
+    CheckpointCorrupt,
     RankManifest,
     is_borrowed,
     is_half_written,
     is_model,
+    read_manifest,
     read_options,
     step_folder,
     write_positions,
@@ -32,6 +35,7 @@ from monarch_titan.checkpoints.folder.files import (
 from monarch_titan.checkpoints.folder.reader_keys import named_part, of_reader, readers_in, world_size_in
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.resume.one_time import set_record
 from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_folder, write_atomically
@@ -105,9 +109,41 @@ def check_step(config: MonarchTrainer.Config, folder: Path) -> CheckedStep:
     return CheckedStep(entries=entries, loaders=loaders, batches=batches, tokens=tokens, notes=notes)
 
 
-def plain_notes(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
-    """Check a point for a command that starts no run, if TorchTitan has saved it. Returns notes. Raises ConfigError."""
-    return check_step(config, point.plain).notes if point.step and point.plain is not None else []
+def with_plain_step(config: MonarchTrainer.Config, point: ResumePoint) -> ResumePoint:
+    """Check a point that TorchTitan has saved, and return it with notes. Raises ConfigError."""
+    assert point.plain is not None
+    step = check_step(config, point.plain)
+    if (record := config.torchtitan.start.record) is not None and record.parent is None:
+        set_record(config, dataclasses.replace(record, tokens=step.tokens))
+    return dataclasses.replace(point, notes=[*point.notes, *step.notes])
+
+
+def require_whole_initial_positions(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError if a run that counts from step 0 would load the data positions of only one replica."""
+    options = installed.titan_options(config)
+    if not (options.checkpoints and options.loads_data_position):
+        return
+    loading = installed.checkpoint_format(config).options
+    folder = Path(loading.initial_load_path or "")
+    if loading.initial_load_model_only or not (loading.initial_load_path and folder.is_dir() and read_options(folder)):
+        return
+    with contextlib.suppress(CheckpointCorrupt):  # the check of the initial weights reports it
+        if (
+            read_manifest(folder, 0).replicas > 1
+            or config.monarch.data_shards > 1
+            or read_options(folder).get(DATA_LAYOUT)
+        ):
+            option = option_name("checkpoint.initial_load_path")
+            rule = "have the data position of every replica, or some would train their data again"
+            raise ConfigError.must(option, rule, f"{str(folder)!r}: {_branch_remedy(folder)}")
+
+
+def _branch_remedy(step_dir: Path) -> str:
+    run = RunFolder.of_step_dir(step_dir)
+    source = [str(step_dir)] if run is None else [str(run.path), "--step", step_dir.name.removeprefix("step-")]
+    command = shlex.join(["monarch-titan", "branch", source[0], "NEW_FOLDER", *source[1:]])
+    schedule = f"{option_name('checkpoint.exclude_from_loading')} = ['lr_scheduler']"
+    return f"in place of that option, run {command}, and train that folder on, for a new schedule with {schedule}"
 
 
 def _require_same_readers(config: MonarchTrainer.Config, folder: Path, loaders: Mapping[str, Any]) -> None:
@@ -125,7 +161,7 @@ def _require_same_readers(config: MonarchTrainer.Config, folder: Path, loaders: 
             f"{TORCHFT_POSITIONS}, which this package cannot read: {anew}, or stay with that trainer."
         )
     if lacks_own_state or 0 < found < before or (found and read_options(folder).get(DATA_LAYOUT)):
-        remedy = f"resume the run that has saved it, or a branch of that, or {anew}"
+        remedy = f"{_branch_remedy(folder)}; or {anew}" if read_options(folder) else anew
         raise ConfigError(f"{folder} must have the whole data position of each rank, got only a part: {remedy}.")
     if found not in (0, shards * options.dp_ranks):
         replicas = "monarch.num_replicas" if shards == config.monarch.num_replicas else "monarch.max_replicas"
@@ -194,8 +230,6 @@ def borrow(config: MonarchTrainer.Config, run: RunFolder, point: ResumePoint) ->
         step_dirs=step_dirs,
         saved_replicas=config.monarch.data_shards,
         saved_ranks=config.monarch.ranks_per_replica,
-        tokens=step.tokens,
-        notes=[*point.notes, *step.notes],
     )
 
 

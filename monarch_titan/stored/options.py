@@ -7,7 +7,15 @@ from typing import Any
 
 from packaging.version import Version
 
-from monarch_titan.checkpoints.folder.files import EOS_OF_MODEL, FINGERPRINTS, PACKAGE_VERSION, read_options
+from monarch_titan.checkpoints.folder.files import (
+    CONFIG,
+    EOS_OF_MODEL,
+    FINGERPRINTS,
+    PACKAGE_VERSION,
+    STEP,
+    read_options,
+)
+from monarch_titan.checkpoints.folder.run_record import RUN_RECORD, OneTimeOptions, RunRecord
 from monarch_titan.options.given import lookup
 from monarch_titan.stored.config import read_config
 
@@ -37,7 +45,22 @@ def step_options(step_dir: Path, config_file: Path | None = None) -> dict[str, A
     }
     if Version(version) < Version("0.2.0"):  # a number stands for a count of documents, and 0 for an unknown one
         filled[FINGERPRINTS] = [options.get("documents") or 0]
+    if RUN_RECORD not in options:
+        filled |= _record(step_dir, options, read_config(config_file or step_dir / CONFIG)).as_options()
     return filled | options | {"torchtitan": {"tokenization": "torchtitan", "routing": "torchtitan"} | base}
+
+
+def _record(step_dir: Path, options: dict[str, Any], config: dict[str, Any]) -> RunRecord:
+    """Return what a step from before format 5 tells of its run. Its one-time options have acted by then."""
+    loading = config.get("checkpoint") or config.get("checkpointer") or {}
+    one_time = OneTimeOptions(
+        load_step=loading.get("load_step", -1),
+        excluded=loading.get("exclude_from_loading", []),
+        skip_data=options.get("monarch.skip_data", []),
+        schedule=options.get("lr_scheduler", {}),
+    )
+    match = STEP.fullmatch(step_dir.name)
+    return RunRecord(one_time=one_time, tokens=None, sources_since=int(match[1]) if match else 0)
 
 
 def _from_config(config: dict[str, Any]) -> dict[str, Any]:

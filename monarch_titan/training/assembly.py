@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Exporter, TrainerConfig
@@ -20,6 +21,7 @@ from monarch_titan.training.batches.one_pass import OnePass
 from monarch_titan.training.batches.replica_data import ReplicaData, SharedData
 from monarch_titan.training.checkpoints.background import CheckpointContents
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.checkpoints.recorder import Recorder
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.loop import Loop
@@ -75,17 +77,20 @@ def build_loop(
     """Build a rank's loop, and load the loop's state from the checkpoint. Without ``manager``, there are no peers."""
     monarch = config.monarch
     rejoin = None
+    data = (
+        ReplicaData(built.dataloader, built.loaders) if manager is None else _shared_data(config, context, clock, built)
+    )
+    recorder = Recorder(config.torchtitan.start.record or RunRecord(), installed.titan_options(config), clock, data)
     if manager is None:
-        data = ReplicaData(built.dataloader, built.loaders)
         sync = Sync()
         writer = SnapshotWriter(context, monarch)
         table = StateTable([*built.parts, *data.parts()])
     else:
-        data = _shared_data(config, context, clock, built)
+        assert isinstance(data, SharedData)
         writer = manager.server.writer
         writer.add_to_healing(healing_bytes(config, built.model_parts, built.optimizers))
         sync = _peer_sync(config, manager, clock, data, built)
-        table = StateTable([*built.parts, *data.parts(), *sync.parts()])
+        table = StateTable([*built.parts, *data.parts(), *recorder.parts(), *sync.parts()])
         manager.serve(table.select(Use.QUORUM))
         if isinstance(sync, OuterSync):
             wait_seconds = monarch.recovery.stall_timeout_seconds
@@ -101,6 +106,7 @@ def build_loop(
             device=built.device,
             monarch=monarch,
             options=built.recorded_options,
+            recorder=recorder,
         )
         built.checkpoints.join_loop(table, saved, built.exporter)
     if monarch.skip_data:
@@ -209,6 +215,7 @@ def _guard(config: TrainerConfig, manager: ReplicaManager, clock: Clock, data: S
     options = installed.titan_options(config)
     optimizers = built.optimizers.optimizers
     dataset = options.data.name, options.data.path, options.data.sources, built.recorded_options.get(FINGERPRINTS)
+    phase = f" from step {clock.schedule_start}" if clock.schedule_start else ""  # a new warm-up raises the loss
     return OutlierGuard(
         manager,
         clock,
@@ -217,7 +224,7 @@ def _guard(config: TrainerConfig, manager: ReplicaManager, clock: Clock, data: S
         section,
         config.monarch.recovery,
         # A resumed run keeps its baseline only if this text is unchanged.
-        setting=repr((dataset, options.seq_len, section.interval, config.torchtitan.optimizer)),
+        setting=repr((dataset, options.seq_len, section.interval, config.torchtitan.optimizer)) + phase,
         has_user_code=built.has_user_code,
         report_skipped=data.report_skipped,
         checkpoint_until=lambda step: None if built.checkpoints is None else built.checkpoints.last_saved_until(step),

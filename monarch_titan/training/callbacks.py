@@ -100,9 +100,9 @@ class Callback:
         (rank.log if rank is self.trainer else rank.log_for_callback)(**values)
 
     def end_all(self) -> None:
-        """End all replicas after the next outer step, with a final checkpoint if checkpoints are on."""
+        """End all replicas after the next outer step, with a final checkpoint. The same command does not train on."""
         logger.info("%s ends the run", type(self).__name__)
-        _rank(self.trainer).callbacks.request(ends=True)
+        _rank(self.trainer).callbacks.request(ends=True, finishes=True)
 
     def save_all(self) -> None:
         """Write a checkpoint after the next outer step."""

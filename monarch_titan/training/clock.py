@@ -54,6 +54,9 @@ class Clock:
         self._hidden_end: int | None = None
         self.schedule_steps = 0
         """Length of the learning-rate schedule. An early end does not change it."""
+        self.schedule_start = 0
+        """The step after which it began."""
+        self._has_finished = False
         self.interrupted = False
         """Whether an order or a lack of replicas has ended training before its last step."""
         self.committed = False
@@ -67,19 +70,21 @@ class Clock:
         self.lr_factor = 1.0
         self._pending = self._submitted = GlobalRequest()
 
-    def start(self) -> None:
-        """Fix the length of the schedule. Call it once the trainer is built."""
+    def start(self, schedule_start: int = 0) -> None:
+        """Fix the span of the schedule. Call it once the trainer is built."""
+        self.schedule_start = schedule_start
         self.schedule_steps = self._options.schedule_steps or self.last_step
 
     def parts(self) -> list[Part]:
         """Return the clock's parts of the state. The step itself is in TorchTitan's state."""
         return [
-            Part("end", Use.SHARED, lambda: (self.last_step, self.interrupted), self._load_end),
+            Part("end", Use.SHARED, lambda: (self.last_step, self.interrupted, self._has_finished), self._load_end),
             Part("request", Use.OWN_COPY, lambda: self._pending, self._load_request),
         ]
 
-    def _load_end(self, end: tuple[int, bool]) -> None:
-        self.end_at(end[0], interrupted=end[1])
+    def _load_end(self, end: tuple[int, bool, bool]) -> None:
+        step, interrupted, self._has_finished = end
+        self.end_at(step, interrupted=interrupted)
 
     def _load_request(self, request: GlobalRequest) -> None:
         self._pending = request
@@ -135,6 +140,11 @@ class Clock:
         """Whether the last step has begun. Any thread may ask."""
         return self.step >= self.last_step
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether a callback has ended the run, or has asked for that after the last outer step of a stop."""
+        return self._has_finished or self._pending.finishes
+
     def hide_stops(self) -> None:
         """Let ``training.steps`` keep its value at an interruption, as under torchrun."""
         self.hides_stop = True
@@ -183,6 +193,7 @@ class Clock:
             self._pending = GlobalRequest()
         if agreed.saves:
             self.save_step = self.step
+        self._has_finished |= agreed.finishes
         if agreed.ends:
             self.end_here(interrupted=agreed.interrupts)
         if agreed.lr_factor:

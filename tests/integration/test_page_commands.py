@@ -32,6 +32,7 @@ CHAOS = "--minutes 0.02 monarch.faults.seed=2 checkpoint.enable=true"
 """With checkpoints, the stop commits an outer step, which the verdict requires, however slow the host is."""
 OVERRIDES = {
     "README.md": "training.steps=30 fault_tolerance.sync_steps=10",
+    "docs/guide/phases.md": "fault_tolerance.sync_steps=5",
     "docs/guide/resume.md": "fault_tolerance.sync_steps=10",
     "docs/reference/checkpoints.md": "monarch.num_replicas=1",
 }

@@ -11,6 +11,7 @@ LAYERS = [
     ["api"],
     ["run"],
     ["prepare"],
+    ["start_check"],
     ["finished"],
     ["gpu_check"],
     ["monitor"],

@@ -7,7 +7,7 @@ files are on disk::
                                  __0_share0.distcp  __0_share1.distcp      the common state; hard links between replicas
                                  __0_0.positions                           its entries that resharding the data needs
                                  data-0.pickle  data-1.pickle              data positions of each rank, in all shards
-                                 options.json                              selected training options, and the version
+                                 options.json                              some options, the version, the run's record
                                  config.toml  first_model.json             copies of the run's files
                                  data_manifest.json                        the files of the data
                                  assets/                                   the tokenizer's and the model's small files
@@ -30,6 +30,7 @@ What each format has added:
     4   assets/, keys below ``of_ranks``, __R_0.positions, the start and a checksum in each manifest, KEEP.spike,
         ``skips_incomplete`` in the data manifest, ``rank_layout`` in options.json, and ``replica.window_shard``,
         which is no longer written or read
+    5   ``run`` in options.json, and the tokens of each source in the positions of ``local_text``
 """
 
 from __future__ import annotations
@@ -69,9 +70,6 @@ BORROWED = "borrowed_from"
 
 DATA_MANIFESTS = "data_manifests"
 """The folder of all data manifests, in the folder of the run."""
-
-SKIP_DATA = "monarch.skip_data"
-"""A key that a checkpoint's options have only if the checkpoint was written with this option set."""
 
 DATA_LAYOUT = "data_layout"
 """The key in a step's options that counts how often the run has resharded its data."""

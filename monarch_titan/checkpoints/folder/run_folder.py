@@ -126,6 +126,11 @@ class RunFolder:
         return self.path / "last_failure.json"
 
     @property
+    def last_success(self) -> Path:
+        """The mark of the last start, if that has succeeded."""
+        return self.path / ".last_success.json"
+
+    @property
     def plain_checkpoints(self) -> Path:
         """The folder in which TorchTitan itself saves with this ``dump_folder``."""
         return self.path / self.checkpoint_name

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
-from monarch_titan.control.events.base import Event, event_kind
+from monarch_titan.control.events.base import OPTIONAL, Event, event_kind
 
 TOO_FEW_REPLICAS = "too few replicas"
 CODE_FAILS = "the code is to blame"
@@ -89,7 +90,9 @@ class Resumed(Event):
     notes: list[str] = field(default_factory=list)
     """Effects of options changed since the checkpoint was written, one line each."""
     tokens: int = 0
-    """The tokens that TorchTitan had trained, if it has saved the checkpoint without this package; else 0."""
+    """The tokens in the checkpoint's weights, over all phases; 0 if unknown."""
+    parent: dict[str, Any] | None = field(default=None, metadata={OPTIONAL: True})
+    """For a branch: the ``run`` and the ``step`` that it began with, and the ``tokens`` up to there."""
 
 
 @event_kind

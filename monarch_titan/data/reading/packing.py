@@ -132,6 +132,10 @@ class PackedSource:
         self.infinite = infinite
         self._samples = 0
         """Samples packed so far, including those of other shards if all shards read all documents."""
+        self._tokens = 0
+        """The tokens in this reader's samples, without the padding of texts."""
+        self._padding = 0
+        """That of the newest sample."""
         self._usable = self._broken = 0
         self._has_chats = False
         self.pads_last_piece = False
@@ -141,10 +145,15 @@ class PackedSource:
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next sample."""
         key = "documents" if isinstance(self.corpus, IndexedCorpus) else "files"
-        return dataclasses.asdict(self.cursor) | {"samples": self._samples, key: self.corpus.fingerprint}
+        return dataclasses.asdict(self.cursor) | {
+            "samples": self._samples,
+            "tokens": self._tokens,
+            key: self.corpus.fingerprint,
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume at a position, or at the beginning if it is empty. Raises ConfigError if the data has changed."""
+        self._tokens = state.get("tokens", 0)
         if not state:
             self.cursor = Cursor()
             self._samples = 0
@@ -169,6 +178,7 @@ class PackedSource:
         for sample in self._pack_documents(self._unread_ids(reader, earlier, shard, num_shards)):
             number = self._samples - 1
             if not takes_turns or (number % reader.num_shards == reader.shard and not earlier.has_read(number)):
+                self._tokens += self._seq_len - self._padding
                 yield sample
 
     def _pack_documents(self, documents: Iterator[numpy.ndarray | LabelledChat]) -> Iterator[Sample]:
@@ -179,6 +189,7 @@ class PackedSource:
         def sample() -> Sample:
             nonlocal pieces, missing
             self._samples += 1
+            self._padding = 0 if is_chat else missing
             packed = _pack(pieces, missing)
             pieces = []
             missing = self._seq_len
@@ -232,7 +243,7 @@ class PackedSource:
                         empty_epochs = 0
                         yield sequence
                     continue
-                for ids in self._tokens(reader, key, document):
+                for ids in self._ids(reader, key, document):
                     positions = max(0, len(ids) - 1)
                     if used < positions:
                         empty_epochs = 0
@@ -248,7 +259,7 @@ class PackedSource:
             "hold documents of two tokens or more", f"none in shard {shard} of {num_shards}"
         )
 
-    def _tokens(self, reader: Reader, key: int, document: str | Tokens | Unusable) -> Tokens:
+    def _ids(self, reader: Reader, key: int, document: str | Tokens | Unusable) -> Tokens:
         """Return the ids of a document, or skip it."""
         if isinstance(document, Mended):
             reader.on_warning(BAD_BYTES, document.where)

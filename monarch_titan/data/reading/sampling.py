@@ -58,6 +58,21 @@ def measure(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[Measured]:
                 yield Measured(lengths=lengths, answers=answers, weight=weight * count / len(drawn))
 
 
+def sequences_in(documents: Iterable[Measured], length: int) -> float:
+    """Return the number of sequences that the documents fill. A text is cut anywhere, but a chat never."""
+    tokens = 0.0
+    free = 0
+    for document in documents:
+        if not document.answers:
+            tokens += document.weight * sum(document.lengths)
+        elif max(document.lengths) <= length:
+            for each in document.lengths:
+                padding, free = (free, length) if each > free else (0, free)
+                tokens += document.weight * (padding + each)
+                free -= each
+    return tokens / length
+
+
 def _parts(corpus: Corpus) -> Iterator[tuple[float, float, Iterable[Block]]]:
     """Yield parts of a source: how many like it there are, its stored bytes, and its blocks."""
     ends = list(itertools.accumulate(file.size for file in corpus.files))

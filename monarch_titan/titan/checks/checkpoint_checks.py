@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from monarch_titan.checkpoints.folder import users_files
-from monarch_titan.checkpoints.folder.files import EOS_OF_MODEL, PACKAGE_VERSION, SKIP_DATA
+from monarch_titan.checkpoints.folder.files import EOS_OF_MODEL, PACKAGE_VERSION
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import lookup, with_source
+from monarch_titan.options.given import lookup, require, with_source
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.stored.config import config_text, read_config
 from monarch_titan.titan import installed, moves
@@ -28,6 +28,7 @@ from monarch_titan.titan.configuration.names import oldest_release_for
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.checkpoint_reader import kept_config, require_version
+from monarch_titan.titan.user_code.inspection import builds_stock
 from monarch_titan.version import VERSION
 
 if TYPE_CHECKING:
@@ -64,8 +65,31 @@ def recorded(config: TrainerConfig) -> dict[str, Any]:
     sections = {name: _to_json(lookup(record, name)) or {} for name in SECTIONS}
     options = {name: _to_json(lookup(record, name)) for name in RECORDED}
     facts = {PACKAGE_VERSION: VERSION, EOS_OF_MODEL: config.torchtitan.start.eos_of_model}
-    skip = {SKIP_DATA: steps} if (steps := lookup(config, SKIP_DATA)) else {}
-    return sections | options | view.extra_records() | facts | skip
+    return sections | options | view.extra_records() | facts
+
+
+def schedule_options(config: TrainerConfig) -> dict[str, Any]:
+    """Return the options of ``[lr_scheduler]`` as they are recorded."""
+    return _to_json(lookup(installed.checkpoint_format(config).to_record(), "lr_scheduler")) or {}
+
+
+def check_schedule(config: TrainerConfig) -> None:
+    """Raise ConfigError unless the learning-rate schedule covers the steps since its beginning."""
+    options = installed.titan_options(config)
+    if not builds_stock(options.schedule):
+        return
+    start = _schedule_start(config)
+    steps = options.steps - start
+    rule = f"be at least training.steps ({steps}), so that the schedule covers the run"
+    if start:
+        rule = f"be at least {steps}, the steps from {start} to training.steps, so that the schedule covers its phase"
+    ends_with_data = not options.data.infinite and options.schedule.min_lr_factor > 0  # the rest has the last rate
+    is_enough = (options.schedule_steps or steps) >= steps or ends_with_data
+    require(is_enough, f"{option_name('lr_scheduler')}.total_steps", rule, options.schedule_steps)
+
+
+def _schedule_start(config: TrainerConfig) -> int:
+    return 0 if (record := config.torchtitan.start.record) is None else record.schedule_start
 
 
 def _from_beginning() -> str:
@@ -154,14 +178,14 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     """
     view = installed.checkpoint_format(config)
     excluded = view.options.exclude_from_loading
-    option = option_name(EXCLUDED)
-    notes = [f"{part} is not loaded and is reset; remove it from {option} at the next start" for part in excluded]
+    notes = [f"{part} is not loaded, and begins anew" for part in excluded if part != "lr_scheduler"]
     if "lr_scheduler" in excluded:
-        left = installed.titan_options(config).steps - resume_point.step
-        notes.append(
-            f"the learning-rate schedule starts again, and the {left} steps that remain cover only its beginning; to "
-            f"end with its decay, remove lr_scheduler from {option}"
-        )
+        options = installed.titan_options(config)
+        end = resume_point.step + (options.schedule_steps or 0)
+        notes.append(f"a new learning-rate schedule runs from step {resume_point.step} to {end}")
+        if end > options.steps:
+            total = f"{option_name('lr_scheduler.total_steps')} = {options.steps - resume_point.step}"
+            notes[-1] += f", so training.steps ends it early: to end with its decay, set {total}"
     if not previous:
         return notes
     current = recorded(config)
@@ -174,12 +198,15 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     if resume_point.saved_ranks != config.monarch.ranks_per_replica:
         notes = [note for note in notes if not note.startswith("debug.seed")]  # the seed does apply to new ranks
     if type(lookup(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
-        notes += _lr_jump_notes(view.Schedule, previous, current, resume_point.step)
+        notes += _lr_jump_notes(view.Schedule, previous, current, resume_point.step, _schedule_start(config))
     return notes
 
 
-def _lr_jump_notes(schedule: Any, previous: Mapping[str, Any], current: Mapping[str, Any], step: int) -> list[str]:
-    """Return a note if a new schedule length makes the learning rate jump."""
+def _lr_jump_notes(
+    schedule: Any, previous: Mapping[str, Any], current: Mapping[str, Any], step: int, start: int
+) -> list[str]:
+    """Return a note if a new length of the schedule, which began after ``start``, makes the learning rate jump."""
+    step -= start
     ends = [options["lr_scheduler"].get("total_steps") or options["training.steps"] for options in (previous, current)]
     if ends[0] == ends[1] or None in ends:
         return []
@@ -190,7 +217,7 @@ def _lr_jump_notes(schedule: Any, previous: Mapping[str, Any], current: Mapping[
         return []
     return [
         f"the learning rate jumps from {before:.2g} to {after:.2g} of its maximum, because its schedule now ends at "
-        f"step {ends[1]}, not {ends[0]}. To avoid this, give every start of a run the same "
+        f"step {start + ends[1]}, not {start + ends[0]}. To avoid this, give every start of a run the same "
         f"{option_name('lr_scheduler.total_steps')}"
     ]
 

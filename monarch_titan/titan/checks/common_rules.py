@@ -45,10 +45,6 @@ def check_intervals(options: TitanOptions) -> None:
     schedule = options.schedule
     path = installed.option_name("lr_scheduler")
     at_least(0, schedule, path, "warmup_steps")
-    rule = f"be at least training.steps ({config.training.steps}), so that the schedule covers the run"
-    ends_with_data = not options.data.infinite and schedule.min_lr_factor > 0  # the rest trains at the last rate
-    enough = schedule.total_steps is None or schedule.total_steps >= config.training.steps or ends_with_data
-    require(enough, f"{path}.total_steps", rule, schedule.total_steps)
     for name in ("decay_ratio", "min_lr_factor"):
         value = getattr(schedule, name)
         require(value is None or 0 <= value <= 1, f"{path}.{name}", "be between 0 and 1", value)

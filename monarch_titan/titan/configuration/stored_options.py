@@ -11,7 +11,7 @@ from monarch_titan.titan.configuration.names import IGNORED, name_in_0_4
 from monarch_titan.titan_releases import RELEASES
 
 
-def overrides_to_resume(stored: dict[str, Any], *, saved: int, steps: int, resumed: int) -> list[str]:
+def overrides_to_resume(stored: dict[str, Any], *, saved: int, steps: int) -> list[str]:
     """Return ``key=value`` for each option that would skip the newest checkpoint, end before it or save none.
 
     The keys are those of 0.3, which work on every release.
@@ -20,25 +20,23 @@ def overrides_to_resume(stored: dict[str, Any], *, saved: int, steps: int, resum
         stored: the parsed ``config.toml``, with all options of the last start.
         saved: the step of the newest checkpoint.
         steps: the target step of the last start.
-        resumed: the step that the last start resumed from.
     """
     overrides = []
+    checkpoint = _checkpoint(stored)
     if saved >= steps:
         more = 2 * saved
         overrides.append(f"training.steps={more}")
         planned = stored.get("optim", stored).get("lr_scheduler", {}).get("total_steps", "null")
         if planned != "null" and planned < more:
-            overrides.append(f"lr_scheduler.total_steps={more}")
-    checkpoint = _checkpoint(stored)
+            # The change begins an excluded schedule anew, and without a length that covers the steps which are left.
+            is_phase = "lr_scheduler" in checkpoint.get("exclude_from_loading", ())
+            overrides.append(f"lr_scheduler.total_steps={'null' if is_phase else more}")
     if not checkpoint.get("enable", True):
         overrides.append("checkpoint.enable=true")
     if checkpoint.get("load_only"):
         overrides.append("checkpoint.load_only=false")
-    if checkpoint.get("load_step", -1) != -1:
-        overrides.append("checkpoint.load_step=-1")
-    # The exclusion stays until a newer checkpoint exists, because the older checkpoint may not load without it.
-    if checkpoint.get("exclude_from_loading") and saved > resumed:
-        overrides.append("checkpoint.exclude_from_loading=[]")
+        if checkpoint.get("load_step", -1) != -1:  # it has not acted, since nothing was saved
+            overrides.append("checkpoint.load_step=-1")
     return overrides
 
 
@@ -66,7 +64,7 @@ def final_outputs(stored: dict[str, Any]) -> dict[str, Any]:
 def for_branch(text: str, dump_folder: str, checkpoints: str) -> str:
     """Return the text of a ``config.toml`` with another ``dump_folder`` and checkpoint folder. Comments are kept.
 
-    ``load_step`` and ``exclude_from_loading`` are reset, because they apply to only one start of a run.
+    ``load_step`` and ``exclude_from_loading`` are reset, because they would act again in a branch.
     """
     import tomlkit
 

@@ -52,6 +52,7 @@ from monarch_titan.titan.model.trained_model import (
     model_record,
     own_parts,
 )
+from monarch_titan.titan.saving.averages import AverageReader
 from monarch_titan.titan.saving.checkpoint_reader import (
     Reader,
     has_installed_layout,
@@ -100,6 +101,8 @@ class Export:
     """The special tokens in the training data. None if unknown, as for a run that began with pretrained weights."""
     weights_only: bool = False
     """Write all weights, and no ``config.json``. Weights that ``transformers`` lacks keep TorchTitan's names."""
+    average: str = ""
+    """The moving average that is exported in place of the weights, as ``AverageReader`` takes it."""
 
     @classmethod
     def of(
@@ -269,9 +272,11 @@ class Export:
 
     def _reader(self) -> Reader:
         """Return a reader of the checkpoint, which an older TorchTitan may have written."""
-        if has_installed_layout(read_options(self.checkpoint)):
-            return Reader(self.checkpoint)
+        if has_installed_layout(options := read_options(self.checkpoint)):
+            return _plain_reader(self.checkpoint, self.average, is_tied=_is_tied(self.model))
         require_exportable_release(self.checkpoint)
+        if self.average:
+            raise ConfigError(f"--ema needs TorchTitan 0.{written_by(options)}, which has saved {self.checkpoint}.")
         return installed.checkpoint_reader(self.checkpoint, [self._on_meta()])
 
     def _renamed(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
@@ -370,9 +375,13 @@ def _weights(checkpoint: Metadata) -> dict[str, TensorStorageMetadata]:
     }
 
 
-def weight_files(checkpoint: Path) -> set[str]:
+def _plain_reader(checkpoint: Path, average: str, *, is_tied: bool = False) -> Reader:
+    return AverageReader(checkpoint, average, is_tied=is_tied) if average else Reader(checkpoint)
+
+
+def weight_files(checkpoint: Path, average: str = "") -> set[str]:
     """Return the names of the large files that an export reads. Raises ConfigError if this torch is too old."""
-    metadata = Reader(checkpoint).read_metadata()
+    metadata = _plain_reader(checkpoint, average).read_metadata()
     weights = _weights(metadata)
     return {place.relative_path for index, place in metadata.storage_data.items() if index.fqn in weights}
 

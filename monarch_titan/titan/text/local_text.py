@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import pickle
 from collections.abc import Mapping
@@ -9,6 +11,7 @@ from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.files import DATA_LAYOUT, FINGERPRINTS
+from monarch_titan.checkpoints.folder.reader_keys import named_part, readers_in
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
 from monarch_titan.data.reading.packing import Tokenizer
@@ -117,6 +120,18 @@ def places_between(texts: LocalTextDataset, start: Mapping[str, Any], end: Mappi
         return upstream.dataset_states(pickle.loads(own))
 
     return texts.places_between(readers(start), readers(end))
+
+
+def tokens_by_reader(state: object) -> dict[str, list[int]]:
+    """Return the tokens that each reader in a state of the dataloader has taken from each source."""
+    found = {}
+    for reader, pickled in (named_part(state) if isinstance(state, Mapping) else {}).items():
+        if readers_in({reader: pickled}) and isinstance(pickled, bytes):
+            with contextlib.suppress(KeyError):  # a user has set snapshot_every_n_steps
+                workers = [each.get("sources", ()) for each in upstream.dataset_states(pickle.loads(pickled)) if each]
+                sources = itertools.zip_longest(*workers, fillvalue={})
+                found[reader] = [sum(each.get("tokens", 0) for each in source) for source in sources]
+    return found
 
 
 def data_record(texts: LocalTextDataset) -> dict[str, Any]:

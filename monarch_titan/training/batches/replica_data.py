@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 
 import torch.distributed as dist
 
+from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import read_positions
 from monarch_titan.control.reports import OuterStepCommitted, ShardOpened
 from monarch_titan.training.batches.data_position import Batches, CommittedBatches, Position, Shards
@@ -80,6 +81,14 @@ class ReplicaData:
     def loader_states(self) -> dict[int, dict[int, Any]]:
         """Return shard -> batch count -> dataloader state, for a checkpoint."""
         return {}
+
+    def lone_position(self) -> Any:
+        """Return the state of ``local_text`` in a replica without peers, or None."""
+        return self._dataloader.state_dict() if self.reads_local_text and self.shared_batches is None else None
+
+    @property
+    def reads_local_text(self) -> bool:
+        return isinstance(self._dataloader, titan.LocalTextDataLoader)
 
     def loader_states_for_peers(self) -> dict[int, dict[int, Any]]:
         """Return the ``loader_states`` of the shards that this replica reads."""

@@ -34,10 +34,12 @@ from monarch_titan.options.sections import DAY, Monarch
 from monarch_titan.runtime import shared_files, tasks
 from monarch_titan.snapshots.slots import Written
 from monarch_titan.snapshots.snapshot import Snapshot, identity, is_plain
+from monarch_titan.titan.text.local_text import tokens_by_reader
 from monarch_titan.training.batches.replica_data import ReplicaData
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.checkpoints.files import Activity, Saver, Shares, discard
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
+from monarch_titan.training.checkpoints.recorder import Recorder
 from monarch_titan.training.checkpoints.save import REPLICA, CapturedState, Sharing, Tensors
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
@@ -65,6 +67,7 @@ class CheckpointContents:
     monarch: Monarch
     options: dict[str, Any]
     """The run's options, as checkpoints record them."""
+    recorder: Recorder
 
 
 class BackgroundSaves:
@@ -209,7 +212,10 @@ class BackgroundSaves:
         captured = self._capture_state(Tensors(sharing=self._sharing(equal, last=last), equal=equal, reader=reader))
         shares = self._shares(folder, activity)
         rest = self._capture(last=last)
-        offered = pickle.dumps(self._saved.data.loader_states_for_peers())
+        data = self._saved.data
+        offered = pickle.dumps(data.loader_states_for_peers())
+        record_of = self._saved.recorder.capture(last=last)
+        tokens = tokens_by_reader(data.lone_position())
         self._activity = activity
         device = self._saved.device
 
@@ -220,15 +226,23 @@ class BackgroundSaves:
                 files = save.write(captured, folder, shares, offered, group)
             except CheckpointException as failure:
                 return failure
-            stages = [lambda: self._manifest_writer.write(folder, rest, files, shares.offered_positions())]
+
+            def collect() -> None:
+                for position in self._manifest_writer.collect(rest, shares.offered_positions()):
+                    tokens.update(tokens_by_reader(position) if data.reads_local_text else {})
+
+            stages = [collect, lambda: self._manifest_writer.write(folder, rest, files, record_of(tokens))]
             if is_successor(folder):
                 stages.append(lambda: replace_original(folder) if dist.get_rank() == 0 else None)
             outcomes: list[Any] = [None] * dist.get_world_size()
             for stage in stages:
-                dist.all_gather_object(outcomes, (_error_of(stage, activity), activity.bytes), group)
-                errors = {rank: (error, traceback.StackSummary()) for rank, (error, _) in enumerate(outcomes) if error}
+                outcome = _error_of(stage, activity), activity.bytes, tokens if stage is collect else {}
+                dist.all_gather_object(outcomes, outcome, group)
+                errors = {rank: (each[0], traceback.StackSummary()) for rank, each in enumerate(outcomes) if each[0]}
                 if errors:
                     return CheckpointException("seal", errors)  # type: ignore[arg-type]
+                for _, _, of_rank in outcomes:
+                    tokens.update(of_rank)
             if dist.get_rank() == 0:
                 with activity.on_disk():
                     self._retire(step)
@@ -237,7 +251,7 @@ class BackgroundSaves:
                     step=step,
                     outer_step=rest.manifest.outer_step,
                     members=rest.manifest.members,
-                    bytes=sum(size for _, size in outcomes),
+                    bytes=sum(size for _, size, _ in outcomes),
                     seconds=round(time.monotonic() - began, 4),
                     paused_seconds=round(self._paused_seconds(), 4),
                 )

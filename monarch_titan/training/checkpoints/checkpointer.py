@@ -40,6 +40,7 @@ from monarch_titan.checkpoints.folder.files import (
 )
 from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable
 from monarch_titan.checkpoints.folder.retention import keep_before_spikes, newest_until, retire
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.events import ExportRefused, WriteFailed
 from monarch_titan.options.given import is_within
 from monarch_titan.runtime import shared_files
@@ -181,6 +182,8 @@ class ReplicaCheckpoints(titan.Checkpointer):
             if not self.__has_own_batches(folder):
                 self.__saved.data.take_over_checkpoint(within_window=manifest.within_window)
             self.__saved.data.resume(folder, manifest.outer_step, within_window=manifest.within_window)
+        is_own = manifest.start == self.__context.start
+        self.__saved.recorder.note_loaded(RunRecord.of(read_options(folder)) if is_own else None)
 
     def __has_own_batches(self, folder: Path) -> bool:
         """Return whether this replica wrote a checkpoint, and the data has not been resharded since."""

@@ -19,6 +19,7 @@ from monarch_titan.checkpoints.folder.files import (
     write_positions,
 )
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths, write_atomically
@@ -57,18 +58,30 @@ class ManifestWriter:
         self._run_files = _read_run_files(RunFolder(run), options) if rank == 0 else {}
         self._last: LoaderStates = {}
 
-    def write(self, folder: Path, capture: Capture, files: Sequence[File], offered: Sequence[bytes]) -> None:
+    def collect(self, capture: Capture, offered: Sequence[bytes]) -> list[Any]:
+        """Gather the positions for ``write``, and return the committed one of each shard.
+
+        Args:
+            offered: the pickled ``LoaderStates`` of the rank's peers.
+        """
+        self._last = self._all_shards(capture, offered)
+        known = ((self._last.get(shard, {}), count) for shard, count in enumerate(capture.committed))
+        return [states[max(drawn)] for states, count in known if (drawn := [each for each in states if each <= count])]
+
+    def write(self, folder: Path, capture: Capture, files: Sequence[File], record: RunRecord) -> None:
         """Write the remaining files and then the manifest. All of it is durable on return. Raises OSError.
 
         Args:
             files: the rank's data files.
-            offered: the pickled ``LoaderStates`` of its peers.
         """
         manifest = capture.manifest
-        self._last = self._all_shards(capture, offered)
         names = [write_positions(folder, manifest.rank, self._last)]
         if manifest.rank == 0:
-            names += [".metadata", write_options(folder, self._options), *self._write_run_files(folder)]
+            names += [
+                ".metadata",
+                write_options(folder, self._options | record.as_options()),
+                *self._write_run_files(folder),
+            ]
             sync_paths(*(each for each in folder.parents if each.is_relative_to(self._run)))  # some may be new
         sync_paths(folder)  # after a crash, a manifest must not exist without its files
         manifest.with_files(folder, names, {file.name: (file.size, file.sha256) for file in files}).write(folder)

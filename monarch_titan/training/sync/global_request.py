@@ -12,10 +12,11 @@ import torch.distributed as dist
 ENDS = 1
 SAVES = 2
 INTERRUPTS = 4
+FINISHES = 8
 
 # The bits above the flags hold ``steps_cut``, up to the largest integer that is exact in a float32.
-STEP = 8
-MAX_STEPS_CUT = 2**21 - 1
+STEP = 16
+MAX_STEPS_CUT = 2**20 - 1
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -28,6 +29,8 @@ class GlobalRequest:
     """Write a checkpoint."""
     interrupts: bool = False
     """Whether the end was ordered from outside, rather than chosen by user code or due to the data."""
+    finishes: bool = False
+    """Whether a callback has asked for the end, so that the same command does not train on."""
     lr_factor: float = 0.0
     """New factor on the learning-rate schedule; 0 leaves it unchanged."""
     steps_cut: int = 0
@@ -35,10 +38,8 @@ class GlobalRequest:
 
     def encode(self) -> tuple[float, float]:
         """Return the request as two floats for an all-reduce. The first is never 0, which means an absent replica."""
-        return (
-            1.0 + ENDS * self.ends + SAVES * self.saves + INTERRUPTS * self.interrupts + STEP * self.steps_cut,
-            self.lr_factor,
-        )
+        flags = ENDS * self.ends + SAVES * self.saves + INTERRUPTS * self.interrupts + FINISHES * self.finishes
+        return 1.0 + flags + STEP * self.steps_cut, self.lr_factor
 
     @classmethod
     def merge(cls, codes: Iterable[tuple[float, float]]) -> GlobalRequest:
@@ -48,15 +49,17 @@ class GlobalRequest:
             ends=any(flags & ENDS for flags, _ in requests),
             saves=any(flags & SAVES for flags, _ in requests),
             interrupts=any(flags & INTERRUPTS for flags, _ in requests),
+            finishes=any(flags & FINISHES for flags, _ in requests),
             lr_factor=next((factor for _, factor in requests if factor), 0.0),
             steps_cut=min((flags // STEP for flags, _ in requests), default=0),
         )
 
     def on_all_ranks(self, device: torch.device) -> GlobalRequest:
         """Merge the requests of this replica's ranks. All ranks must call this together."""
-        values = [self.ends, self.saves, self.interrupts, self.lr_factor]
+        values = [self.ends, self.saves, self.interrupts, self.finishes, self.lr_factor]
         fields = torch.tensor(values, dtype=torch.float32, device="cpu").to(device, non_blocking=True)
         if dist.get_world_size() > 1:
             dist.all_reduce(fields, dist.ReduceOp.MAX)
-        ends, saves, interrupts, lr_factor = fields.tolist()
-        return replace(self, ends=bool(ends), saves=bool(saves), interrupts=bool(interrupts), lr_factor=lr_factor)
+        *flags, lr_factor = fields.tolist()
+        ends, saves, interrupts, finishes = map(bool, flags)
+        return replace(self, ends=ends, saves=saves, interrupts=interrupts, finishes=finishes, lr_factor=lr_factor)

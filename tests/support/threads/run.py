@@ -22,8 +22,9 @@ from monarch_titan.actors import rank_runner
 from monarch_titan.checkpoints.bucket.transfers import Transfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
 from monarch_titan.checkpoints.folder.files import FileDamaged
+from monarch_titan.checkpoints.folder.last_success import LastSuccess
 from monarch_titan.config.loader import load
-from monarch_titan.control.events import Event, OuterStep, Quorum, ReplicaFinished, ReplicaLeft, ReplicaLost
+from monarch_titan.control.events import Event, OuterStep, Quorum, ReplicaFinished, ReplicaLeft, ReplicaLost, RunEnding
 from monarch_titan.control.reports import Report
 from monarch_titan.prepare import prepare
 from monarch_titan.runtime.tasks import alongside
@@ -127,8 +128,13 @@ class ThreadedRun(Watcher):
             self._messages = list(plan.first_events)
             self._expected = set(range(plan.config.monarch.num_replicas))
             self._play(plan)
-        if error := self._error or self._cluster.error:
-            raise error
+            if error := self._error or self._cluster.error:
+                raise error
+            success = LastSuccess()
+            for event in self.events(Event):
+                success(event)
+            if plan.saved.saves and not self.events(RunEnding):
+                success.write(plan.saved.folder.last_success)
         assert not self._script, f"these moments have not come: {list(self._script)}"
 
     def _play(self, plan):

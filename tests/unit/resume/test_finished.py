@@ -26,6 +26,8 @@ class Upload(mt.Callback):
 
 def finish(run, *options, status="succeeded", survives=()):
     run.train(CHECKPOINTS, *options, survives=survives)
+    if status != "succeeded":
+        (run.folder / ".last_success.json").unlink()
     with (run.folder / "events.jsonl").open("a") as file:
         file.writelines(to_json(event) + "\n" for event in [*run.events(Event), RunFinished(status=status, seconds=1)])
 

@@ -1,0 +1,88 @@
+"""What has happened to a run up to one of its checkpoints. Each step has it among its options."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, Self
+
+RUN_RECORD = "run"
+"""Its key in a step's options."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class OneTimeOptions:
+    """The options that act only once, as a start was given them. A later start with the same ones leaves them out."""
+
+    load_step: int = -1
+    excluded: list[str] = field(default_factory=list)
+    skip_data: list[int] = field(default_factory=list)
+    schedule: dict[str, Any] = field(default_factory=dict)
+    """The options of ``[lr_scheduler]``. An excluded schedule begins anew whenever they change."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SourceTokens:
+    """The tokens that a run has read from one source of ``local_text``."""
+
+    path: str
+    tokens: int = 0
+    earlier: int = 0
+    """Those of them that the dataloaders' states do not count, because the data was divided or begun anew since."""
+    size: int = 0
+    """The tokens of one epoch, from a sample if the source is large; 0 if unknown."""
+    bytes: int = 0
+    """The stored size at which that was measured."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Parent:
+    """The step of another run at which a run has begun."""
+
+    run: str
+    """Its folder or URL."""
+    step: int
+    tokens: int | None
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RunRecord:
+    """The controller derives it for a start from that of its checkpoint, and the ranks complete it at each save."""
+
+    one_time: OneTimeOptions = field(default_factory=OneTimeOptions)
+    schedule_start: int = 0
+    """The step after which the learning-rate schedule has begun."""
+    ended_by: Literal["", "callback", "data"] = ""
+    """What has finished the run at this step, other than ``training.steps``."""
+    tokens: int | None = 0
+    """The tokens in the weights, over all phases. None if an earlier release has trained an unknown number."""
+    sources: list[SourceTokens] = field(default_factory=list)
+    """In the order of the data manifest, followed by the sources of earlier phases."""
+    sources_since: int = 0
+    """The step from which on ``sources`` were counted."""
+    parent: Parent | None = None
+
+    @classmethod
+    def of(cls, options: Mapping[str, Any]) -> Self:
+        """Return the record in a step's options, or that of a new run."""
+        if (stored := options.get(RUN_RECORD)) is None:
+            return cls()
+        parts = {
+            "one_time": OneTimeOptions(**stored["one_time"]),
+            "sources": [SourceTokens(**each) for each in stored["sources"]],
+            "parent": stored["parent"] and Parent(**stored["parent"]),
+        }
+        return cls(**stored | parts)
+
+    def as_options(self) -> dict[str, Any]:
+        return {RUN_RECORD: dataclasses.asdict(self)}
+
+    def branched(self, run: str, step: int) -> Self:
+        """Return the record of a new run that begins at this step of ``run``.
+
+        The options that name a step stay applied: the new run has no earlier one to go back to.
+        """
+        one_time = dataclasses.replace(self.one_time, excluded=[])
+        parent = Parent(run=run, step=step, tokens=self.tokens)
+        return dataclasses.replace(self, one_time=one_time, ended_by="", parent=parent)

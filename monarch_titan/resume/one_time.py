@@ -1,0 +1,106 @@
+"""Lets the one-time options act once, and begins the record that the checkpoints of a start will have."""
+
+from __future__ import annotations
+
+import dataclasses
+import shlex
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.files import read_options
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import OneTimeOptions, RunRecord
+from monarch_titan.stored.options import step_options
+from monarch_titan.titan import installed
+from monarch_titan.titan.checks.checkpoint_checks import EXCLUDED, schedule_options
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+SCHEDULE = "lr_scheduler"
+
+CHOSEN_FOR_A_MODEL = ("warmup_steps", "total_steps", "min_lr_factor")
+"""The options of the schedule whose defaults follow ``training.steps`` and the data, with ``torchtitan.model``."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class OneTimeEffect:
+    """What the one-time options do in a start."""
+
+    acts: bool = False
+    """Whether any of them acts now, which reopens a run that has ended."""
+    notes: tuple[str, ...] = ()
+    """A line for each that has acted before."""
+
+
+def set_record(config: MonarchTrainer.Config, record: RunRecord) -> None:
+    """Give a start the record from which its ranks count on."""
+    config.torchtitan = config.torchtitan.with_start(dataclasses.replace(config.torchtitan.start, record=record))
+
+
+def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collection[str] = ()) -> OneTimeEffect:
+    """Take the options that have acted before out of a configuration, and let its schedule cover its phase.
+
+    It may be called again, for another checkpoint.
+
+    Args:
+        chosen: the options that the user has set.
+    """
+    options = installed.titan_options(config)
+    if not options.checkpoints:
+        return OneTimeEffect()
+    loading = installed.checkpoint_format(config).options
+    given = _given(config) if (begun := config.torchtitan.start.record) is None else begun.one_time
+    before = _record_of(point)
+    spent = [] if options.load_only else [part for part in given.excluded if part in before.one_time.excluded]
+    if SCHEDULE in spent and _has_other_schedule(config, before.one_time.schedule, given.schedule, chosen):
+        spent.remove(SCHEDULE)
+    loading.exclude_from_loading = [part for part in given.excluded if part not in spent]
+    start = point.step if SCHEDULE in loading.exclude_from_loading else before.schedule_start
+    options.schedule_steps = given.schedule.get("total_steps") or (max(1, options.steps - start) if start else None)
+    set_record(config, dataclasses.replace(before, one_time=given, schedule_start=start, ended_by=""))
+
+    notes = []
+    branch = f"monarch-titan branch {shlex.quote(options.bucket or config.dump_folder)} NEW_FOLDER"
+    if spent:
+        again = f"to reset that a second time, train a branch of the run: {branch}"
+        notes.append(f"{installed.option_name(EXCLUDED)} = {spent} has acted before step {point.step}: {again}")
+    if given.load_step not in (-1, point.step) and point.step and given.load_step == before.one_time.load_step:
+        loading.load_step = -1
+        option = f"{installed.option_name('checkpoint.load_step')} = {given.load_step}"
+        again = f"to go back a second time, train a branch of the run: {branch} --step {given.load_step}"
+        notes.append(f"{option} has acted before step {point.step}: {again}")
+    goes_back = point.step in (given.load_step, *given.skip_data[:1])
+    return OneTimeEffect(acts=goes_back or bool(loading.exclude_from_loading), notes=tuple(notes))
+
+
+def _given(config: MonarchTrainer.Config) -> OneTimeOptions:
+    loading = installed.checkpoint_format(config).options
+    return OneTimeOptions(
+        load_step=loading.load_step,
+        excluded=list(loading.exclude_from_loading),
+        skip_data=list(config.monarch.skip_data),
+        schedule=schedule_options(config),
+    )
+
+
+def _record_of(point: ResumePoint) -> RunRecord:
+    if point.plain is None or not point.step:
+        return point.record
+    if not read_options(point.plain):
+        return RunRecord(sources_since=point.step)
+    run = RunFolder.of_step_dir(point.plain)  # a step of another run of ours, as the initial state
+    return RunRecord.of(step_options(point.plain)).branched(str(Path(run.path if run else point.plain)), point.step)
+
+
+def _has_other_schedule(
+    config: MonarchTrainer.Config, before: dict[str, Any], now: dict[str, Any], chosen: Collection[str]
+) -> bool:
+    names = before.keys() | now.keys()
+    if config.torchtitan.model:
+        set_by_user = {each.rpartition(".")[2] for each in chosen if SCHEDULE in each}
+        names -= set(CHOSEN_FOR_A_MODEL) - set_by_user
+    return any(before.get(name) != now.get(name) for name in names)

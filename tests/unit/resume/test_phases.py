@@ -1,0 +1,194 @@
+"""The same command, any number of times, gives the result of one uninterrupted run. Replicas are threads."""
+
+import json
+
+import pytest
+
+import monarch_titan as mt
+from monarch_titan.checkpoints.folder.choice import newest
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.cli import main
+from monarch_titan.control.events import Resumed
+from monarch_titan.errors import ConfigError
+from monarch_titan.finished import AlreadyFinished
+from tests.support.threads.actions import kill
+from tests.support.threads.model import batch
+from tests.support.threads.run import ALONE, CHECKPOINTS, SYNCHRONOUS, WITHOUT_PEERS
+
+pytestmark = pytest.mark.slow
+
+KEPT = CHECKPOINTS, "checkpoint.keep_latest_k=0", "checkpoint.interval=4"
+DATA_ANEW = "checkpoint.exclude_from_loading=[dataloader]"
+PHASE = "checkpoint.exclude_from_loading=[lr_scheduler]", "lr_scheduler.total_steps=null"
+TEXTS = "torchtitan.config=on_texts"
+
+
+def record(run):
+    return newest(RunFolder(run.folder).all_checkpoints()).record
+
+
+def batches(run):
+    """Return the numbers of shard 0's trained batches."""
+    numbers = {tuple(batch(0, number)[0][0].tolist()): number for number in range(40)}
+    return [numbers[each] for each in map(tuple, run.inputs) if each in numbers]
+
+
+def branch(run, *options):
+    target = run.folder.with_name("branch")
+    assert main(["branch", str(run.folder), str(target), *options]) == 0
+    run.folder = target
+
+
+@pytest.mark.parametrize("options", [(), WITHOUT_PEERS], ids=str)
+def test_data_begins_anew_once_and_again_in_a_branch(run, options):
+    run.train(*KEPT, *options, "training.steps=4")
+    run.train(*KEPT, *options, DATA_ANEW, "training.steps=8")
+    run.train(*KEPT, *options, DATA_ANEW, "training.steps=12", "optimizer.lr=0.01")
+    assert any("has acted before step 8" in each and "branch" in each for each in run.events(Resumed, "notes")[0])
+    branch(run)
+    run.train(*KEPT, *options, DATA_ANEW, "training.steps=16")
+    assert batches(run) == [*range(4), *range(8), *range(4)]
+
+
+def test_exclusion_acts_again_if_the_first_step_of_its_phase_is_gone(run):
+    run.train(*KEPT, ALONE, "training.steps=4")
+    run.train(*KEPT, ALONE, DATA_ANEW, "training.steps=8")
+    next(run.checkpoint(8).glob("*.distcp")).write_bytes(bytes(next(run.checkpoint(8).glob("*.distcp")).stat().st_size))
+    run.train(*KEPT, ALONE, DATA_ANEW, "training.steps=12")
+    assert batches(run) == [*range(4), *range(4), *range(8)]
+
+
+def test_run_goes_back_once_for_each_step_that_is_named(run):
+    run.train(*KEPT, "training.steps=12")
+    resumed = []
+    for step, steps in [(4, 12), (4, 16), (8, 12), (8, 16)]:
+        run.train(*KEPT, f"checkpoint.load_step={step}", f"training.steps={steps}")
+        resumed += run.events(Resumed, "step")
+    assert resumed == [4, 12, 8, 12]
+    run.train(*KEPT, "checkpoint.load_step=8", "checkpoint.load_only=true", "training.steps=9")
+    assert run.events(Resumed, "step") == [8]
+
+
+class Rates(mt.Callback):
+    seen = {}  # noqa: RUF012
+
+    def on_setup(self):
+        next(iter(self.trainer.optimizers)).register_step_pre_hook(self.note)
+
+    def note(self, optimizer, *_):
+        self.seen[self.trainer.step] = round(float(optimizer.param_groups[0]["lr"]) / 0.02, 6)
+
+
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS], ids=str)
+def test_phase_has_the_rates_of_a_new_run_through_a_stop(run, monkeypatch, options):
+    monkeypatch.setattr(Rates, "seen", {})
+    options = *KEPT, *options, f"monarch.callbacks=[{__name__}.Rates]"
+    schedule = "lr_scheduler.warmup_steps=3", "lr_scheduler.decay_ratio=0.5"
+    run.train(*options, "training.steps=4")
+    run.before(step=9, replica=0, do=run.stop)
+    for _ in range(2):
+        run.train(*options, *PHASE, *schedule, "training.steps=16")
+    phase = [Rates.seen[step] for step in range(5, 17)]
+    assert record(run).schedule_start == 4 and batches(run)[:9] == [*range(9)]
+
+    run.train(*options, *PHASE, "lr_scheduler.warmup_steps=2", "training.steps=20")
+    assert record(run).schedule_start == 16 and Rates.seen[17] == 0.5
+    run.folder = run.folder.with_name("new")
+    run.train(*options, PHASE[1], *schedule, "training.steps=12")
+    assert phase == [Rates.seen[step] for step in range(1, 13)]
+
+
+def test_schedule_must_cover_its_phase(run):
+    run.train(*KEPT, "training.steps=8")
+    with pytest.raises(ConfigError, match=r"total_steps must be at least 8, the steps from 8 to training.steps"):
+        run.train(*KEPT, PHASE[0], "lr_scheduler.total_steps=7", "training.steps=16")
+    with pytest.raises(ConfigError, match=r"total_steps must be at least training.steps \(16\)"):
+        run.train(*KEPT, "lr_scheduler.total_steps=8", "training.steps=16")
+
+
+class Enough(mt.Callback):
+    def __init__(self, step=3):
+        self.step = step
+
+    def on_step(self):
+        if self.trainer.step == self.step and self.trainer.context.replica == 0:
+            self.end_all()
+
+
+ENDS = *KEPT, f"monarch.callbacks=[{__name__}.Enough]", "training.steps=12"
+
+
+@pytest.mark.parametrize("options", [(), WITHOUT_PEERS], ids=str)
+def test_run_that_a_callback_has_ended_is_finished(run, options):
+    run.train(*ENDS, *options)
+    trained = len(run.inputs)
+    with pytest.raises(AlreadyFinished, match="was ended by a callback at step"):
+        run.train(*ENDS, *options)
+    with pytest.raises(ConfigError, match=r"was ended by a callback at step \d with optimizer.lr = 0.02, so 0.5 would"):
+        run.train(*ENDS, *options, "optimizer.lr=0.5")
+    RunFolder(run.folder).last_success.unlink()  # as after a kill during on_end
+    run.train(*ENDS, *options)
+    assert len(run.inputs) == trained
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["training.steps=13", "monarch.callback_options.Enough={step:99}", DATA_ANEW, "checkpoint.load_step=4", "branch"],
+)
+def test_ways_to_continue_after_a_callbacks_end(run, change):
+    run.train(*ENDS)
+    if change == "branch":
+        branch(run)
+    run.train(*ENDS, *({change} - {"branch"}))
+    assert run.checkpoint(12).is_dir() and not record(run).ended_by
+
+
+def write_texts(folder):
+    for name, count in {"a": 6, "b": 40}.items():
+        rows = (json.dumps({"text": f"{name} {number:07}"}) + "\n" for number in range(count))
+        (folder / f"{name}.jsonl").write_text("".join(rows))
+    return f"dataloader.sources=[{{path:'{folder}/a.jsonl',weight:1}},{{path:'{folder}/b.jsonl',weight:1}}]"
+
+
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS], ids=str)
+def test_tokens_are_counted_over_a_kill_other_replicas_new_data_and_a_branch(run, tmp_path, options):
+    job = *KEPT, TEXTS, write_texts(tmp_path), *options
+    replicas = 1 if ALONE in options else 2
+    run.train(*job, "training.steps=8")
+    assert record(run).tokens == 8 * 8 * replicas
+    run.before(step=10, replica=replicas - 1, do=kill)
+    run.train(*job, "training.steps=16")
+    tokens = record(run).tokens
+    assert tokens == (8 * sum(run.commits("seen_batches")[-1]) if replicas > 1 else 8 * 16)
+    run.train(*job, "monarch.num_replicas=3", "fault_tolerance.enable=true", "training.steps=20")
+    tokens += 8 * sum(run.commits("seen_batches")[-1])
+    parent = run.folder
+    branch(run)
+    run.train(*job, "monarch.num_replicas=1", "fault_tolerance.enable=true", DATA_ANEW, "training.steps=24")
+    found = record(run)
+    assert (found.parent.run, found.parent.step, found.parent.tokens) == (str(parent), 20, tokens)
+    assert found.tokens == tokens + 4 * 8 == sum(each.tokens for each in found.sources)
+    assert [each.size for each in found.sources] == [60, 400] and run.events(Resumed, "tokens") == [tokens]
+
+
+@pytest.mark.parametrize("options", [(), WITHOUT_PEERS], ids=str)
+def test_one_pass_counts_no_padding_and_is_finished_without_its_events(run, tmp_path, options):
+    job = *KEPT, TEXTS, write_texts(tmp_path), "dataloader.infinite=false", "training.steps=90", *options
+    run.train(*job)
+    assert (record(run).tokens, record(run).ended_by) == (460, "data")
+    assert [each.tokens for each in record(run).sources] == [60, 400]
+    with pytest.raises(AlreadyFinished, match="add data"):
+        run.train(*job)
+    with pytest.raises(ConfigError, match="would train nothing"):
+        run.train(*job, "dataloader.sources.0.weight=2")
+
+
+@pytest.mark.parametrize("excluded", ["[train_state,lr_scheduler]", "[lr_scheduler]"])
+def test_start_from_one_replicas_folder_names_the_command_that_works(run, excluded):
+    job = *KEPT, "dataloader.names_reader=true"
+    run.train(*job)
+    first, step = run.folder, run.checkpoint(8)
+    run.folder = first.with_name("phase")
+    initial = f"checkpoint.initial_load_path={step}", "checkpoint.initial_load_model_only=false"
+    with pytest.raises(ConfigError, match=f"monarch-titan branch {first} NEW_FOLDER --step 8"):
+        run.train(*job, *initial, f"checkpoint.exclude_from_loading={excluded}", "training.steps=16")
