@@ -21,7 +21,7 @@ from monarch_titan.stored.config import read_config
 from monarch_titan.stored.ending import success_in_events
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import everyday_name
-from monarch_titan.titan.configuration.stored_options import final_outputs
+from monarch_titan.titan.configuration.stored_options import final_outputs, target_step
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -43,6 +43,14 @@ class AlreadyFinished(Exception):
     def __init__(self, message: str, folder: RunFolder) -> None:
         super().__init__(message)
         self.folder = folder
+
+
+def require_present_phase(config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint) -> None:
+    """Raise AlreadyFinished for the command of an earlier phase, which a requeued script with all phases repeats."""
+    steps = installed.titan_options(config).steps
+    if steps <= (start := point.record.schedule_start) and steps < point.step:
+        line = f"the run in {folder.path} has already trained these {steps} steps, and is in a later phase"
+        raise AlreadyFinished(f"{line}, since step {start}: for a new run, set another dump_folder", folder)
 
 
 def require_work(
@@ -130,7 +138,7 @@ def _last_success(folder: RunFolder, point: ResumePoint) -> LastSuccess | None:
 
 
 def _has_more_steps(config: MonarchTrainer.Config, point: ResumePoint) -> bool:
-    return installed.titan_options(config).steps > (point.options.get("training.steps") or 0)
+    return installed.titan_options(config).steps > (target_step(read_config(point.config_file)) or 0)
 
 
 def _continues_after_callback(config: MonarchTrainer.Config, point: ResumePoint, changed: Collection[str]) -> bool:

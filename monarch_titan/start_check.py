@@ -15,7 +15,7 @@ from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import require_same_code, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_disk, check_memory
-from monarch_titan.finished import require_work
+from monarch_titan.finished import require_present_phase, require_work
 from monarch_titan.resume.checks import (
     adapt,
     changed_options,
@@ -27,6 +27,7 @@ from monarch_titan.resume.checks import (
 from monarch_titan.resume.data import RunData, list_data
 from monarch_titan.resume.earlier_starts import first_model
 from monarch_titan.resume.one_time import apply_once
+from monarch_titan.resume.phase_defaults import fit_to_phase
 from monarch_titan.resume.previous import choose, looking_at
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.stored.config import with_version
@@ -55,10 +56,11 @@ class StartCheck:
         self._chosen = resolved.chosen
         self.config = resolved.config
         self.checkpoint = checkpoint
+        phase_notes = fit_to_phase(self.config, checkpoint, self._chosen)
         self.text = with_version(to_toml(self.config))
         """The start's ``config.toml``. It has the options as they were given, so that it works on other hosts."""
         self.notes = list(resolved.notes)
-        self.resume_notes = resolved.kept + upgrade_notes(checkpoint, self.text)
+        self.resume_notes = resolved.kept + phase_notes + upgrade_notes(checkpoint, self.text)
         self.data = RunData(inventories=[], lines=[], warnings=[])
         self.changed: list[str] = []
         """The options that train differently than those of the checkpoint."""
@@ -76,6 +78,7 @@ class StartCheck:
 
     def _check_job(self) -> None:
         config, saved, point = self.config, self._saved, self.checkpoint
+        require_present_phase(config, saved.folder, point)
         one_time = apply_once(config, point, self._chosen)
         self.resume_notes += one_time.notes
         check(config, files=False)

@@ -87,7 +87,7 @@ def _export_run(run: Path, options: argparse.Namespace, holds: contextlib.ExitSt
         raise ConfigError(f"{run} must be the dump_folder of a run, or the folder of one of its steps.")
     config = _exportable_of_run(file, found, point.step_dir) if point.step else None  # refuse before the long reads
     checkpoint = _newest_whole(found, options.step, functools.partial(_verify, average=options.ema), holds)
-    suffix = "-ema" if options.ema else ""
+    suffix = {"": "", "any": "-ema"}.get(options.ema, f"-{options.ema}")
     # The default folder may already hold the final model in PyTorch's format.
     folder = options.output or run / checkpoint.relative_to(run).parts[0] / MODELS / (checkpoint.name + suffix)
     if any(folder.glob("*.safetensors")):

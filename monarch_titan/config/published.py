@@ -202,8 +202,7 @@ def _warmup(config: MonarchTrainer.Config, steps: int) -> Setting:
 def _one_pass(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit) -> Iterator[Setting]:
     """Yield a schedule that ends with the data. Failures and uneven documents take more steps, which must train too."""
     options = installed.titan_options(config)
-    excluded = installed.checkpoint_format(config).options.exclude_from_loading if options.checkpoints else ()
-    kept = None if {"dataloader", "lr_scheduler"} <= set(excluded) else data.kept(TOTAL_STEPS)  # a phase has its own
+    kept = data.kept(TOTAL_STEPS)
     if not kept and data.kept("training.steps") == STEPS:  # its schedule ends there, and a longer one would jump
         return
     estimate = data.steps(config) or 0

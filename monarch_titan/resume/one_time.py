@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import read_options
@@ -21,9 +21,6 @@ if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 SCHEDULE = "lr_scheduler"
-
-CHOSEN_FOR_A_MODEL = ("warmup_steps", "total_steps", "min_lr_factor")
-"""The options of the schedule whose defaults follow ``training.steps`` and the data, with ``torchtitan.model``."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -55,9 +52,7 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     loading = installed.checkpoint_format(config).options
     given = _given(config) if (begun := config.torchtitan.start.record) is None else begun.one_time
     before = _record_of(point)
-    spent = [] if options.load_only else [part for part in given.excluded if part in before.one_time.excluded]
-    if SCHEDULE in spent and _has_other_schedule(config, before.one_time.schedule, given.schedule, chosen):
-        spent.remove(SCHEDULE)
+    spent = _spent(config, given, before, chosen)
     loading.exclude_from_loading = [part for part in given.excluded if part not in spent]
     start = point.step if SCHEDULE in loading.exclude_from_loading else before.schedule_start
     options.schedule_steps = given.schedule.get("total_steps") or (max(1, options.steps - start) if start else None)
@@ -77,6 +72,28 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     return OneTimeEffect(acts=goes_back or bool(loading.exclude_from_loading), notes=tuple(notes))
 
 
+def fresh_exclusions(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collection[str]) -> list[str]:
+    """Return the excluded parts that ``apply_once`` will leave in a configuration."""
+    given = _given(config)
+    return [part for part in given.excluded if part not in _spent(config, given, _record_of(point), chosen)]
+
+
+def _spent(
+    config: MonarchTrainer.Config, given: OneTimeOptions, before: RunRecord, chosen: Collection[str]
+) -> list[str]:
+    if installed.titan_options(config).load_only:
+        return []
+    names = (before.one_time.schedule.keys() | given.schedule.keys()) - chosen_for_model(config, chosen)
+    is_other = any(before.one_time.schedule.get(name) != given.schedule.get(name) for name in names)
+    return [part for part in given.excluded if part in before.one_time.excluded and not (is_other and part == SCHEDULE)]
+
+
+def chosen_for_model(config: MonarchTrainer.Config, chosen: Collection[str]) -> set[str]:
+    """Return the options of the schedule whose values follow the steps and the data, with ``torchtitan.model``."""
+    set_by_user = {each.rpartition(".")[2] for each in chosen if SCHEDULE in each}
+    return {"warmup_steps", "total_steps", "min_lr_factor"} - set_by_user if config.torchtitan.model else set()
+
+
 def _given(config: MonarchTrainer.Config) -> OneTimeOptions:
     loading = installed.checkpoint_format(config).options
     return OneTimeOptions(
@@ -94,13 +111,3 @@ def _record_of(point: ResumePoint) -> RunRecord:
         return RunRecord(sources_since=point.step)
     run = RunFolder.of_step_dir(point.plain)  # a step of another run of ours, as the initial state
     return RunRecord.of(step_options(point.plain)).branched(str(Path(run.path if run else point.plain)), point.step)
-
-
-def _has_other_schedule(
-    config: MonarchTrainer.Config, before: dict[str, Any], now: dict[str, Any], chosen: Collection[str]
-) -> bool:
-    names = before.keys() | now.keys()
-    if config.torchtitan.model:
-        set_by_user = {each.rpartition(".")[2] for each in chosen if SCHEDULE in each}
-        names -= set(CHOSEN_FOR_A_MODEL) - set_by_user
-    return any(before.get(name) != now.get(name) for name in names)

@@ -37,7 +37,7 @@ def tokens_in(config: MonarchTrainer.Config, source: Configured | None, listed: 
         return 0
     length = max(1, installed.titan_options(config).seq_len)
     try:
-        if (tokenizer := titan.build_tokenizer(config)) is None:
+        if (tokenizer := titan.known_tokenizer(config)) is None:
             return 0
         with readable(source.options.option):
             documents = list(measure(Corpus.of(source.path, source.options, listed), tokenizer))
@@ -66,19 +66,22 @@ def continue_sources(config: MonarchTrainer.Config, point: ResumePoint, data: Ru
     set_record(config, dataclasses.replace(record, sources=[*sources, *left]))
 
 
-def epoch_lines(config: MonarchTrainer.Config) -> list[str]:
-    """Return a line for each source, with how often the job's steps would read it."""
+def epoch_lines(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
+    """Return a line for each source, with how often the run will have read it after the steps that are left."""
     options = installed.titan_options(config)
     try:
         sources = [(source, listed) for source, listed in training_sources(config, list_data(config)) if source]
     except ConfigError:  # a plan is often made far from the data
         return []
-    tokens = options.steps * options.step_batch * options.seq_len * config.monarch.num_replicas
+    steps = max(0, options.steps - point.step)
+    before = {each.path: each.tokens for each in point.record.sources}
+    tokens = steps * options.step_batch * options.seq_len * config.monarch.num_replicas
     total_weight = sum(source.weight for source, _ in sources)
     lines = []
     for source, listed in sources:
         if size := tokens_in(config, source, listed):
-            share = round(tokens * source.weight / total_weight)
+            share = before.get(listed.path or "", 0) + round(tokens * source.weight / total_weight)
             read = f"read {share / size:,.2f} times, for {share:,}" if options.data.infinite else "read at most once"
             lines.append(f"  {listed.path}: about {size:,} tokens, {read}")
-    return [f"\nThe {options.steps:,} steps train {tokens:,} tokens:", *lines] if lines else []
+    later = f" after step {point.step}" if point.step else ""
+    return [f"\nThe {steps:,} steps{later} train {tokens:,} tokens. At the end:", *lines] if lines else []

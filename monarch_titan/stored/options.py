@@ -52,12 +52,12 @@ def step_options(step_dir: Path, config_file: Path | None = None) -> dict[str, A
 
 def _record(step_dir: Path, options: dict[str, Any], config: dict[str, Any]) -> RunRecord:
     """Return what a step from before format 5 tells of its run. Its one-time options have acted by then."""
-    loading = config.get("checkpoint") or config.get("checkpointer") or {}
+    loading = lookup(config, "checkpoint") or lookup(config, "checkpointer") or {}
     one_time = OneTimeOptions(
         load_step=loading.get("load_step", -1),
         excluded=loading.get("exclude_from_loading", []),
         skip_data=options.get("monarch.skip_data", []),
-        schedule=options.get("lr_scheduler", {}),
+        schedule=lookup(options, "lr_scheduler") or {},
     )
     match = STEP.fullmatch(step_dir.name)
     return RunRecord(one_time=one_time, tokens=None, sources_since=int(match[1]) if match else 0)

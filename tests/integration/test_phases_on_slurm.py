@@ -29,7 +29,7 @@ import monarch_titan as mt
 
 
 class Watch(mt.Callback):
-    def on_setup(self):
+    def on_begin(self):
         self.trainer.model_parts[0].tok_embeddings.register_forward_pre_hook(self.read)
         next(iter(self.trainer.optimizers)).register_step_pre_hook(self.note)
 

@@ -20,6 +20,7 @@ from monarch_titan.control.events import (
     Step,
 )
 from tests.support.runs.harness import TrainingRun
+from tests.support.runs.sigterm import ENDLESS
 
 pytestmark = pytest.mark.integration
 
@@ -114,3 +115,13 @@ def test_run_without_fault_tolerance_saves_before_the_time_limit_of_its_job(tmp_
     assert run.terminal().splitlines()[-1] == "monarch-titan: stopped by the job's time limit"
     saved = {seal.parent.name for seal in run.folder.glob("replica_0/checkpoint/*/seal-0.json")}
     assert {"step-3", f"step-{run.events(Step)[-1].step}"} <= saved and "step-4" not in saved
+
+
+def test_save_returns_once_all_replicas_have_the_checkpoint_and_the_run_trains_on(tmp_path, capsys):
+    with TrainingRun(tmp_path, *ENDLESS, "checkpoint.enable=true", "checkpoint.interval=100000") as run:
+        for replica in range(2):
+            run.wait_for_step(replica, 2)
+        assert main(["save", str(run.folder)]) == 0
+        step = int(capsys.readouterr().out.split()[-1])
+        assert len(list(run.folder.glob(f"replica_*/checkpoint/step-{step}/seal-0.json"))) == 2
+        run.wait_for_step(0, step + 2)

@@ -2,6 +2,7 @@
 
 import dataclasses
 import pickle
+from types import SimpleNamespace
 
 from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.control.data_positions import KnownPositions
@@ -24,7 +25,9 @@ def save(folder, step, *, state="a", ranks=2, replicas=2, positions=None, option
         file = write_file(part / f"__{rank}_0.distcp", [weights], Activity())
         manifest = RankManifest(rank=rank, ranks=ranks, replicas=replicas, state=f"{state}{rank}", **fields)
         capture = Capture(manifest=manifest, loader_states=pickle.dumps(positions or {}), committed=[])
-        ManifestWriter(folder, options or {}, KnownPositions()).write(part, capture, [file], [])
+        seals = ManifestWriter(folder, options or {}, KnownPositions())
+        seals.collect(capture, [])
+        seals.write(part, capture, [file], SimpleNamespace(as_options=dict))  # a test gives all options
     return part
 
 

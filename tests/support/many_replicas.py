@@ -10,6 +10,7 @@ from unittest import mock
 from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.training.checkpoints import files
@@ -39,7 +40,9 @@ def save_all(run, replicas, rank=0):
         fields = {"replica": replica, "replicas": replicas, "outer_step": 1, "state": "a", "batches": STEP}
         manifest = RankManifest(rank=0, ranks=1, **fields)
         capture = Capture(manifest=manifest, loader_states=positions, committed=[STEP] * replicas)
-        ManifestWriter(run.path, {}, KnownPositions()).write(folder, capture, written, shares.offered_positions())
+        seals = ManifestWriter(run.path, {}, KnownPositions())
+        seals.collect(capture, shares.offered_positions())
+        seals.write(folder, capture, written, RunRecord())
 
     with (
         mock.patch.object(files, "SHARE_WAIT_SECONDS", 300),

@@ -147,6 +147,7 @@ class _Clock:
         self._replica = replica
 
     passes_all_steps = False
+    schedule_start = 0
     step = property(lambda self: self._replica.progress[0])
     schedule_steps = property(lambda self: self._replica.progress[1])
     at_end = property(lambda self: self._replica.at_end)

@@ -196,6 +196,13 @@ def build_tokenizer(config: TrainerConfig) -> Any:
         raise ConfigError.must("hf_assets_path", "hold a tokenizer", repr(path), cause=reason_of(error)) from error
 
 
+def known_tokenizer(config: TrainerConfig) -> Any:
+    """Return the result of ``build_tokenizer``, or the byte tokenizer."""
+    from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+
+    return ByteTokenizer() if isinstance(config.tokenizer, ByteTokenizer.Config) else build_tokenizer(config)
+
+
 def check_test_data(config: TrainerConfig) -> None:
     """Raise ConfigError if a dataloader reads TorchTitan's test data, and the working folder does not have it."""
     options = installed.titan_options(config)

@@ -215,7 +215,9 @@ class Export:
             return self.model.build()
 
     def begin(self) -> None:
-        """Create an empty staging folder."""
+        """Create an empty staging folder. Raises ConfigError for an average without values."""
+        if self.average:
+            AverageReader(self.checkpoint, self.average).require_updated()
         shutil.rmtree(self.partial, ignore_errors=True)
         self.partial.mkdir(parents=True)
 

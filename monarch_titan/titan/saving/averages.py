@@ -8,10 +8,11 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.saving.checkpoint_reader import Reader
+from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
 
 ANY = "any"
 """Stands for the only average of a checkpoint."""
@@ -55,6 +56,18 @@ class AverageReader(Reader):
             self._averaged = dataclasses.replace(metadata, state_dict_metadata=tensors | averages, storage_data=places)
         return self._averaged
 
+    def require_updated(self) -> None:
+        """Raise ConfigError for an average that still has its initial zeros."""
+        tensors = self.read_metadata().state_dict_metadata
+        stored = ((name, tensors[name]) for name in self._keys(super().read_metadata()))
+        sizes = {name: each.size for name, each in stored if isinstance(each, TensorStorageMetadata)}
+        for name in sorted(sizes, key=lambda name: sizes[name].numel()):
+            load_alone(state := {name: torch.empty(sizes[name])}, self)
+            if state[name].any():
+                return
+        remedy = "on_outer_step needs fault_tolerance.enable = true"
+        raise ConfigError(f"--ema must be omitted for {self.path}, whose average was never updated: {remedy}.")
+
     def _keys(self, metadata: Metadata) -> dict[str, str]:
         """Return the name of a weight -> the key of its average."""
         tensors = {key for key, each in metadata.state_dict_metadata.items() if isinstance(each, TensorStorageMetadata)}
@@ -66,7 +79,8 @@ class AverageReader(Reader):
             raise ConfigError(f"--ema must be omitted for {self.path}, which has no moving average: {ways}.")
         name = next(iter(found)) if self._average == ANY and len(found) == 1 else self._average
         if name not in found:
-            raise ConfigError(f"--ema must name one of {', '.join(sorted(found))}, got {self._average!r}.")
+            given = "none" if name == ANY else repr(name)
+            raise ConfigError(f"--ema must name one of {', '.join(sorted(found))}, got {given}.")
         keys = found[name]
         if unknown := sorted(keys.keys() - tensors):
             raise ConfigError(f"--ema must be omitted for {self.path}: no saved weight has the name {unknown[0]}.")

@@ -25,6 +25,7 @@ from unittest import mock
 import torch
 
 from monarch_titan.checkpoints.folder.files import RankManifest, manifest_path, read_positions, verified
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.runtime import tasks
 from monarch_titan.training.checkpoints.files import MAX_SHARES, Activity, Item, Saver, Shares, discard
@@ -101,7 +102,8 @@ class Save:
         manifest = RankManifest(replica=replica, rank=0, ranks=1, replicas=REPLICAS, outer_step=1, state="", batches=1)
         capture = Capture(manifest=manifest, loader_states=loader_states, committed=[1] * REPLICAS)
         seals = ManifestWriter(self._run, {}, KnownPositions())
-        seals.write(folder, capture, [file for file, _ in written], shares.offered_positions())
+        seals.collect(capture, shares.offered_positions())
+        seals.write(folder, capture, [file for file, _ in written], RunRecord())
         return written
 
     def check(self, replica, outcome, written):

@@ -70,6 +70,8 @@ class ThreadedRun(Watcher):
         """Number -> the last attempt of that replica."""
         self.inputs = []
         """The tokens of each forward pass, in all starts."""
+        self.marks_success = False
+        """Whether a start that succeeds leaves that mark, as a real one does."""
         self._script = defaultdict(list)
         self._messages = []
         self._starts = itertools.count()
@@ -130,10 +132,10 @@ class ThreadedRun(Watcher):
             self._play(plan)
             if error := self._error or self._cluster.error:
                 raise error
-            success = LastSuccess()
-            for event in self.events(Event):
-                success(event)
-            if plan.saved.saves and not self.events(RunEnding):
+            if self.marks_success and plan.saved.saves and not self.events(RunEnding):
+                success = LastSuccess()
+                for event in self.events(Event):
+                    success(event)
                 success.write(plan.saved.folder.last_success)
         assert not self._script, f"these moments have not come: {list(self._script)}"
 
@@ -156,6 +158,11 @@ class ThreadedRun(Watcher):
                 has_ended = cluster.wait(TIMEOUT_SECONDS)
             cluster.clean_up()
         assert has_ended and not scheduler.errors, scheduler.errors
+
+    def files(self):
+        """Return the content of each file in the run's folder, except its lock."""
+        paths = (path for path in self.folder.rglob("*") if path.is_file() and "lock" not in path.name)
+        return {path: path.read_bytes() for path in paths}
 
     def at_moment(self, name, replica):
         if name == "launched":

@@ -36,17 +36,20 @@ from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.options.sections import Monarch
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.memory import Mapping
 from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from monarch_titan.training.batches.replica_data import ReplicaData
 from monarch_titan.training.checkpoints import background, files
 from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
 from monarch_titan.training.checkpoints.background import CheckpointContents, failure_reason
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.checkpoints.recorder import Recorder
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.progress import Phase
 from monarch_titan.training.state.copies import Copies
@@ -56,7 +59,7 @@ from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import Sync
 from tests.support.checkpoints import save
 from tests.support.stores import context_of, until
-from tests.support.titan import by_release
+from tests.support.titan import MINOR, by_release
 
 ENABLED = by_release({"enable": True}, {})
 
@@ -368,9 +371,11 @@ class Saving:
         self.writer = SnapshotWriter(context, monarch)
         copies = Copies(context, monarch, clock, sync, self.writer, contents, device, has_user_code=False)
         parts = {"sync": sync, "data": ReplicaData({}, None), "copies": copies, "model_parts": [self.model]}
+        sizes = SimpleNamespace(is_language_model=False, step_batches=1, data=SimpleNamespace(infinite=True))
+        parts["recorder"] = Recorder(RunRecord(), sizes, clock, parts["data"])
         self.checkpoints.attach_to_replica(context, clock, None)
         self.checkpoints.join_loop(
-            StateTable([]), CheckpointContents(**parts, device=device, monarch=monarch, options={}), None
+            StateTable([]), CheckpointContents(**parts, device=device, monarch=monarch, options={VERSION: MINOR}), None
         )
 
     def save(self, step, last_step=False):

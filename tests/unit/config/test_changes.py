@@ -79,7 +79,7 @@ def test_other_data_needs_no_note_unless_its_position_is_left_out():
     path = "dataloader.dataset_path=docs"
     assert lines([], [path]) == []
     assert lines([], [path, "checkpoint.exclude_from_loading=[dataloader]"]) == [
-        named("dataloader is not loaded and is reset; remove it from checkpoint.exclude_from_loading at the next start")
+        "dataloader is not loaded, and begins anew"
     ]
 
 

@@ -136,11 +136,6 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
             "fault_tolerance.enable must be true when monarch.max_replicas is greater than 1 (it is 2), got false.",
         ),
         ("monarch.procs_per_host=0", "monarch.procs_per_host must be at least 1, got 0."),
-        (
-            "training.steps=100 lr_scheduler.total_steps=60",
-            "lr_scheduler.total_steps must be at least training.steps (100), so that the schedule covers the run, "
-            "got 60.",
-        ),
         ("monarch.hosts_per_replica=0", "monarch.hosts_per_replica must be at least 1, got 0."),
         (
             "monarch.hosts_per_replica=2",

@@ -45,7 +45,7 @@ def started(monkeypatch):
             mt.train(config, quiet=True)
         return caught.value.args[0]
 
-    monkeypatch.setattr(prepare, "_adapt_to_host", stop)
+    monkeypatch.setattr(prepare, "_adapt_host", stop)
     return start
 
 

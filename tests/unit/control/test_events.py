@@ -105,6 +105,7 @@ NAMES = [
 
 SAMPLES: dict[str, Any] = {
     "dict[str, float]": {"mine": 1.5},
+    "dict[str, Any] | None": {"run": "stable", "step": 8, "tokens": None},
     "int": 3,
     "float": 0.25,
     "bool": True,

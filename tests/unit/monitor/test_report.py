@@ -253,10 +253,18 @@ def continuing(folder: Path, saved: int, config: str, *events: Event) -> list[st
         ('lr_scheduler.total_steps = "null"', " training.steps=80"),
         ("lr_scheduler.total_steps = 40", " training.steps=80 lr_scheduler.total_steps=80"),
         ("lr_scheduler.total_steps = 100", " training.steps=80"),
-        ("checkpoint.load_step = 20", " training.steps=80 checkpoint.load_step=-1"),
+        ("checkpoint.load_step = 20", " training.steps=80"),
+        (
+            "checkpoint = {load_step=20, load_only=true}",
+            " training.steps=80 checkpoint.load_only=false checkpoint.load_step=-1",
+        ),
         ("checkpoint.load_only = true", " training.steps=80 checkpoint.load_only=false"),
         ("checkpoint.enable = false", " training.steps=80 checkpoint.enable=true"),
-        ('checkpoint.exclude_from_loading = ["a"]', " training.steps=80 'checkpoint.exclude_from_loading=[]'"),
+        ('checkpoint.exclude_from_loading = ["a"]', " training.steps=80"),
+        (
+            'checkpoint.exclude_from_loading = ["lr_scheduler"]\nlr_scheduler.total_steps = 9',
+            " training.steps=80 lr_scheduler.total_steps=null",
+        ),
     ],
 )
 def test_the_suggested_command_changes_what_would_keep_it_from_continuing(tmp_path, config, more):

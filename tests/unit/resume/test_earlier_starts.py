@@ -20,6 +20,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import OuterOptimizer
 from monarch_titan.resume.earlier_starts import keep_first_model
+from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.support.checkpoints import previous
 from tests.support.initial_weights import configured
@@ -108,9 +109,9 @@ def test_schedule_that_starts_again_gets_a_note():
     config = load(
         "llama3_debug", "training.steps=80", "checkpoint.enable=true", "checkpoint.exclude_from_loading=[lr_scheduler]"
     )
-    assert (
-        "the 40 steps that remain cover only its beginning" in titan.change_notes({}, config, ResumePoint(step=40))[1]
-    )
+    installed.titan_options(config).schedule_steps = 80
+    (note,) = titan.change_notes({}, config, ResumePoint(step=40))
+    assert "from step 40 to 120, so training.steps ends it early" in note and note.endswith("total_steps = 40")
 
 
 @pytest.mark.parametrize("option", ["num_replicas", "max_replicas", "spares", "hosts_per_replica", "procs_per_host"])

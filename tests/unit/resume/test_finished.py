@@ -25,35 +25,31 @@ class Upload(mt.Callback):
 
 
 def finish(run, *options, status="succeeded", survives=()):
+    run.marks_success = status == "succeeded"
     run.train(CHECKPOINTS, *options, survives=survives)
-    if status != "succeeded":
-        (run.folder / ".last_success.json").unlink()
+    run.marks_success = False
     with (run.folder / "events.jsonl").open("a") as file:
         file.writelines(to_json(event) + "\n" for event in [*run.events(Event), RunFinished(status=status, seconds=1)])
 
 
-def files(run):
-    return {path: path.read_bytes() for path in run.folder.rglob("*") if path.is_file() and "lock" not in path.name}
-
-
 def test_repeat_says_one_line_and_returns_the_summary_of_the_run(run, capfd):
     finish(run)
-    before = files(run)
+    before = run.files()
     capfd.readouterr()
     summary = mt.train(mt.load(CONFIG, f"dump_folder='{run.folder}'", CHECKPOINTS, "metrics.log_freq=3"))
     assert (summary.status, summary.step) == ("succeeded", 8) and summary.loss is not None
     (line,) = capfd.readouterr().err.splitlines()
     assert line.startswith(f"the run in {run.folder} has already trained its 8 steps: raise training.steps")
-    assert files(run) == before
+    assert run.files() == before
 
 
 @pytest.mark.parametrize(("status", "model"), [("succeeded", ()), ("failed", ()), ("failed", (WITH_MODEL,))])
 def test_another_rate_is_refused_by_name(run, status, model):
     finish(run, *model, status=status)
-    before = files(run)
+    before = run.files()
     with pytest.raises(ConfigError, match=r"with optimizer.lr = 0.02, so 0.5 would train nothing: set another dump_f"):
         run.train(CHECKPOINTS, *model, "optimizer.lr=0.5")
-    assert files(run) == before
+    assert run.files() == before
     run.train(CHECKPOINTS, "optimizer.lr=0.5", "training.steps=12")
 
 

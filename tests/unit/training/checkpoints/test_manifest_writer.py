@@ -13,6 +13,7 @@ from monarch_titan.checkpoints.folder.files import (
     read_positions,
     verified,
 )
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.titan.text.local_text import MANIFEST
 from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
@@ -24,7 +25,8 @@ def seal(seals, folder, committed=(), offered=()):
     (folder / ".metadata").write_text("tensors")
     manifest = RankManifest(rank=0, ranks=1, replicas=3, outer_step=1, state="", batches=8)
     capture = Capture(manifest=manifest, loader_states=pickle.dumps({0: {8: "own"}}), committed=committed)
-    seals.write(folder, capture, [], [pickle.dumps(loader_states) for loader_states in offered])
+    seals.collect(capture, [pickle.dumps(loader_states) for loader_states in offered])
+    seals.write(folder, capture, [], RunRecord())
     return folder
 
 
@@ -58,7 +60,7 @@ def test_change_of_any_file_is_noticed_and_the_configuration_is_that_of_the_star
     (tmp_path / "config.toml").write_text("edited")
     part = seal(seals, tmp_path / "step-8")
     assert (part / "config.toml").read_text() == "at the start"
-    assert read_options(part) == {MANIFEST: "a.json"}
+    assert read_options(part) == {MANIFEST: "a.json", **RunRecord().as_options()}
     for name in (".metadata", "options.json", "data-0.pickle", "config.toml", "first_model.json", "data_manifest.json"):
         intact = (part / name).read_bytes()
         (part / name).write_bytes(intact[::-1])
