@@ -26,7 +26,7 @@ from monarch_titan.resume.checks import (
 )
 from monarch_titan.resume.data import RunData, list_data
 from monarch_titan.resume.earlier_starts import first_model
-from monarch_titan.resume.one_time import apply_once
+from monarch_titan.resume.one_time import apply_once, chosen_for_model
 from monarch_titan.resume.phase_defaults import fit_to_phase
 from monarch_titan.resume.previous import choose, looking_at
 from monarch_titan.resume.run import SavedRun
@@ -56,7 +56,8 @@ class StartCheck:
         self._chosen = resolved.chosen
         self.config = resolved.config
         self.checkpoint = checkpoint
-        phase_notes = fit_to_phase(self.config, checkpoint, self._chosen)
+        self._of_model = chosen_for_model(self.config)
+        phase_notes = fit_to_phase(self.config, checkpoint, self._of_model)
         self.text = with_version(to_toml(self.config))
         """The start's ``config.toml``. It has the options as they were given, so that it works on other hosts."""
         self.notes = list(resolved.notes)
@@ -79,7 +80,7 @@ class StartCheck:
     def _check_job(self) -> None:
         config, saved, point = self.config, self._saved, self.checkpoint
         require_present_phase(config, saved.folder, point)
-        one_time = apply_once(config, point, self._chosen)
+        one_time = apply_once(config, point, self._of_model)
         self.resume_notes += one_time.notes
         check(config, files=False)
         require_packable(config)

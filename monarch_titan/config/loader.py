@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -153,6 +153,8 @@ def _loaded(given: SourcedValue) -> Loaded:
         settings.append(FLEX)
         chosen = published.with_settings(given, settings)
         config = build(chosen, base := _base_of(chosen))
+    for_model = {row.new: row.value for row in settings}
+    config.torchtitan = config.torchtitan.with_origins(replace(config.torchtitan.origins, for_model=for_model))
     rows = installed.options().renamed_rows(base, given, rows)
     for row in rows:
         follow_renaming(row.old, row.new)

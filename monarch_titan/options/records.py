@@ -25,6 +25,9 @@ class Origins:
     loaded: dict[str, Any] = field(default_factory=dict)
     """The values that ``load`` returned."""
 
+    for_model: dict[str, Any] = field(default_factory=dict)
+    """The settings that were chosen for ``torchtitan.model``. ``sources`` lists them as the file's."""
+
     enabling: tuple[str, ...] = ()
     """If fault tolerance is off only by default, the sections in which any option turns it on."""
 

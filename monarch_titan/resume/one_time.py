@@ -44,7 +44,7 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     It may be called again, for another checkpoint.
 
     Args:
-        chosen: the options that the user has set.
+        chosen: the result of ``chosen_for_model``. A change of those options begins no new schedule.
     """
     options = installed.titan_options(config)
     if not options.checkpoints:
@@ -83,15 +83,16 @@ def _spent(
 ) -> list[str]:
     if installed.titan_options(config).load_only:
         return []
-    names = (before.one_time.schedule.keys() | given.schedule.keys()) - chosen_for_model(config, chosen)
+    names = (before.one_time.schedule.keys() | given.schedule.keys()) - set(chosen)
     is_other = any(before.one_time.schedule.get(name) != given.schedule.get(name) for name in names)
     return [part for part in given.excluded if part in before.one_time.excluded and not (is_other and part == SCHEDULE)]
 
 
-def chosen_for_model(config: MonarchTrainer.Config, chosen: Collection[str]) -> set[str]:
+def chosen_for_model(config: MonarchTrainer.Config) -> set[str]:
     """Return the options of the schedule whose values follow the steps and the data, with ``torchtitan.model``."""
-    set_by_user = {each.rpartition(".")[2] for each in chosen if SCHEDULE in each}
-    return {"warmup_steps", "total_steps", "min_lr_factor"} - set_by_user if config.torchtitan.model else set()
+    settings = config.torchtitan.origins.for_model
+    values = schedule_options(config) if settings else {}
+    return {name for name, value in values.items() if settings.get(f"{SCHEDULE}.{name}") == value}
 
 
 def _given(config: MonarchTrainer.Config) -> OneTimeOptions:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import list_data
-from monarch_titan.resume.one_time import SCHEDULE, chosen_for_model, fresh_exclusions
+from monarch_titan.resume.one_time import SCHEDULE, fresh_exclusions
 from monarch_titan.resume.source_tokens import tokens_in, training_sources
 from monarch_titan.titan import installed
 
@@ -19,20 +19,24 @@ if TYPE_CHECKING:
 
 
 def fit_to_phase(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collection[str]) -> list[str]:
-    """Give a phase a warm-up of at most a tenth of its steps, and one pass the length of its data. Returns notes."""
+    """Give a phase a warm-up of at most a tenth of its steps, and one pass the length of its data. Returns notes.
+
+    Args:
+        chosen: the result of ``chosen_for_model``.
+    """
     options = installed.titan_options(config)
-    if not (options.checkpoints and point.step and (own := chosen_for_model(config, chosen))):
+    if not (options.checkpoints and point.step and chosen):
         return []
     excluded = fresh_exclusions(config, point, chosen)
     begins = SCHEDULE in excluded
     if not (start := point.step if begins else point.record.schedule_start):
         return []
-    if "total_steps" in own and options.schedule_steps:
+    if "total_steps" in chosen and options.schedule_steps:
         kept = point.record.one_time.schedule.get("total_steps")
         left = _steps_of_data(config, point, reads_anew="dataloader" in excluded) if begins else kept
         options.schedule_steps = left or options.schedule_steps
     steps = options.schedule_steps or options.steps - start
-    if "warmup_steps" in own:
+    if "warmup_steps" in chosen:
         options.schedule.warmup_steps = max(0, min(options.schedule.warmup_steps, steps // 10))
     return [f"the phase from step {start} has {steps} steps, with a warm-up of {options.schedule.warmup_steps}"]
 

@@ -8,11 +8,15 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
+from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.run_record import RunRecord, SourceTokens
 from monarch_titan.config.checks import check
 from monarch_titan.config.writer import to_toml
 from monarch_titan.data.reading import sampling
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.one_time import apply_once, chosen_for_model
+from monarch_titan.resume.phase_defaults import fit_to_phase
 from monarch_titan.titan import installed
 from tests.support.chats import PLAIN, configured, write_rows
 from tests.support.checkpoints import seal
@@ -134,3 +138,23 @@ def test_pass_after_a_short_trial_is_measured(chosen, tmp_path):
 def test_other_data_in_a_resumed_run_gets_its_length(chosen, tmp_path):
     saved(chosen([20] * 12), tmp_path)
     assert chosen([400] * 12, "checkpoint.exclude_from_loading=[dataloader]").seq_len == 512
+
+
+def test_phase_gets_its_own_warm_up_and_length_and_keeps_them_with_more_steps(model, tmp_path):
+    path = write_rows(tmp_path / "a.jsonl", [{"prompt": "Q", "completion": "x" * 200}] * 300)
+
+    def started(record, step, *options):
+        config = configured(model, path, f"dump_folder={tmp_path}/run", *options)
+        point, own = ResumePoint(step=step, options=record.as_options()), chosen_for_model(config)
+        fit_to_phase(config, point, own)
+        apply_once(config, point, own)
+        found = installed.titan_options(config)
+        return config.torchtitan.start.record, (found.schedule.warmup_steps, found.schedule_steps)
+
+    phase = "checkpoint.exclude_from_loading=[lr_scheduler]"
+    record, schedule = started(RunRecord(), 500, phase, "training.steps=530")
+    assert schedule == (3, 30)
+    record, schedule = started(record, 520, phase, "training.steps=560")
+    assert (record.schedule_start, schedule) == (500, (6, 60))
+    read = RunRecord(sources=[SourceTokens(path=str(path), tokens=256 * 200)])
+    assert started(read, 200, phase, ONE_PASS)[1] == (10, 100)
