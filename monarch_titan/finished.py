@@ -92,6 +92,7 @@ def require_work(
         end = f"has already trained all its data, in {point.step} steps"
     else:
         return []
+    options.schedule_steps = options.schedule_steps or options.steps  # or a note would tell of a jump in the rate
     options.steps = point.step
     last_config = read_config(folder.config)
     outputs = final_outputs(tomli.loads(text))

@@ -153,6 +153,17 @@ def test_ways_to_continue_after_a_callbacks_end(run, change):
     assert run.checkpoint(12).is_dir() and not record(run).ended_by
 
 
+def test_trainers_own_time_limit_stays_resumable(run, monkeypatch):
+    class Limited(mt.MonarchTrainer):
+        def should_continue_training(self):
+            return super().should_continue_training() and self.step != 2
+
+    monkeypatch.setattr(mt.MonarchTrainer.Config, "_owner", Limited)
+    for last in (4, 12):
+        run.train(*KEPT, "training.steps=12")
+        assert run.commits("step")[-1] == last
+
+
 def write_texts(folder):
     for name, count in {"a": 6, "b": 40}.items():
         rows = (json.dumps({"text": f"{name} {number:07}"}) + "\n" for number in range(count))

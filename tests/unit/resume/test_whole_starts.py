@@ -278,6 +278,18 @@ def test_repair_outlasts_a_failed_call_to_the_bucket(run, bucket, monkeypatch):
     assert run.events(Resumed, "step") == [8]
 
 
+def test_options_act_once_also_if_each_job_has_only_the_bucket(run, bucket):
+    for steps in (4, 8):
+        run.train(ALONE, *SAVING, URL, "checkpoint.keep_latest_k=0", f"training.steps={steps}")
+    once = "checkpoint.keep_latest_k=0", "checkpoint.load_step=4", "checkpoint.exclude_from_loading=[dataloader]"
+    resumed = []
+    for steps in (8, 12):
+        shutil.rmtree(run.folder)
+        run.train(ALONE, *SAVING, URL, *once, f"training.steps={steps}")
+        resumed += run.events(Resumed, "step")
+    assert resumed == [4, 8] and run.inputs[8:] == run.inputs[:8]
+
+
 def test_no_command_takes_the_step_of_another_run(run, capsys):
     run.train(ALONE, *SAVING, "training.steps=4")
     save(run.checkpoint(4).parent, 8, start="another")
