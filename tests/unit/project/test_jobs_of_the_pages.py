@@ -64,6 +64,9 @@ def test_job_is_valid_and_fits(language, text, tmp_path, monkeypatch, capsys):
         options.append("torchtitan.train_from_scratch=true")
     else:
         options.append("hf_assets_path=byte_tokenizer")
+        for name in re.findall(r'path = "(\w*texts)"', text):
+            (tmp_path / name).mkdir()
+            (tmp_path / name / "text.txt").write_text(2000 * f"{name} {TEXT}\n\n")
     code = main(["validate", "job.toml", *options])
     sys.modules.pop("my_configs", None)
     said = capsys.readouterr()

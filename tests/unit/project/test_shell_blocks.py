@@ -25,7 +25,7 @@ def load_commands(tmp_path, monkeypatch):
         write_toml(tmp_path, block)
         for words in block.commands():
             for program in {"monarch-titan", "monarch_titan"} & set(words[:-1]):
-                cli.main(words[words.index(program) + 1 :])
+                cli.main([word for word in words[words.index(program) + 1 :] if word != "$@"])
 
     write_inputs(tmp_path)
     monkeypatch.chdir(tmp_path)

@@ -7,8 +7,9 @@ from safetensors.torch import load_file, save_file
 
 import monarch_titan as mt
 from monarch_titan import titan
+from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.cli import main
-from monarch_titan.config.checks import check
+from monarch_titan.config.checks import check, check_outcome
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.mounts import check_mount
 from monarch_titan.config.recipes import available
@@ -19,7 +20,6 @@ from monarch_titan.titan.checks import wrong_training
 from monarch_titan.titan.checks.common_rules import uses_varlen
 from monarch_titan.titan.checks.end_tokens import highest_probability
 from tests.support.chats import PLAIN, write_rows
-from tests.support.checkpoints import seal
 from tests.support.published import save_model
 
 pytestmark = pytest.mark.slow
@@ -75,8 +75,7 @@ def test_lora_on_random_weights_is_refused_unless_something_may_load_weights(tmp
     titan.check_new_run(load(*job, f"monarch.callbacks=[{__name__}.LoadsWeights]"))
     with pytest.raises(ConfigError, match="frozen weights are random"):  # this one has no hook that runs in time
         titan.check_new_run(load(*job, "monarch.callbacks=[monarch_titan.Callback]"))
-    seal(tmp_path / "replica_0/checkpoint/step-5")
-    assert main(["validate", *job]) == 0
+    check_outcome(load(*job), ResumePoint(step=5))
 
 
 def test_full_size_model_needs_its_data():
