@@ -8,6 +8,7 @@ from pathlib import Path
 
 from monarch_titan.config.checks import check, check_folder_on_volume, check_kubernetes
 from monarch_titan.config.writer import to_toml
+from monarch_titan.errors import ConfigError
 from monarch_titan.finished import AlreadyFinished
 from monarch_titan.launch.schedulers import manifests, own_job
 from monarch_titan.monitor.prometheus import parse_address
@@ -30,7 +31,13 @@ def planned(config: MonarchTrainer.Config) -> list[str]:
             return []
         for line in (*start.all_notes, *start.data.lines):
             print(line, file=sys.stderr)
-        start.check_host()
+        try:
+            start.check_host()
+        except ConfigError as error:
+            if error.option != "dump_folder":
+                raise
+            # The commands of a large recipe are often looked at before its disk is chosen.
+            print(f"it cannot be trained here: {error}", file=sys.stderr)
     return launcher.planned(start.config.monarch, Path(config.dump_folder).absolute())
 
 

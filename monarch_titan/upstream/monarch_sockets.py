@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import re
 import socket
@@ -27,6 +28,7 @@ _CREDENTIALS = struct.Struct("iII")
 """The process, the user and the group of a socket's peer."""
 
 _POLL_SECONDS = 0.01
+_RELEASE_SECONDS = 10.0
 _CHUNK_BYTES = 2**18
 
 
@@ -105,16 +107,29 @@ def _sockets_named(name: str) -> Iterator[tuple[socket.socket, int]]:
 
 def _take_over(name: str, address: str) -> None:
     """Replace Monarch's listener by a relay to an address such as ``unix:/tmp/a`` or ``tls:10.0.0.7:41439``."""
-    with _unreachable_listener() as idle:
-        for duplicate, descriptor in _sockets_named(name):
-            if _listens(duplicate):
-                os.dup2(idle.fileno(), descriptor, inheritable=False)  # Monarch still owns the descriptor
+    listener = _replace_listener(name)
     for accepted, _ in _sockets_named(name):  # in the moment before
         if not _is_own_user(accepted):
             accepted.shutdown(socket.SHUT_RDWR)
     _relayed.add(name)
-    listener = socket.create_server(f"\0{name[1:]}", family=socket.AF_UNIX, backlog=LISTEN_BACKLOG)
     threading.Thread(target=asyncio.run, args=[_relay(listener, address)], name="monarch-relay", daemon=True).start()
+
+
+def _replace_listener(name: str) -> socket.socket:
+    """Close Monarch's listener, and return a new one with its name."""
+    deadline = time.monotonic() + _RELEASE_SECONDS
+    while True:
+        with _unreachable_listener() as idle:
+            for duplicate, descriptor in _sockets_named(name):
+                if _listens(duplicate):
+                    os.dup2(idle.fileno(), descriptor, inheritable=False)  # Monarch still owns the descriptor
+        try:
+            return socket.create_server(f"\0{name[1:]}", family=socket.AF_UNIX, backlog=LISTEN_BACKLOG)
+        except OSError as error:
+            # The old one stays open while a thread is in a call on it, or a forked child has not reached its exec.
+            if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
+                raise
+        time.sleep(_POLL_SECONDS)
 
 
 def _unreachable_listener() -> socket.socket:

@@ -2,7 +2,10 @@
 
 import json
 import os
+import socket
+import subprocess
 import sys
+import uuid
 
 import pytest
 
@@ -102,3 +105,13 @@ def test_worker_exits_if_it_cannot_keep_other_users_out(monkeypatch, capsys):
     with pytest.raises(SystemExit, match="1"):
         monarch_worker._guard("tls://127.0.0.1:1")
     assert "cannot close its socket to other users" in capsys.readouterr().err
+
+
+def test_listener_that_a_child_still_holds_is_replaced_once_that_has_ended():
+    name = f"@{uuid.uuid4().hex[:24]}"
+    with socket.create_server(f"\0{name[1:]}", family=socket.AF_UNIX) as old:
+        with (
+            subprocess.Popen(["sleep", "0.5"], pass_fds=[old.fileno()]),
+            monarch_sockets._replace_listener(name) as new,
+        ):
+            assert new.getsockname() == f"\0{name[1:]}".encode() != old.getsockname()
