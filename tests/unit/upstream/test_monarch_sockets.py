@@ -11,6 +11,7 @@ import pytest
 
 from monarch_titan import upstream
 from monarch_titan.host import monarch_worker
+from monarch_titan.upstream import monarch_sockets
 from tests.support.interpreter import python
 from tests.support.programs import other_user
 
@@ -109,9 +110,9 @@ def test_worker_exits_if_it_cannot_keep_other_users_out(monkeypatch, capsys):
 
 def test_listener_that_a_child_still_holds_is_replaced_once_that_has_ended():
     name = f"@{uuid.uuid4().hex[:24]}"
-    with socket.create_server(f"\0{name[1:]}", family=socket.AF_UNIX) as old:
-        with (
-            subprocess.Popen(["sleep", "0.5"], pass_fds=[old.fileno()]),
-            monarch_sockets._replace_listener(name) as new,
-        ):
-            assert new.getsockname() == f"\0{name[1:]}".encode() != old.getsockname()
+    with (
+        socket.create_server(f"\0{name[1:]}", family=socket.AF_UNIX) as old,
+        subprocess.Popen(["sleep", "0.5"], pass_fds=[old.fileno()]),
+        monarch_sockets._replace_listener(name) as new,
+    ):
+        assert new.getsockname() == f"\0{name[1:]}".encode() != old.getsockname()
