@@ -73,10 +73,11 @@ def guard_client() -> None:
 
 def guard_worker(url: str) -> None:
     """Wait until a worker at a URL starts in this process, and keep other users out. Raises OSError if that fails."""
-    while not (names := _abstract_names()):
+    # The worker may be starting a process already, which reports to a short-lived listener of its own. If the relay
+    # took that one too, the start would hang.
+    while len(names := _abstract_names()) != 1:
         time.sleep(_POLL_SECONDS)
-    for name in names:
-        _take_over(name, url.replace("://", ":"))
+    _take_over(names.pop(), url.replace("://", ":"))
 
 
 def _abstract_sockets() -> Iterator[tuple[str, int]]:

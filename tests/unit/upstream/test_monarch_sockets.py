@@ -116,3 +116,12 @@ def test_listener_that_a_child_still_holds_is_replaced_once_that_has_ended():
         monarch_sockets._replace_listener(name) as new,
     ):
         assert new.getsockname() == f"\0{name[1:]}".encode() != old.getsockname()
+
+
+def test_listener_of_a_process_that_is_starting_is_left_alone(monkeypatch):
+    names = iter([set(), {"@router", "@starting"}, {"@router"}])
+    taken = []
+    monkeypatch.setattr(monarch_sockets, "_abstract_names", lambda: next(names))
+    monkeypatch.setattr(monarch_sockets, "_take_over", lambda name, address: taken.append(name))
+    monarch_sockets.guard_worker("tls://10.0.0.7:41439")
+    assert taken == ["@router"]
