@@ -85,9 +85,11 @@ def require_work(
     changed = changed_values(point, text, chosen)
     of_sweep = changed_values(point, text, chosen, also=OF_A_SWEEP)
     if point.step == options.steps:
-        end, more = f"has already trained its {point.step} steps", "raise training.steps"
+        end = f"has already trained its {point.step} steps"
+        more = "raise training.steps"
     elif ended_by == "callback" and not _continues_after_callback(config, point, of_sweep):
-        end, more = f"was ended by a callback at step {point.step}", "raise training.steps or change the callbacks"
+        end = f"was ended by a callback at step {point.step}"
+        more = "raise training.steps or change the callbacks"
     elif (ended_by == "data" or (last and last.data_ended)) and (more := _way_to_more_data(config, point, changed)):
         end = f"has already trained all its data, in {point.step} steps"
     else:

@@ -127,7 +127,9 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             is_local = _adapt_host(start.config)
             start.check_job(on_this_device=is_local)
             start.check_host(allocates=True, downloads=True)
-            config, text, data = start.config, start.text, start.data
+            config = start.config
+            text = start.text
+            data = start.data
             checkpoint = _write_files(config, folder, start.checkpoint, data)
         configured = build_observers(config, folder.path)
 

@@ -78,7 +78,9 @@ class StartCheck:
                 self._resolve(choose(with_checkpoints(self._original), self._saved))
 
     def _check_job(self) -> None:
-        config, saved, point = self.config, self._saved, self.checkpoint
+        config = self.config
+        saved = self._saved
+        point = self.checkpoint
         require_present_phase(config, saved.folder, point)
         one_time = apply_once(config, point, self._of_model)
         self.resume_notes += one_time.notes
@@ -108,10 +110,11 @@ class StartCheck:
         """Check what this host has.
 
         Args:
-            allocates: the caller goes on to ask for hosts.
+            allocates: the caller allocates hosts next.
             downloads: fetch a published model, and check that too.
         """
-        config, point = self.config, self.checkpoint
+        config = self.config
+        point = self.checkpoint
         if config.torchtitan.model and not (downloads or self._is_from_hub):
             titan.use_published_weights(config)
         titan.check_weights(config, point)

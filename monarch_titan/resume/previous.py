@@ -44,7 +44,7 @@ def choose(config: MonarchTrainer.Config, saved: SavedRun) -> ResumePoint:
         return or_plain(config, saved, saved.choose(step), step)
 
     load_step = None if options.load_step == -1 else options.load_step
-    # The run has gone back to step 100, and has saved step 150 since. The next queued job goes on from there.
+    # The run was rolled back to step 100, and has saved step 150 since. The next queued job resumes from 150.
     if load_step is not None and not options.load_only and saved.choose().record.one_time.load_step == load_step:
         load_step = None
     point = of_step(load_step)

@@ -31,7 +31,7 @@ CALLBACKS = "callbacks"
 DURING_TRAINING = ("on_step", "on_log", "on_validation", "on_outer_step", "on_heal", "on_end")
 
 MAY_EDIT = ("on_begin", "on_heal", "on_step", "on_outer_step", "on_log", "on_validation")
-"""The hooks that may edit the weights of a run that goes on."""
+"""The hooks that may edit the weights during training."""
 
 SHARDS = "callback_shards"
 """The name of the part with a hash of each callback's tensors. If the ranks differ in it, no other ranks can resume."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, TypeAlias
+
+EndCause: TypeAlias = Literal["", "callback", "data"]
 
 RUN_RECORD = "run"
 """Its key in a step's options."""
@@ -29,7 +31,7 @@ class SourceTokens:
     path: str
     tokens: int = 0
     earlier: int = 0
-    """Those of them that the dataloaders' states do not count, because the data was divided or begun anew since."""
+    """The part of ``tokens`` from before the last resharding or reset of the dataloaders."""
     size: int = 0
     """The tokens of one epoch, from a sample if the source is large; 0 if unknown."""
     bytes: int = 0
@@ -53,7 +55,7 @@ class RunRecord:
     one_time: OneTimeOptions = field(default_factory=OneTimeOptions)
     schedule_start: int = 0
     """The step after which the learning-rate schedule has begun."""
-    ended_by: Literal["", "callback", "data"] = ""
+    ended_by: EndCause = ""
     """What has finished the run at this step, other than ``training.steps``."""
     tokens: int | None = 0
     """The tokens in the weights, over all phases. None if an earlier release has trained an unknown number."""

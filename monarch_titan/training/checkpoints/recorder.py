@@ -5,9 +5,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, TypeAlias
+from typing import TypeAlias
 
-from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.run_record import EndCause, RunRecord
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.training.batches.replica_data import ReplicaData
 from monarch_titan.training.clock import Clock
@@ -47,14 +47,14 @@ class Recorder:
 
     def capture(self, *, last: bool) -> Callable[[TokensByReader], RunRecord]:
         """Return the function that gives the record of the present step, once all ranks' positions are known."""
-        ended_by: Literal["", "callback", "data"] = ""
+        ended_by: EndCause = ""
         if last and self._data.ended and not self._clock.interrupted:
             ended_by = "data"
         elif last and self._clock.is_finished:
             ended_by = "callback"
         return functools.partial(self._completed, ended_by, self._offset + self._counted())
 
-    def _completed(self, ended_by: Any, tokens: int, by_reader: TokensByReader) -> RunRecord:
+    def _completed(self, ended_by: EndCause, tokens: int, by_reader: TokensByReader) -> RunRecord:
         start = self._start
         sources = list(start.sources)
         for number, counts in enumerate(zip(*by_reader.values(), strict=False)):

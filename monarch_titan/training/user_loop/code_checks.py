@@ -61,7 +61,7 @@ OWN_WRITER = "is not used for a replica's checkpoints, which have their own writ
 
 # These are warnings:
 NO_LOSS = "logs no loss through TorchTitan's metrics processor and its logger, so the run shows no steps"
-NO_FORWARD_PASS = "in a step without a forward pass, so this replica goes on without the rest of that call"
+NO_FORWARD_PASS = "in a step without a forward pass, so this replica skips the rest of that call"
 MISSED_STEPS = "has missed step numbers in a stop with too few replicas: test self.step with >=, not =="
 
 
