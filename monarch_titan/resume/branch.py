@@ -31,7 +31,7 @@ from monarch_titan.resume.look import find_run, own_step
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
 from monarch_titan.stored.options import step_options
-from monarch_titan.stored.step import config_of, files_beside_steps
+from monarch_titan.stored.step import config_of, files_beside_steps, writer_of
 from monarch_titan.titan.configuration import stored_options
 
 
@@ -115,8 +115,10 @@ def _from_step_folder(step_dir: Path, step: int | None, new: RunFolder) -> int:
         verified(step_dir, read=False)
     except CheckpointCorrupt as error:
         raise ConfigError(f"{step_dir} must be a whole checkpoint: {error}.") from error
+    copy = new.step_dir(0, step_of(step_dir))
     with holding([step_dir]):
-        _copy_checkpoint(step_dir, new.step_dir(0, step_of(step_dir)), {})
+        _copy_checkpoint(step_dir, copy, {})
+    dataclasses.replace(read_manifest(copy, 0), replica=writer_of(copy)).write(copy)
     if (run := RunFolder.of_step_dir(step_dir)) is not None:
         _copy_run_files(run, new)
     return step_of(step_dir)

@@ -56,6 +56,18 @@ def files_beside_steps(run: RunFolder) -> list[Path]:
     return [path for path in paths if shared_files.exists(path) and path.is_file()]
 
 
+def writer_of(step_dir: Path) -> int:
+    """Return the replica that wrote a checkpoint. Before format 3, it is one whose shard is at the saved batch.
+
+    Of several such, it is the last: replica 0 may take its own checkpoint for a peer's, but not the reverse.
+    """
+    manifest = read_manifest(step_dir, 0)
+    if manifest.replica is not None:
+        return manifest.replica
+    shards = [shard for shard, states in read_positions(step_dir, 0).items() if manifest.batches in states]
+    return max(shards, default=0)
+
+
 def has_one_of_several_shards(point: ResumePoint) -> bool:
     """Return whether a replica without peers has saved the step, beside shards that nobody read. 0.2.0 allowed that."""
     return point.saved_replicas > 1 and not read_manifest(point.step_dirs[point.replicas[0]], 0).state

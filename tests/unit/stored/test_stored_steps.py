@@ -15,6 +15,7 @@ from monarch_titan.data.selection.manifest import read_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.prepare import prepare
+from monarch_titan.resume.branch import branch
 from monarch_titan.resume.checks import changed_options, upgrade_notes
 from monarch_titan.resume.data import list_data
 from monarch_titan.resume.run import SavedRun
@@ -157,6 +158,13 @@ def test_replica_that_takes_the_step_of_another_knows_its_writer(job):
     assert for_replicas(folders, SavedRun(run).choose(), [0]).replicas == [0]
     assert writer(folders, 0, 8) == 1
     assert before.items() <= saved_files(run).items()
+
+
+@pytest.mark.parametrize(("commit", "replica"), [*((commit, 1) for commit in JOBS), ("67ffcbf3", 0), ("3c8985f", 0)])
+def test_branch_of_a_step_that_was_copied_alone_knows_its_writer(job, tmp_path, commit, replica):
+    alone = shutil.copytree(job(commit).step_dir(replica, 8), tmp_path / "step-8")
+    branch(alone, None, tmp_path / "new", print)
+    assert writer(RunFolder(tmp_path / "new").all_checkpoints(), 0, 8) == replica
 
 
 def test_count_of_documents_must_be_that_of_the_files(job):
