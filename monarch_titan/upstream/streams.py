@@ -63,7 +63,11 @@ def install_stream_migration() -> None:
 
 def _step_back(stream: Any, chain: list[_State]) -> None:
     """Move a position back by one of its reader's rows."""
+    import numpy
+
     files = stream._ex_iterable
+    if stream.epoch:
+        files = files.shuffle_data_sources(numpy.random.default_rng(stream.epoch))
     readers = stream._distributed.world_size if stream._distributed else 1
     place = chain[-1]
     if files.num_shards % readers == 0:  # each reader has its own files, and reads them by rows or by tables

@@ -6,6 +6,7 @@ The tests in ``tests/unit/titan/v4`` fail when one of them changes. Importing th
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import importlib
 import sys
@@ -200,3 +201,24 @@ def check_pipeline(config: Any) -> None:
         stages=cast("list[PipelineStage]", stages),
         loss_fn=lambda: None,
     )
+
+
+def wrap_unshuffled_datasets(*, repeated: Callable[[Any], Any], stream: Callable[[Any], Any]) -> None:
+    """Let ``repeated`` repeat a reader's rows, and ``stream`` wrap a stream. No configuration reaches these places."""
+    from torchtitan.components.data import dataset, sources
+
+    build_rows = dataset.SingleDatasetConfig._build_map_dataset
+    open_stream = sources._HuggingFaceCursorIterator.__init__
+
+    def build(self: Any, dataset: Any, *, context: Any, dataset_iteration_policy: Any) -> Any:
+        policy = dataset_iteration_policy
+        if policy.shuffle or not policy.repeat:
+            return build_rows(self, dataset, context=context, dataset_iteration_policy=policy)
+        once = dataclasses.replace(policy, repeat=False)
+        return repeated(build_rows(self, dataset, context=context, dataset_iteration_policy=once))
+
+    def open_(self: Any, dataset: Any, *, repeat: bool, shuffle: bool) -> None:
+        open_stream(self, dataset if shuffle else stream(dataset), repeat=repeat, shuffle=shuffle)
+
+    dataset.SingleDatasetConfig._build_map_dataset = build
+    sources._HuggingFaceCursorIterator.__init__ = open_

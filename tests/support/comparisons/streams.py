@@ -82,7 +82,7 @@ def path_of(folder, name):
 
 
 def loader_positions(folder, name):
-    """Yield readers, a state of TorchTitan 0.3's dataloader, and the tokens from its first unfinished document on."""
+    """Yield readers, a state of 0.3's dataloader, the tokens from its first unfinished document on, and its epoch."""
     from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 
     for readers in (2, 3):
@@ -91,13 +91,16 @@ def loader_positions(folder, name):
         loader = config.build(seq_len=LENGTH, local_batch_size=1, **arguments)
         states = []
         tokens = []
+        epochs = []
         for inputs, _ in itertools.islice(loader, 60):
+            epochs.append(loader.dataset._epoch)
             tokens += inputs["input"].flatten().tolist()
             states.append(loader.state_dict())
-        for done in (1, 2, 4):
+        for done in (1, 2, 4, *range(30, 56, 2)):
             start = max(each for each in range(done * LENGTH + 1) if tokens[each] == arguments["tokenizer"].bos_id)
-            yield readers, states[done - 1], tokens[start:]
-        yield readers, states[-1], tokens  # in a later epoch
+            # A stream's next epoch has the stored order again.
+            if name == "c4_test" or epochs[done - 1] == epochs[done + 3]:
+                yield readers, states[done - 1], tokens[start:], epochs[done - 1]
 
 
 if __name__ == "__main__":

@@ -300,7 +300,7 @@ def test_what_is_imported_is_declared():
     needed = [*project["dependencies"], *itertools.chain(*extras)]
     declared = {re.match(r"[\w-]+", requirement)[0] for requirement in needed}
     imported = {name.split(".")[0] for module in modules() for name in module.imports()}
-    foreign = imported - sys.stdlib_module_names - {"monarch_titan"}
+    foreign = imported - sys.stdlib_module_names - {"monarch_titan", "grain"}  # only TorchTitan 0.4 needs and brings it
     assert {DISTRIBUTIONS.get(name, name) for name in foreign} <= declared
 
 

@@ -19,14 +19,12 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.titan import moves
 from monarch_titan.titan.saving.checkpoint_reader import load_alone
 from monarch_titan.titan.v4 import datasets
+from monarch_titan.titan.v4.from_v3 import epochs
 
 SHARED_DATASETS = ("c4", "c4_validation", "c4_test")
 """Those that TorchTitan itself defines in both releases. A user's may be filtered or shuffled in only one of them."""
 
-NOTE = (
-    "each data-parallel rank begins its current document again. A rank that is past its first epoch begins its epoch "
-    "again, because only TorchTitan 0.3 shuffles those"
-)
+NOTE = "each data-parallel rank begins its current document again"
 
 BETWEEN_DOCUMENTS = {
     "elements_from_buffer_after_checkpoint": 0,
@@ -78,6 +76,7 @@ def accept_positions_of_0_3() -> None:
     original = GrainDataLoader.load_state_dict
     if original.__module__ == __name__:
         return
+    epochs.continue_shuffled_epochs()
 
     def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
         if "world_size" in state_dict and "version" not in state_dict:
@@ -97,11 +96,10 @@ def _at_document(state: dict[str, Any], position: dict[str, Any]) -> dict[str, A
     """Return the state of one of Grain's iterators, and of those that it reads, at the first unfinished document."""
     has_rest = bool(position["inputs_buffer"])
     if "hf" in state:
-        # A stream ignores the position of another epoch than its own, which is 0, and starts at its beginning.
         data = position["data"]
         return {"epoch": data["epoch"], "hf": pickle.dumps(upstream.before_last_row(data) if has_rest else data)}
     if "next_index" in state:
-        return {"next_index": 0 if position["epoch"] else position["sample_idx"] - has_rest}
+        return {"next_index": epochs.index_in(position["epoch"], position["sample_idx"] - has_rest)}
     result: dict[str, Any] = {}
     for name, value in state.items():
         if name == "remainder_slices":

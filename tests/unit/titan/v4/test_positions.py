@@ -77,11 +77,31 @@ def test_loader_continues_with_the_unfinished_document_of_0_3(saved, name, docum
     folder, positions = saved
     dataset = datasets.packed(name, streams.path_of(folder, name))
     config = datasets.GrainDataLoader.Config(dataset=dataset, shuffle=False, max_num_documents=documents)
-    for readers, state, tokens in positions[name]:
+    assert {epoch for *_, epoch in positions[name]} >= {0, 2}
+    for readers, state, tokens, _ in positions[name]:
         sizes = {"max_context_length": streams.LENGTH, "num_tokens_per_microbatch": streams.LENGTH}
         loader = config.build(**sizes, **streams.loader_arguments(readers))
         for _ in ("resume", "rewind"):
             loader.load_state_dict(state)
             read = [token for batch in itertools.islice(loader, 3) for token in batch.input.tolist()]
             assert read == tokens[: 3 * streams.LENGTH]
+        loader.load_state_dict(state)
+        next(iter(loader))
+        loader.load_state_dict(loader.state_dict())
+        assert next(iter(loader)).input.tolist() == tokens[streams.LENGTH : 2 * streams.LENGTH]
         loader.close()
+
+
+def test_stream_has_the_stored_order_again_after_the_epoch_of_0_3(saved):
+    """Readers that stayed in the orders of different epochs would share files for good."""
+    folder, positions = saved
+    config = datasets.GrainDataLoader.Config(dataset=datasets.packed("c4", str(folder)), shuffle=False)
+    sizes = {"max_context_length": streams.LENGTH, "num_tokens_per_microbatch": streams.LENGTH}
+    readers, state, *_ = next(each for each in positions["c4"] if each[-1])
+    moved, new = (config.build(**sizes, **streams.loader_arguments(readers)) for _ in range(2))
+    moved.load_state_dict(state)
+
+    def text(loader, batches):
+        return " ".join(str(token) for batch in itertools.islice(loader, batches) for token in batch.input.tolist())
+
+    assert text(new, 50) in text(moved, 120)
