@@ -51,11 +51,11 @@ def redacted(text: str) -> str:
     return _replaced(text, _in_texts)
 
 
-def redacted_command(command: str) -> str:
-    """Return a command that was made of options, with a reference even in place of an ordinary word."""
+def fully_redacted(text: str) -> str:
+    """Return a command, or the words of a scheduler or of the user's code, with references even for ordinary words."""
     entries = (entry for entries in _of_options.values() for entry in entries)
     texts = {value: written for value, written in entries if isinstance(value, str) and len(value) > SHORT}
-    return _replaced(command, texts | _in_texts)
+    return _replaced(text, texts | _in_texts)
 
 
 def _replaced(text: str, references: dict[str, str]) -> str:

@@ -21,7 +21,7 @@ from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import Event
 from monarch_titan.control.reports import Report, TrainerFinished
 from monarch_titan.errors import CallbackFailed
-from monarch_titan.secret_values import redacted
+from monarch_titan.secret_values import fully_redacted
 from monarch_titan.stock import with_users_line
 
 if TYPE_CHECKING:
@@ -185,10 +185,10 @@ def cause_of(error: BaseException, state_fault: StateFault | None = None) -> Cau
     with contextlib.suppress(OSError):  # a full disk must not mask the original error
         # A report shows the last lines of the log, which must be the callback's.
         lines = traceback.format_exception(error.__cause__ if isinstance(error, CallbackFailed) else error)
-        print(redacted("".join(lines)), end="", file=sys.stderr, flush=True)
+        print(fully_redacted("".join(lines)), end="", file=sys.stderr, flush=True)
     cause = upstream.root_cause(error)
     return Cause(
-        text=_describe(cause),
+        text=fully_redacted(_describe(cause)),
         kind=kind_of(cause),
         timed_out=isinstance(cause, TimeoutError),
         state_fault=state_fault,

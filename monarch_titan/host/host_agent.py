@@ -20,7 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
@@ -318,7 +318,10 @@ class HostAgent:
             session.send(checked=fault or "")
 
         variables = {AGENT_SOCKET: self._services.server.path, **monarch_timeouts(timeout)}
-        with lease.held(), _worker(address, set(request["used_ports"]), environment | variables) as (port, worker):
+        async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(lease.held())
+            starting = _worker(address, set(request["used_ports"]), environment | variables)
+            port, worker = await stack.enter_async_context(starting)
             connection.send(address=address, port=port, fallbacks=self._fallbacks, **ready)
             session = AgentSession(connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save)
             self._current = session
@@ -425,20 +428,30 @@ class _Stop:
         self.leave.set()
 
 
-@contextlib.contextmanager
-def _worker(
+@contextlib.asynccontextmanager
+async def _worker(
     address: str, used_ports: set[int], environment: dict[str, str]
-) -> Generator[tuple[int, subprocess.Popen[bytes]]]:
-    """Run Monarch's worker on a free port of this address. The processes that it starts end with it."""
+) -> AsyncGenerator[tuple[int, subprocess.Popen[bytes]]]:
+    """Run Monarch's worker on a free port of this address. The processes that it starts end with it.
+
+    The block begins once the worker keeps other users out, or has exited.
+    """
     port, reserved = other_reserved_port(address, used_ports)
     url = f"tls://{host_port(address, port)}"
-    command = [sys.executable, "-m", "monarch_titan.host.monarch_worker", url]
-    with reserved, subprocess.Popen(command, env=environment, start_new_session=True) as process:
-        try:
-            yield port, process
-        finally:
-            process.kill()
-            Leftovers(process.pid).wait()
+    waiting, guarded = os.pipe()
+    command = [sys.executable, "-m", "monarch_titan.host.monarch_worker", url, str(guarded)]
+    with reserved, open(waiting, "rb") as pipe:
+        with open(guarded, "wb"):
+            process = subprocess.Popen(command, env=environment, start_new_session=True, pass_fds=[guarded])
+        with process:
+            try:
+                deadline = asyncio.get_running_loop().call_later(START_SECONDS, process.kill)
+                await asyncio.to_thread(pipe.read)
+                deadline.cancel()
+                yield port, process
+            finally:
+                process.kill()
+                Leftovers(process.pid).wait()
 
 
 def _write_to(log: Path) -> None:

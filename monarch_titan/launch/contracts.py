@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from monarch_titan.control.contracts import Allocation, HostShortage, HostsLost, Launcher, LaunchError
 from monarch_titan.runtime.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, POLL_SECONDS
+from monarch_titan.secret_values import fully_redacted
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
@@ -154,7 +155,7 @@ async def output_of(*command: str, text: str = "", environment: Mapping[str, str
     if process.returncode:
         lines = stderr.decode(errors="replace").strip().splitlines() or [f"exit code {process.returncode}"]
         reasons = [line.removeprefix(f"{command[0]}: ").removeprefix("error: ") for line in lines[-3:]]
-        raise CommandFailed(f"{command[0]}: {'; '.join(reasons)}")
+        raise CommandFailed(f"{command[0]}: {fully_redacted('; '.join(reasons))}")
     return stdout.decode(errors="replace").strip()
 
 

@@ -30,7 +30,7 @@ from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.addresses import address_towards, is_external
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import RESOLVE_SECONDS
-from monarch_titan.secret_values import redacted_command
+from monarch_titan.secret_values import fully_redacted
 
 DEFAULT_ROUTE = ("192.0.2.1", "2001:db8::1")
 """Addresses reserved for documentation. They are only used to look up a route; no packet is sent."""
@@ -65,7 +65,7 @@ def planned(monarch: Monarch, folder: Path) -> list[str]:
     names = [f"{kind}{number}" for kind, count in counts.items() for number in range(count)]
     backend = scheduler(monarch, folder)
     jobs = [(name, monarch.hosts_per_replica) for name in names] + [(EXTRA, 1)] * _extra_hosts(monarch)
-    return [redacted_command(backend.dry_run(name, hosts, agent_command(folder, name))) for name, hosts in jobs]
+    return [fully_redacted(backend.dry_run(name, hosts, agent_command(folder, name))) for name, hosts in jobs]
 
 
 def _extra_hosts(monarch: Monarch) -> int:

@@ -72,12 +72,14 @@ def guard_client() -> None:
 
 
 def guard_worker(url: str) -> None:
-    """Wait until a worker at a URL starts in this process, and keep other users out. Raises OSError if that fails."""
-    # The worker may be starting a process already, which reports to a short-lived listener of its own. If the relay
-    # took that one too, the start would hang.
-    while len(names := _abstract_names()) != 1:
+    """Wait until a worker at a URL starts in this process, and keep other users out. Raises OSError if that fails.
+
+    The worker must start no process meanwhile. That has a short-lived listener, and would hang if the relay took it.
+    """
+    while not (names := _abstract_names()):
         time.sleep(_POLL_SECONDS)
-    _take_over(names.pop(), url.replace("://", ":"))
+    for name in names:
+        _take_over(name, url.replace("://", ":"))
 
 
 def _abstract_sockets() -> Iterator[tuple[str, int]]:

@@ -15,7 +15,7 @@ from monarch_titan.control.events import Event, ObserverFailed, OuterStep, Step,
 from monarch_titan.control.folder.healthy_steps import HealthySteps
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import shared_files
-from monarch_titan.secret_values import redacted
+from monarch_titan.secret_values import fully_redacted, redacted
 
 EVENTS = "events.jsonl"
 
@@ -40,7 +40,8 @@ def _without_secrets(event: Event) -> Event:
     changes: dict[str, Any] = {}
     for name in QUOTING:
         if text := getattr(event, name, None):
-            changes[name] = redacted(text) if isinstance(text, str) else [*map(redacted, text)]
+            hide = redacted if name == "reason" else fully_redacted  # a reason may have a command to paste
+            changes[name] = hide(text) if isinstance(text, str) else [*map(hide, text)]
     return dataclasses.replace(event, **changes) if changes else event
 
 
@@ -178,7 +179,7 @@ class _Watcher:
                 try:
                     self._observer(event)
                 except Exception as error:  # noqa: BLE001 (an observer may raise anything)
-                    print(redacted(traceback.format_exc()), end="", file=sys.stderr)
+                    print(fully_redacted(traceback.format_exc()), end="", file=sys.stderr)
                     self.error = one_line(error)
             self.events.task_done()
 

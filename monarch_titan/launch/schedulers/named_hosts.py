@@ -5,15 +5,22 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import os
 import subprocess
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import HostUnreachable, JobEnded, job_log
 from monarch_titan.runtime.files import read_tail
 from monarch_titan.runtime.timeouts import SSH_RECONNECT_SECONDS
+from monarch_titan.secret_values import fully_redacted
+
+COPY_SECONDS = 0.5
+"""How long the last words of a command that has exited may take to reach the log."""
 
 LAST_BYTES = 2000
 
@@ -33,7 +40,7 @@ class NamedHosts(abc.ABC):
         taken = {name for job in (previous.jobs.values() if previous else ()) for name in _hosts_of(job)}
         self._free = [name for name in names if name not in taken]
         self._running: dict[str, list[asyncio.subprocess.Process]] = {}
-        self._logs: dict[str, tuple[Path, int]] = {}
+        self._logs: dict[str, tuple[Path, int, threading.Thread]] = {}
         """Job -> its log, and the position at which its output begins."""
 
     @abc.abstractmethod
@@ -69,19 +76,23 @@ class NamedHosts(abc.ABC):
             raise self._lack_of(hosts)
         taken = sorted(self._free, key=exclude.__contains__)[:hosts]  # excluded hosts are better than none
         job = ",".join(taken)
-        with (self._folder / job_log(name)).open("ab") as log:
+        log = (self._folder / job_log(name)).open("ab", buffering=0)
+        printed, output = os.pipe()
+        copying = threading.Thread(target=_copy_redacted, args=[printed, log], daemon=True)
+        copying.start()
+        with open(output, "wb"):
             for host in taken:
                 self._free.remove(host)
             if job in self._running:  # the host is named twice
                 job += f"#{name}"
-            self._logs[job] = Path(log.name), log.tell()
+            self._logs[job] = Path(log.name), log.tell(), copying
             self._running[job] = [
                 await asyncio.create_subprocess_exec(
                     *self._starter(name, host, index, command),
                     env=self._environment(host, index),
                     stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
+                    stdout=output,
+                    stderr=output,
                     start_new_session=True,  # Ctrl-C must reach only the controller
                 )
                 for index, host in enumerate(taken)
@@ -91,7 +102,7 @@ class NamedHosts(abc.ABC):
     async def pending_reason(self, job: str) -> str:
         for host, process in zip(_hosts_of(job), self._running.get(job, ()), strict=False):
             if (code := process.returncode) is not None:
-                said = self._last_line(job)
+                said = await asyncio.to_thread(self._last_line, job)
                 reason = await self._explain(host, code, said)
                 raise HostUnreachable(host, reason or f"exit code {code}{f' ({said})' if said else ''}")
         if job not in self._running and time.monotonic() - self._started > SSH_RECONNECT_SECONDS:
@@ -100,7 +111,8 @@ class NamedHosts(abc.ABC):
 
     def _last_line(self, job: str) -> str:
         """Return the last line that a job's local process or its host has printed."""
-        path, start = self._logs[job]
+        path, start, copying = self._logs[job]
+        copying.join(COPY_SECONDS)  # it goes on if the job has other hosts
         with contextlib.suppress(OSError):
             was_rotated = path.stat().st_size < start
             tail = read_tail(path, LAST_BYTES, 0 if was_rotated else start)
@@ -115,6 +127,14 @@ class NamedHosts(abc.ABC):
         for process in self._running.pop(job, ()):
             await self._stop(process)
         self._free += [host for host in _hosts_of(job) if host in self.own_hosts]
+
+
+def _copy_redacted(descriptor: int, log: BinaryIO) -> None:
+    """Append what the local commands print to a log. They may repeat a secret of their arguments."""
+    with log, open(descriptor, errors="replace") as lines:
+        for line in lines:
+            with contextlib.suppress(OSError):  # a full disk must not block the commands
+                log.write(fully_redacted(line).encode())
 
 
 def _hosts_of(job: str) -> list[str]:

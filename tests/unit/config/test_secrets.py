@@ -1,5 +1,6 @@
 """The value of a variable that may be a secret reaches the code that needs it, and no file, message or tracker."""
 
+import asyncio
 import dataclasses
 import json
 import pickle
@@ -13,10 +14,14 @@ import pytest
 from omegaconf import OmegaConf
 
 from monarch_titan import secret_values
+from monarch_titan.actors.rank_runner import cause_of
 from monarch_titan.cli import main
 from monarch_titan.config.loader import find, load
 from monarch_titan.config.writer import load_for_export, to_toml
 from monarch_titan.errors import ConfigError
+from monarch_titan.launch.contracts import CommandFailed, JobEnded, output_of
+from monarch_titan.launch.schedulers.ssh import Ssh
+from monarch_titan.options import schedulers
 from monarch_titan.options.given import lookup
 from monarch_titan.options.overlay import expressible, field_types
 from monarch_titan.titan import installed
@@ -141,6 +146,37 @@ def test_messages_keep_the_path_of_a_folder(monkeypatch, tmp_path):
     monkeypatch.setenv("MT_SCRATCH", str(tmp_path))
     load("llama3_debug", f"{NOTIFY}.to=${{oc.env:MT_SCRATCH}}/notes")
     assert secret_values.redacted(f"ls {tmp_path}/tokenizer") == f"ls {tmp_path}/tokenizer"
+
+
+@pytest.fixture
+def word(monkeypatch):
+    """A password that is a plain word, in a variable that is not named like a secret."""
+    monkeypatch.setenv("MT_VALUE", "swordfish")
+    load("llama3_debug", f"{NOTIFY}.login=${{oc.env:MT_VALUE}}")
+    return "swordfish"
+
+
+def test_error_of_the_users_code_keeps_no_plain_word(word, capsys):
+    assert cause_of(ValueError(f"wrong password {word}")).text.endswith("wrong password ${oc.env:MT_VALUE}")
+    assert word not in capsys.readouterr().err
+
+
+def test_output_of_a_scheduler_keeps_no_plain_word(word, tmp_path):
+    complaint = ["sh", "-c", f"echo bad option {word} >&2; exit 255"]
+    with pytest.raises(CommandFailed, match=r"bad option \$\{oc\.env:MT_VALUE\}"):
+        asyncio.run(output_of(*complaint))
+    (tmp_path / "hosts").mkdir()
+    hosts = Ssh(schedulers.Ssh(names=["node"], ssh=complaint), tmp_path)
+
+    async def start():
+        job = await hosts.submit("replica0-abc", 1, ["true"])
+        async with asyncio.timeout(60):
+            while not await hosts.pending_reason(job):
+                await asyncio.sleep(0.01)
+
+    with pytest.raises(JobEnded, match="bad option"):
+        asyncio.run(start())
+    assert (tmp_path / "hosts/replica0.log").read_text() == "bad option ${oc.env:MT_VALUE}\n"
 
 
 def test_table_in_the_wrong_place_is_shown_with_its_reference(monkeypatch):

@@ -1,5 +1,6 @@
 """Monarch's sockets keep other users out, and still carry the messages of its processes."""
 
+import asyncio
 import json
 import os
 import socket
@@ -7,10 +8,12 @@ import subprocess
 import sys
 import uuid
 
+import psutil
 import pytest
 
 from monarch_titan import upstream
-from monarch_titan.host import monarch_worker
+from monarch_titan.host import host_agent, monarch_worker
+from monarch_titan.launch.agents import certificates
 from monarch_titan.upstream import monarch_sockets
 from tests.support.interpreter import python
 from tests.support.programs import other_user
@@ -104,7 +107,7 @@ def test_worker_exits_if_it_cannot_keep_other_users_out(monkeypatch, capsys):
     monkeypatch.setattr(upstream, upstream.guard_worker.__name__, taken)
     monkeypatch.setattr(os, "_exit", sys.exit)
     with pytest.raises(SystemExit, match="1"):
-        monarch_worker._guard("tls://127.0.0.1:1")
+        monarch_worker._guard("tls://127.0.0.1:1", -1)
     assert "cannot close its socket to other users" in capsys.readouterr().err
 
 
@@ -118,10 +121,10 @@ def test_listener_that_a_child_still_holds_is_replaced_once_that_has_ended():
         assert new.getsockname() == f"\0{name[1:]}".encode() != old.getsockname()
 
 
-def test_listener_of_a_process_that_is_starting_is_left_alone(monkeypatch):
-    names = iter([set(), {"@router", "@starting"}, {"@router"}])
-    taken = []
-    monkeypatch.setattr(monarch_sockets, "_abstract_names", lambda: next(names))
-    monkeypatch.setattr(monarch_sockets, "_take_over", lambda name, address: taken.append(name))
-    monarch_sockets.guard_worker("tls://10.0.0.7:41439")
-    assert taken == ["@router"]
+def test_agent_gets_its_worker_only_once_other_users_are_kept_out():
+    async def listeners():
+        environment = os.environ | certificates.of_controller("127.0.0.1")
+        async with host_agent._worker("127.0.0.1", set(), environment) as (_, worker):
+            return [each.laddr for each in psutil.Process(worker.pid).net_connections("unix")]
+
+    assert any(name.endswith("/idle") for name in asyncio.run(listeners()))  # it has replaced Monarch's listener
