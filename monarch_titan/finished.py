@@ -14,10 +14,11 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RUN_RECORD
 from monarch_titan.config.toml_text import inline
 from monarch_titan.errors import ConfigError
+from monarch_titan.launch.schedulers import own_job
 from monarch_titan.options.given import lookup
 from monarch_titan.resume.checks import OF_ONE_START, changed_values
 from monarch_titan.resume.data import has_same_files
-from monarch_titan.stored.config import read_config
+from monarch_titan.stored.config import has_this_version, parse_config, read_config
 from monarch_titan.stored.ending import success_in_events
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import everyday_name
@@ -45,12 +46,42 @@ class AlreadyFinished(Exception):
         self.folder = folder
 
 
-def require_present_phase(config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint) -> None:
-    """Raise AlreadyFinished for the command of an earlier phase, which a requeued script with all phases repeats."""
+def require_present_phase(
+    config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint, text: str, chosen: Collection[str]
+) -> None:
+    """Raise AlreadyFinished for the command of an earlier phase, which a requeued script with all phases repeats.
+
+    Raises ConfigError if it has other options than that phase had. The arguments are those of ``require_work``.
+    """
     steps = installed.titan_options(config).steps
-    if steps <= (start := point.record.schedule_start) and steps < point.step:
-        line = f"the run in {folder.path} has already trained these {steps} steps, and is in a later phase"
-        raise AlreadyFinished(f"{line}, since step {start}: for a new run, set another dump_folder", folder)
+    start = point.record.schedule_start
+    phases = [each for each in point.record.earlier_phases if target_step(parse_config(each)) == steps]
+    if not phases or steps > start or steps >= point.step:
+        return
+    changed = changed_values(point, text, chosen, also=OF_A_SWEEP, phase=phases[-1])
+    # The others may follow the present phase, as a chosen warm-up does, or have a new default.
+    has_same_defaults = has_this_version(phases[-1]) and not config.torchtitan.model
+    end = f"has already trained these {steps} steps"
+    changed = {name: each for name, each in changed.items() if has_same_defaults or name in chosen}
+    _require_no_change(changed, folder, end)
+    line = f"the run in {folder.path} {end}, and is in a later phase, since step {start}"
+    raise AlreadyFinished(f"{line}: for a new run, set another dump_folder", folder)
+
+
+def require_whole_phase(config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint) -> None:
+    """Raise ConfigError if a job that was queued for the next phase would begin it before this one has ended."""
+    options = installed.titan_options(config)
+    record = point.record
+    begins = (own := config.torchtitan.start.record) is not None and own.schedule_start != record.schedule_start
+    is_branch = record.parent is not None and record.parent.step == point.step
+    if not begins or is_branch or record.ended_by or options.load_step == point.step:
+        return
+    planned = target_step(read_config(point.config_file)) or 0
+    if point.step < planned < options.steps and own_job.was_queued_before(record.saved_at):
+        raise ConfigError(
+            f"the run in {folder.path} must have trained the {planned} steps of its phase before a queued job begins "
+            f"the next, got step {point.step}: submit more jobs for this phase, or submit this job again to begin now."
+        )
 
 
 def require_work(
@@ -111,6 +142,14 @@ def require_work(
         changed = of_sweep
     if last is not None and last.resumed == point.step:  # the last start only exported, and may be repeated
         changed = {name: values for name, values in changed.items() if lookup(last_config, name, ...) != values[1]}
+    _require_no_change(changed, folder, end)
+    if is_finished:
+        line = f"the run in {folder.path} {end}: {more} to continue it, or set another dump_folder"
+        raise AlreadyFinished(line, folder)
+    return []
+
+
+def _require_no_change(changed: dict[str, tuple[Any, Any]], folder: RunFolder, end: str) -> None:
     if unused := _unused(changed):
         option = everyday_name(unused[0])
         before, now = changed[unused[0]]
@@ -121,10 +160,6 @@ def require_work(
             "set another dump_folder for a new run.",
             option=option,
         )
-    if is_finished:
-        line = f"the run in {folder.path} {end}: {more} to continue it, or set another dump_folder"
-        raise AlreadyFinished(line, folder)
-    return []
 
 
 def _unused(changed: dict[str, tuple[Any, Any]]) -> list[str]:

@@ -15,7 +15,7 @@ from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import require_same_code, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_disk, check_memory
-from monarch_titan.finished import require_present_phase, require_work
+from monarch_titan.finished import require_present_phase, require_whole_phase, require_work
 from monarch_titan.resume.checks import (
     adapt,
     changed_options,
@@ -81,8 +81,9 @@ class StartCheck:
         config = self.config
         saved = self._saved
         point = self.checkpoint
-        require_present_phase(config, saved.folder, point)
+        require_present_phase(config, saved.folder, point, self.text, self._chosen)
         one_time = apply_once(config, point, self._of_model)
+        require_whole_phase(config, saved.folder, point)
         self.resume_notes += one_time.notes
         check(config, files=False)
         require_packable(config)

@@ -27,7 +27,7 @@ from monarch_titan.stored.changes import (
     has_new_default,
     new_behaviours,
 )
-from monarch_titan.stored.config import read_config
+from monarch_titan.stored.config import parse_config, read_config
 from monarch_titan.stored.step import has_one_of_several_shards
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import everyday_name
@@ -110,7 +110,7 @@ def changed_options(point: ResumePoint, resolved: str, chosen: Collection[str] =
 
 
 def changed_values(
-    point: ResumePoint, resolved: str, chosen: Collection[str], also: Sequence[str] = ()
+    point: ResumePoint, resolved: str, chosen: Collection[str], also: Sequence[str] = (), *, phase: str = ""
 ) -> dict[str, tuple[Any, Any]]:
     """Return the options with which the user lets a start train differently from the one that saved its checkpoint.
 
@@ -120,17 +120,18 @@ def changed_values(
         resolved: the text of this start's ``config.toml``.
         chosen: the options that the user has set. After an upgrade, others may only have a new default.
         also: options that count although they are among ``OF_THE_CLUSTER``.
+        phase: the ``config.toml`` of an earlier phase, to compare with in place of the checkpoint's.
     """
-    differences = _differences(point, resolved, also)
+    differences = _differences(point, resolved, also, phase)
     if not earlier_release(point):
         return differences
     return {name: each for name, each in differences.items() if not has_new_default(name, chosen)}
 
 
-def _differences(point: ResumePoint, resolved: str, also: Sequence[str]) -> dict[str, tuple[Any, Any]]:
+def _differences(point: ResumePoint, resolved: str, also: Sequence[str], phase: str = "") -> dict[str, tuple[Any, Any]]:
     if point.step_dir is None:
         return {}
-    before = _by_name(read_config(point.config_file))
+    before = _by_name(parse_config(phase) if phase else read_config(point.config_file))
     is_upgrade = bool(before and earlier_release(point))
     if is_upgrade:
         before = BEFORE_THEIR_OPTION | before

@@ -13,6 +13,7 @@ from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import OneTimeOptions, RunRecord
+from monarch_titan.stored.config import config_text
 from monarch_titan.stored.options import step_options
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import EXCLUDED, schedule_options
@@ -56,7 +57,9 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     loading.exclude_from_loading = [part for part in given.excluded if part not in spent]
     start = point.step if SCHEDULE in loading.exclude_from_loading else before.schedule_start
     options.schedule_steps = given.schedule.get("total_steps") or (max(1, options.steps - start) if start else None)
-    set_record(config, dataclasses.replace(before, one_time=given, schedule_start=start, ended_by=""))
+    phases = before.earlier_phases + ([config_text(point.config_file)] if start != before.schedule_start else [])
+    record = dataclasses.replace(before, one_time=given, schedule_start=start, earlier_phases=phases, ended_by="")
+    set_record(config, record)
 
     notes = []
     branch = f"monarch-titan branch {shlex.quote(options.bucket or config.dump_folder)} NEW_FOLDER"

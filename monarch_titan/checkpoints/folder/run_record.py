@@ -55,6 +55,10 @@ class RunRecord:
     one_time: OneTimeOptions = field(default_factory=OneTimeOptions)
     schedule_start: int = 0
     """The step after which the learning-rate schedule has begun."""
+    earlier_phases: list[str] = field(default_factory=list)
+    """The last ``config.toml`` of each phase before that."""
+    saved_at: int = 0
+    """When the step was saved, in seconds since the epoch; 0 if unknown."""
     ended_by: EndCause = ""
     """What has finished the run at this step, other than ``training.steps``."""
     tokens: int | None = 0

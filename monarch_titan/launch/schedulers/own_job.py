@@ -62,6 +62,13 @@ def is_retry(job: str, ended: float) -> bool:
         return bool(own) and own == job
     if own == job:  # a person may repeat a command in one allocation
         return int(os.environ.get("SLURM_RESTART_COUNT") or 0) > 0
+    return was_queued_before(ended)
+
+
+def was_queued_before(moment: float) -> bool:
+    """Return whether this process is in a batch job of SLURM that was submitted before a time since the epoch."""
+    if not (own := os.environ.get("SLURM_JOB_ID")):
+        return False
     command = ["squeue", "--noheader", f"--jobs={own}", "--Format=BatchFlag,SubmitTime"]
     try:
         answer = subprocess.check_output(
@@ -70,7 +77,7 @@ def is_retry(job: str, ended: float) -> bool:
         is_batch, submitted = map(int, answer.split())
     except (OSError, subprocess.SubprocessError, ValueError):
         return False
-    return bool(is_batch) and submitted < int(ended)
+    return bool(is_batch) and submitted < int(moment)
 
 
 async def seconds_left() -> float | None:

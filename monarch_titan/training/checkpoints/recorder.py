@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import time
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
@@ -63,6 +64,5 @@ class Recorder:
         if self._is_padded and by_reader and sources:  # only the sources know how much of the batches was data
             read = sum(each.tokens for each in sources) - sum(each.tokens for each in start.sources)
             tokens = min(tokens, (start.tokens or 0) + read)
-        return dataclasses.replace(
-            start, ended_by=ended_by, tokens=None if start.tokens is None else tokens, sources=sources
-        )
+        known = None if start.tokens is None else tokens
+        return dataclasses.replace(start, ended_by=ended_by, tokens=known, sources=sources, saved_at=int(time.time()))

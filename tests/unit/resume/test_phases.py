@@ -13,6 +13,7 @@ from monarch_titan.cli import main
 from monarch_titan.control.events import Resumed
 from monarch_titan.errors import ConfigError
 from monarch_titan.finished import AlreadyFinished
+from monarch_titan.launch.schedulers import own_job
 from monarch_titan.prepare import prepare
 from tests.support.threads.actions import kill
 from tests.support.threads.model import batch
@@ -103,9 +104,25 @@ def test_phase_has_the_rates_of_a_new_run_through_a_stop(run, monkeypatch, optio
     assert record(run).schedule_start == 16 and Rates.seen[17] == 0.5
     with pytest.raises(AlreadyFinished, match="is in a later phase, since step 16"):
         run.train(*options, *PHASE, *schedule, "training.steps=16")
+    with pytest.raises(ConfigError, match=r"trained these 16 steps with .*lr = 0.02, so 0.5 would train nothing"):
+        run.train(*options, *PHASE, *schedule, "training.steps=16", "optimizer.lr=0.5")
+    with pytest.raises(AlreadyFinished):
+        run.train(*options, "training.steps=4")
     run.folder = run.folder.with_name("new")
     run.train(*options, PHASE[1], *schedule, "training.steps=12")
     assert phase == [Rates.seen[step] for step in range(1, 13)]
+
+
+def test_queued_job_begins_no_phase_before_the_last_has_ended(run, monkeypatch):
+    submitted = 1
+    monkeypatch.setattr(own_job, "was_queued_before", lambda moment: submitted < moment)
+    run.before(step=4, replica=0, do=run.stop)
+    run.train(*KEPT, "training.steps=8")
+    with pytest.raises(ConfigError, match="must have trained the 8 steps of its phase before a queued job"):
+        run.train(*KEPT, *PHASE, "training.steps=16")
+    submitted = record(run).saved_at + 1
+    run.train(*KEPT, *PHASE, "training.steps=16")
+    assert record(run).schedule_start == 4
 
 
 def test_schedule_must_cover_its_phase(run):
