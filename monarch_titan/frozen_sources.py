@@ -15,6 +15,8 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
 
+from monarch_titan.late_sources import LateSources, is_installed
+
 
 @dataclass(frozen=True, slots=True)
 class Sources:
@@ -25,10 +27,40 @@ class Sources:
     imported: dict[str, str] = field(default_factory=dict)
     """A module of the controller -> its file. Another host may have that module in another folder."""
 
-    def install(self) -> None:
-        """Serve all later imports of this process."""
-        if self.files:
-            sys.meta_path.insert(0, self)
+    def install(self, notes: Path) -> None:
+        """Serve all later imports of this process, by name or by path. The ranks share the folder ``notes``."""
+        if not self.files:
+            return
+        late = LateSources(notes, self.files)
+        late.watch()
+        sys.meta_path.insert(0, self)
+        from_disk = SourceFileLoader.get_code
+
+        def get_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
+            content = self._as_at_start(fullname, loader.path, late)
+            if content is None:
+                return from_disk(loader, fullname)
+            return loader.source_to_code(content, loader.path)  # the cached bytecode is that of the file on disk
+
+        SourceFileLoader.get_code = get_code  # type: ignore[method-assign]
+
+    def _as_at_start(self, module: str, file: str, late: LateSources) -> bytes | None:
+        """Return the content with which to import a file, or None for the one on disk."""
+        if is_installed(file) and module.rpartition(".")[2] not in _names(self):
+            return None
+        real = os.path.realpath(file)
+        is_elsewhere = real not in self.files and module in self.imported
+        content = self.content(self.imported[module] if is_elsewhere else real)
+        if (content := late.first_copy(real) if content is None else content) is None:
+            return None
+        is_same = _on_disk(file) == content
+        if not is_same and late.is_generated(real):
+            linecache.cache.pop(file, None)
+            return None
+        # Triton and torch.compile read a function's source long after its import. Without a time, this entry stays.
+        lines = importlib.util.decode_source(content).splitlines(keepends=True)
+        linecache.cache[file] = len(content), None, lines, file
+        return None if is_same else content
 
     def content(self, file: str | Path) -> bytes | None:
         """Return the content that a file had, if it is one of these."""
@@ -41,24 +73,21 @@ class Sources:
         return any(_on_disk(file) != self.content(file) for file in files)
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Find a module that has been deleted, as by a change of the git branch."""
         last = name.rpartition(".")[2]
         if last not in _names(self):
             return None
         found = (each.find_spec(name, path, target) for each in sys.meta_path if each is not self)
-        spec = next(filter(None, found), None)
-        if spec is None or spec.origin is None:  # the file may have been deleted, as by a change of the git branch
-            places = (Path(folder, end) for folder in path or sys.path for end in (f"{last}/__init__.py", f"{last}.py"))
-            file = next((os.path.abspath(each) for each in places if self.content(each) is not None), None)
-        else:
-            file = spec.origin if type(spec.loader) is SourceFileLoader else None
-        if file is None or (content := self.content(self.imported.get(name, file))) is None:
+        if (spec := next(filter(None, found), None)) is not None and spec.origin is not None:
             return spec
-        # Triton and torch.compile read a function's source long after its import. Without a time, this entry stays.
-        lines = importlib.util.decode_source(content).splitlines(keepends=True)
-        linecache.cache[file] = len(content), None, lines, file
-        if _on_disk(file) == content and spec is not None:
-            return spec
-        return importlib.util.spec_from_file_location(name, file, loader=_Loader(name, file, content))
+        places = [os.path.abspath(Path(folder, last)) for folder in path or sys.path]
+        for file in (place + end for place in places for end in ("/__init__.py", ".py")):
+            if self.content(file) is not None:
+                return importlib.util.spec_from_file_location(name, file)
+        if spec is None and (folders := [each for each in places if Path(each).resolve() in _folders(self)]):
+            spec = ModuleSpec(name, None, is_package=True)  # a folder without __init__.py
+            spec.submodule_search_locations = folders
+        return spec
 
     def __hash__(self) -> int:
         return id(self)
@@ -66,17 +95,13 @@ class Sources:
 
 @functools.cache
 def _names(sources: Sources) -> set[str]:
-    """Return the last part of each module's name."""
-    return {each.parent.name if each.stem == "__init__" else each.stem for each in map(Path, sources.files)}
+    """Return the last part of the name of each module and package."""
+    return {each.stem for each in (*map(Path, sources.files), *_folders(sources))}
 
 
-class _Loader(SourceFileLoader):
-    def __init__(self, name: str, file: str, content: bytes) -> None:
-        super().__init__(name, file)
-        self._content = content
-
-    def get_code(self, fullname: str | None) -> CodeType:
-        return self.source_to_code(self._content, self.path)  # the cached bytecode is that of the file on disk
+@functools.cache
+def _folders(sources: Sources) -> set[Path]:
+    return {folder for file in sources.files for folder in Path(file).parents}
 
 
 def _on_disk(file: str | Path) -> bytes | None:

@@ -154,7 +154,8 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         folder.last_failure.unlink(missing_ok=True)
         if saved.saves:
             folder.last_success.unlink(missing_ok=True)
-        shutil.rmtree(folder.hub_answers, ignore_errors=True)
+        for of_last_start in (folder.hub_answers, folder.late_sources):
+            shutil.rmtree(of_last_start, ignore_errors=True)
         if options.bucket:  # replace the URL with the local folder, because trainers write only there
             options.checkpoint_location = options.checkpoint_folder
         started = _run_started(config, saved, data, start.notes, exportable=start.is_exportable)

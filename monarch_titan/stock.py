@@ -8,16 +8,19 @@ a user's, like a file anywhere else.
 
 from __future__ import annotations
 
+import ast
 import base64
 import contextlib
 import dataclasses
 import functools
 import hashlib
 import importlib.metadata
+import inspect
 import json
 import os
 import re
 import sys
+import textwrap
 import traceback
 from collections.abc import Iterator
 from pathlib import Path, PurePath
@@ -47,6 +50,8 @@ class Release:
     """Module -> ``file_hash``."""
     others: dict[str, str]
     """The same for the modules that train in their own ways, and count as a user's: experiments and some recipes."""
+    writers: list[str]
+    """The ``method_hash`` of each of the checkpointer's methods that a replica has no use for."""
 
 
 @functools.cache
@@ -59,6 +64,17 @@ def file_hash(file: str | Path) -> str:
     """Return a short hash of a file's content, or "" if it cannot be read."""
     content = read_source(file)
     return "" if content is None else hashlib.sha256(content).hexdigest()[:12]
+
+
+def method_hash(method: Any) -> str:
+    """Return a short hash of a function's statements, which does not change with their layout or their comments."""
+    (function,) = ast.parse(textwrap.dedent(inspect.getsource(method))).body
+    assert isinstance(function, ast.FunctionDef)
+    statements = function.body[1:] if ast.get_docstring(function) else function.body
+    nodes = (node for each in statements for node in ast.walk(each))
+    words = [(type(node).__name__, *(each for each in vars(node).values() if isinstance(each, str))) for node in nodes]
+    numbers = [node.value for each in statements for node in ast.walk(each) if isinstance(node, ast.Constant)]
+    return hashlib.sha256(repr((words, numbers)).encode()).hexdigest()[:12]
 
 
 def package_of(module: str) -> str:

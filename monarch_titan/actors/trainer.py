@@ -136,7 +136,7 @@ class TrainerActor(Actor):
         return self.runner.train(lambda: self._build(folder))
 
     def _build(self, folder: Path) -> Any:
-        self.setup.sources.install()
+        self.setup.sources.install(RunFolder(self.setup.dump_folder).late_sources)
         import monarch_titan.host.preload  # noqa: F401
         from monarch_titan.titan.hf.hub_requests import share_hub_requests
         from monarch_titan.titan.stepping.observability import limit_structured_log, number_traces_by

@@ -247,6 +247,10 @@ class Callbacks:
     def _load_seen(self, seen: tuple[int, int]) -> None:
         self._seen = _Seen(*seen)
 
+    def with_state(self) -> dict[str, Callback]:
+        """Return the callbacks that have a ``state_dict`` of their own, by path."""
+        return {path: each for path, each in self._callbacks.items() if _overrides(each, "state_dict")}
+
     def overrides(self, hook: str) -> bool:
         """Return whether any callback has its own version of a hook of ``MAY_EDIT``."""
         return bool(self._overridden[hook])

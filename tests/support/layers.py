@@ -33,4 +33,5 @@ LAYERS = [
     ["runtime"],
     ["upstream", "versions", "kernels", "errors", "version", "stock", "titan_flags", "titan_releases", "plugin"],
     ["secret_values", "frozen_sources"],
+    ["late_sources"],
 ]

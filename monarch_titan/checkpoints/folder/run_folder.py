@@ -111,6 +111,11 @@ class RunFolder:
         return self.path / ".hub_answers"
 
     @property
+    def late_sources(self) -> Path:
+        """The notes of one start's ranks on Python files that they have generated or found."""
+        return self.path / ".late_sources"
+
+    @property
     def transfers(self) -> Path:
         """The temporary files of uploads and downloads."""
         return self.path / ".transfers"
@@ -164,8 +169,9 @@ class RunFolder:
         configs = (self.config, self.started_config, self.config_of_older_steps)
         files = (*configs, self.starts, self.last_failure, self.handed_over)
         logs = (self.events, self.controller_log, self.fork_server_log)
-        folders = (self.first_model, self.assets, self.data_manifests, self.hub_answers, self.transfers)
-        return self.path / name in (*files, *logs, *folders) or bool(OTHER_ENTRIES.fullmatch(name))
+        folders = (self.first_model, self.assets, self.data_manifests, self.transfers)
+        of_one_start = (self.hub_answers, self.late_sources)
+        return self.path / name in (*files, *logs, *folders, *of_one_start) or bool(OTHER_ENTRIES.fullmatch(name))
 
     # Files of replicas -----------------------------------------------------------------------------------------------
 

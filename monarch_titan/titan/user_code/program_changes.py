@@ -33,7 +33,7 @@ def further_changes(config: Any, models: set[str], libraries: Collection[str], u
         if patch.source or patch[:2] in assigned or type(patch.value()) not in CONSTANTS:
             return False
         is_newer = patch.module in files and _modified(files[patch.module]) > began
-        return is_newer and not text.has_text(patch.attribute.rpartition(".")[2])
+        return is_newer and not (text.has_text(patch.attribute.rpartition(".")[2]) or text.hands_over(*patch[:2]))
 
     def is_by_function(patch: Patch) -> bool:
         value = patch.value()  # a program may have changed a container in place since

@@ -8,11 +8,14 @@ import linecache
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from monarch_titan.stock import is_stock_module
 from monarch_titan.titan.user_code.patches import is_installed
+
+SETTING = {"setattr", "vars", "__dict__", "object", "multiple"}
+"""The ways to set an attribute by a computed name. The last two follow ``mock.patch``."""
 
 
 class ProgramText:
@@ -35,6 +38,22 @@ class ProgramText:
         """Return whether a string names an attribute, as for ``setattr`` or ``mock.patch``."""
         strings = (node.value for node, _ in self._nodes if isinstance(node, ast.Constant))
         return any(str(each).rpartition(".")[2] == name for each in strings)
+
+    def hands_over(self, module: str, attribute: str) -> bool:
+        """Return whether an attribute's module or class is given to a function that sets computed names."""
+        owner: Any = sys.modules[module]
+        for name in attribute.split(".")[:-1]:
+            owner = vars(owner).get(name)
+        for node, variables in self._nodes:
+            match node:
+                case ast.Call(function, arguments) if any(_value_of(each, variables) is owner for each in arguments):
+                    helper = _value_of(function, variables)
+                    names = helper.__code__.co_names if type(helper) is FunctionType else ()
+                    if ast.unparse(function).rpartition(".")[2] in SETTING or {"setattr", "__dict__"} & {*names}:
+                        return True
+                case ast.Attribute(holder, "__dict__") if _value_of(holder, variables) is owner:
+                    return True
+        return False
 
     def assignments(self) -> Iterator[tuple[str, str]]:
         """Yield the module and the attribute for each ``model.Block.width = ...`` or ``model.SIZES[0] = ...``."""

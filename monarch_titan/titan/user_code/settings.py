@@ -41,6 +41,7 @@ def _accessors() -> dict[str, tuple[Callable[[], Any], Callable[[Any], object]]]
         "default_dtype": (torch.get_default_dtype, torch.set_default_dtype),
         "deterministic": (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
         "anomaly": (torch.is_anomaly_enabled, torch.set_anomaly_enabled),
+        "flush_denormal": (lambda: sys.float_info.min / 2 == 0, torch.set_flush_denormal),  # torch has no getter
     }
     for kernel in ("flash", "mem_efficient", "math", "cudnn"):
         found[f"{kernel}_sdp"] = getattr(cuda, f"{kernel}_sdp_enabled"), getattr(cuda, f"enable_{kernel}_sdp")

@@ -7,7 +7,7 @@ from typing import Any
 
 from monarch_titan import titan
 from monarch_titan.options.overlay import derive
-from monarch_titan.stock import users_methods
+from monarch_titan.stock import method_hash, releases, users_methods
 from monarch_titan.titan.compat import owner
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 
@@ -43,9 +43,21 @@ def _derived(config: Any, *user: type) -> Any:
 
 
 def unused_methods(checkpointer: ReplicaCheckpoints) -> list[str]:
-    """Return the methods of a user's subclass that a replica's checkpoints do not use, as ``Class.name``."""
+    """Return the methods of a user's subclass or fork that a replica's checkpoints do not use, as ``Class.name``."""
     inherited = users_methods(ReplicaCheckpoints).values()  # all methods of an edited file, whichever was edited
-    return [method for method in _unused(type(checkpointer)).values() if method not in inherited]
+    released = {each for release in releases().values() for each in release.writers}
+    return [
+        method
+        for name, method in _unused(type(checkpointer)).items()
+        if method not in inherited or (name in WRITERS and _is_edited(name, released))
+    ]
+
+
+def _is_edited(name: str, released: set[str]) -> bool:
+    try:
+        return method_hash(getattr(ReplicaCheckpoints, name)) not in released
+    except (OSError, TypeError, AssertionError):  # a patch without a source, such as a lambda
+        return True
 
 
 def _unused(kind: type) -> dict[str, str]:

@@ -11,7 +11,7 @@ import dis
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Hashable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy
@@ -62,13 +62,19 @@ class LoadedState:
         callback = self._callback
         before = self._values() if self._is_loaded else {}
         overwritten = {name: vars(callback)[name] for name in _overwritten(type(callback)) & vars(callback).keys()}
+        updated = {name: values_of(vars(callback)[name]) for name in _updated(type(callback)) & vars(callback).keys()}
         yield
         state = self.read()
         if not self._is_loaded:
             callback.load_state_dict(state)
             return
         vars(callback).update(overwritten)
-        if lost := erased(values_of(state), before, self._values()):
+        updates = {
+            (value, values_of(getattr(callback, name, None)).get(path))
+            for name, values in updated.items()
+            for path, value in values.items()
+        }
+        if lost := erased(values_of(state), before, self._values(), updates):
             self._load_again(state, lost)
 
     def _load_again(self, state: Any, lost: list[str]) -> None:
@@ -99,19 +105,36 @@ def _overwritten(kind: type) -> set[str]:
 
     The values would not show that: a ``left = 1`` after a loaded 0 looks like a count of the starts.
     """
-    methods = code_in(*(each for each in kind.__mro__ if not is_stock(each)))
 
     def attributes(method: str, operation: str) -> set[str]:
-        names = [method]
-        found = set()
-        for name in names:  # the list grows by the methods that it calls
-            for code in (each for each in methods if name in each.co_qualname.split(".")):
-                found |= {each.argval for each in dis.get_instructions(code) if each.opname.startswith(operation)}
-                names += (each for each in code.co_names if each not in names and callable(getattr(kind, each, None)))
-        return found
+        return {each.argval for each in _instructions(kind, method) if each.opname.startswith(operation)}
 
     blind = attributes("on_begin", "STORE_ATTR") - attributes("on_begin", "LOAD_")
     return blind & attributes("load_state_dict", "STORE_ATTR")
+
+
+def _updated(kind: type) -> set[str]:
+    """Return the attributes that ``on_begin`` computes from their own values, as in ``self.rate *= 0.5``."""
+    found = set()
+    for _, grouped in itertools.groupby(_instructions(kind, "on_begin"), lambda each: each.positions[0]):
+        line = list(grouped)
+        read = {each.argval for each in line if each.opname == "LOAD_ATTR"}
+        operators = [each.argrepr for each in line if each.opname == "BINARY_OP"]
+        if any(each.endswith("=") for each in operators) and line[-1].opname != "STORE_FAST":
+            found |= read
+        elif operators:
+            found |= read & {each.argval for each in line if each.opname == "STORE_ATTR"}
+    return found
+
+
+def _instructions(kind: type, method: str) -> Iterator[Any]:
+    """Yield the bytecode of a user's method, and of the methods that it calls."""
+    methods = code_in(*(each for each in kind.__mro__ if not is_stock(each)))
+    names = [method]
+    for name in names:  # the list grows
+        for code in (each for each in methods if name in each.co_qualname.split(".")):
+            yield from dis.get_instructions(code)
+            names += (each for each in code.co_names if each not in names and callable(getattr(kind, each, None)))
 
 
 def hash_of_tensors(state: object) -> int:
@@ -184,16 +207,14 @@ def _of_tensor(shard: torch.Tensor, path: str) -> Iterator[tuple[str, Hashable]]
         yield path, _Elements(tuple(shard.shape), quick_checksum([values]), bool(lowest == highest))
 
 
-def erased(loaded: Values, before: Values, after: Values) -> list[str]:
+def erased(loaded: Values, before: Values, after: Values, updates: Collection[tuple[Any, Any]] = ()) -> list[str]:
     """Return the paths of the loaded values that are gone after ``on_begin``.
 
-    One that had another value before it, such as the present time, is not gone.
+    One that had another value before it, such as the present time, is not gone. Nor is one among ``updates``, which has
+    the old and the new of each value that ``on_begin`` computes from itself.
     """
-    return [
-        path
-        for path, value in loaded.items()
-        if before.get(path, value) == value and not _has_grown(value, after.get(path, ...))
-    ]
+    kept = ((path, value, after.get(path, ...)) for path, value in loaded.items() if before.get(path, value) == value)
+    return [path for path, value, later in kept if not (_has_grown(value, later) or (value, later) in updates)]
 
 
 def _has_grown(value: Hashable, later: object) -> bool:

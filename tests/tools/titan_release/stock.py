@@ -7,7 +7,7 @@ import json
 
 from packaging.requirements import Requirement
 
-from monarch_titan.stock import RECORD, Release, file_hash, module_of
+from monarch_titan.stock import RECORD, Release, file_hash, method_hash, module_of
 
 
 def libraries():
@@ -23,7 +23,10 @@ def trains_in_its_own_way(module, file):
 
 
 def installed_release():
-    release = Release(libraries=libraries(), stock={}, others={})
+    from monarch_titan.training.checkpoints.user_classes import WRITERS, ReplicaCheckpoints
+
+    writers = [method_hash(getattr(ReplicaCheckpoints, name)) for name in WRITERS]
+    release = Release(libraries=libraries(), stock={}, others={}, writers=writers)
     for path in sorted(importlib.metadata.files("torchtitan")):
         if path.suffix == ".py":
             module = module_of(path)

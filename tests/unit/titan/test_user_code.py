@@ -11,6 +11,7 @@ import threading
 import types
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from torchtitan.trainer import Trainer
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
+from monarch_titan.late_sources import LateSources
 from monarch_titan.titan import compat, installed
 from monarch_titan.titan.user_code import packing
 from monarch_titan.titan.user_code.agreement import OwnValues, RankValues, Value
@@ -406,6 +408,7 @@ torch.set_float32_matmul_precision(["highest", "high"][on])
 torch.use_deterministic_algorithms(bool(on), warn_only=bool(on))
 torch.backends.cuda.enable_flash_sdp(not on)
 torch.backends.cudnn.benchmark = bool(on)
+torch.set_flush_denormal(bool(on))
 torch._dynamo.config.recompile_limit = [8, 64][on]
 """
 
@@ -419,7 +422,7 @@ def test_settings_of_a_program_reach_the_rank(project, monkeypatch):
         packed = project.pack(config)
         exec(SETTINGS, {"torch": torch, "on": 0})
         unpack(packed, project.folder, project._agree)  # on this thread, since the compiler has settings for each
-        assert torch_settings() == wanted
+        assert torch_settings() == wanted and (torch.tensor([1e-37]) / 1000).item() == 0
         assert (torch.get_float32_matmul_precision(), torch._dynamo.config.recompile_limit) == ("high", 64)
     finally:
         exec(SETTINGS, {"torch": torch, "on": 0})
@@ -468,7 +471,9 @@ def test_rank_imports_the_files_of_the_start(project, monkeypatch, edit, late):
     assert sources.is_edited(project.name)
     importlib.invalidate_caches()
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
-    sources.install()
+    monkeypatch.setattr(SourceFileLoader, "get_code", SourceFileLoader.get_code)
+    monkeypatch.setattr(LateSources, "watch", lambda _: None)  # its hook could never be removed
+    sources.install(project.folder / "notes")
     project.unpack(packed)
     assert sys.modules[project.name].CALLS == [1, "web"]
     module = importlib.import_module(name)

@@ -204,8 +204,34 @@ def only_callback(run, replica=0):
     return callback
 
 
+class Updates(Callback):
+    def __init__(self):
+        self.load_state_dict({"added": 0, "halved": 8.0, "table": {"starts": 0}, "steps": 0})
+
+    def on_begin(self):
+        self.added += 2
+        self.halved = self.halved / 2
+        self.table["starts"] += 3
+        self.log(steps=self.steps)
+        self.steps = 0
+
+    def on_step(self):
+        self.steps += 1
+
+    def state_dict(self):
+        return {name: getattr(self, name) for name in ("added", "halved", "table", "steps")}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
 @pytest.mark.parametrize(
-    ("callback", "state"), [(EmptyList, {"count": [0.5, 0.5]}), (Adding, {"starts": 2, "steps": (0, 4)})]
+    ("callback", "state"),
+    [
+        (EmptyList, {"count": [0.5, 0.5]}),
+        (Adding, {"starts": 2, "steps": (0, 4)}),
+        (Updates, {"added": 4, "halved": 2.0, "table": {"starts": 6}, "steps": 8}),
+    ],
 )
 def test_on_begin_may_add_to_a_loaded_state_but_not_erase_it(run, callback, state):
     run.train(CHECKPOINTS, chosen(callback), "training.steps=4")
@@ -316,8 +342,7 @@ def test_hook_that_needs_a_forward_pass_fails_no_replica_that_skips_steps(run, s
     run.before(step=step, replica=1, do=kill_for(1))
     run.train(chosen(ReadsActivations), "training.steps=24", *options)
     assert len(run.events(ReplicaFailed)) == 1 and run.commits("weight", replica=1)[-2:] == [1, 1]
-    missed = [each for each in only_callback(run).seen if each not in only_callback(run, 1).seen]
-    assert len(missed) == len(run.events(CodeWarning)) <= 1, "only that of the outer step in which it has healed"
+    assert only_callback(run).seen == only_callback(run, 1).seen and not run.events(CodeWarning)
 
 
 def test_replica_that_is_behind_at_a_stop_sees_the_numbers_that_it_skips(run):

@@ -74,3 +74,25 @@ def test_first_iterator_after_a_resume_draws_no_number():
     randomness.begin(0, 5)
     randomness.iterator(torch.utils.data.DataLoader(range(3)).__iter__)
     assert draw() == expected
+
+
+def test_replicas_share_numbers_for_a_while_and_then_go_on_with_their_own():
+    shared = set()
+    for replica in (0, 1):
+        expected = first_draw(replica)
+        started(replica)
+        table = StateTable((randomness := Randomness()).parts())
+        randomness.begin(0, 0)
+        randomness.share(7, 20, "after")
+        shared.add(draw())
+        saved = table.save(Use.OWN_COPY)
+        randomness.unshare()
+        assert draw() == expected == first_draw(replica, 20, saved)
+    assert len(shared) == 1
+
+
+def test_seed_that_a_user_chooses_while_numbers_are_shared_stays():
+    (randomness := Randomness()).share(7, 20, "before")
+    torch.manual_seed(5)
+    randomness.unshare()
+    assert torch.initial_seed() == 5

@@ -118,6 +118,49 @@ def test_edit_in_an_undone_window_is_made_again(run, moment):
     assert_zero(run)
 
 
+class Once(Callback):
+    done = False
+
+    def on_step(self):
+        if self.trainer.step >= 6 and not self.done:
+            self.trainer.model_parts[0].embedding.data[UNUSED] = 0
+            self.done = True
+
+    def state_dict(self):
+        return {"done": self.done}
+
+    def load_state_dict(self, state):
+        self.done = state["done"]
+
+
+class PrunesOnce(MonarchTrainer):
+    done = False
+
+    def train_step(self, batches):
+        super().train_step(batches)
+        if self.step >= 6 and not self.done:
+            self.model_parts[0].embedding.data[UNUSED] = 0
+            self.done = True
+
+    def state_dict(self):
+        return super().state_dict() | {"done": self.done}
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        self.done = state["done"]
+
+
+@pytest.mark.parametrize("is_trainer", [False, True])
+def test_edit_that_a_state_guards_is_made_again_too(run, monkeypatch, is_trainer):
+    if is_trainer:
+        monkeypatch.setattr(MonarchTrainer.Config, "_owner", PrunesOnce)
+    for replica in (0, 1):
+        run.before(step=7, replica=replica, do=scale_second_moments())
+    run.train(LONG, *([] if is_trainer else [f"monarch.callbacks=[{__name__}.Once]"]))
+    assert "window undone" in run.events(OutlierFound, "action")
+    assert_zero(run)
+
+
 @pytest.mark.parametrize("moment", [("on_step", 6), ("on_outer_step", 2)], ids=str)
 @pytest.mark.parametrize("name", ["default", "host", "Adam"])
 def test_resume_after_an_edit_gives_the_weights_of_one_start(run, name, moment):

@@ -1,0 +1,120 @@
+"""What the ranks of a start tell each other about Python files that are not, or no longer, those of its beginning.
+
+A file that the user's code generates is imported as it is. One that the controller has not seen is imported as the
+first rank has found it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import subprocess
+import sys
+import time
+import traceback
+import uuid
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+MOST_PROGRAMS = 20
+"""A rank notes only its first programs. A callback may run one at every step, and a generator comes early."""
+
+CLOCK_SECONDS = 0.05
+"""A file's time lags behind the clock by a tick of the kernel."""
+
+_STANDARD_LIBRARY = os.path.dirname(os.__file__)
+
+
+def is_installed(file: str) -> bool:
+    return "-packages/" in file or file.startswith((_STANDARD_LIBRARY, "<", os.path.dirname(__file__) + os.sep))
+
+
+class LateSources:
+    """The notes of all ranks, as files in a folder that each start clears.
+
+    Args:
+        users_files: the real paths of the user's Python files.
+    """
+
+    def __init__(self, folder: Path, users_files: Iterable[str]) -> None:
+        self._folder = folder
+        self._users_files = set(users_files)
+        self._programs = 0
+
+    def watch(self) -> None:
+        """From now on, note the Python files that this process writes, and when the user's code runs a program."""
+        sys.addaudithook(self._on_event)
+        subprocess.run = self._timed(subprocess.run)
+        subprocess.call = self._timed(subprocess.call)
+        os.system = self._timed(os.system)
+
+    def is_generated(self, file: str) -> bool:
+        """Return whether a rank has written a file, itself or through a program."""
+        with contextlib.suppress(OSError):
+            if f"{_name(file)}.written" in (notes := os.listdir(self._folder)):
+                return True
+            changed = os.path.getmtime(file)
+            times = (note.split("_")[1:] for note in notes if note.startswith("program_"))
+            return any(float(began) - CLOCK_SECONDS <= changed <= float(ended) for began, ended in times)
+        return False
+
+    def first_copy(self, file: str) -> bytes | None:
+        """Return a file as it was when a rank first imported it, if the user's code is importing it."""
+        if is_installed(file) or not self._is_called_by_user():
+            return None
+        self._users_files.add(file)
+        copy = self._folder / _name(file)
+        draft = self._folder / uuid.uuid4().hex
+        with contextlib.suppress(OSError):
+            if not copy.exists():
+                self._folder.mkdir(exist_ok=True)
+                draft.write_bytes(Path(file).read_bytes())
+                with contextlib.suppress(FileExistsError):
+                    copy.hardlink_to(draft)
+                draft.unlink()
+            return copy.read_bytes()
+        return None
+
+    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            target = arguments[0]
+        elif event == "os.rename":
+            target = arguments[1]
+        else:
+            return
+        if str(target).endswith(".py"):
+            file = os.path.realpath(target)
+            if file in self._users_files or self._is_called_by_user():  # a compiler writes thousands of others
+                self._note(f"{_name(file)}.written")
+
+    def _timed(self, run: Callable[..., Any]) -> Any:
+        def timed(*arguments: Any, **keywords: Any) -> Any:
+            began = time.time()
+            result = run(*arguments, **keywords)
+            if self._programs < MOST_PROGRAMS and self._is_called_by_user():
+                self._programs += 1
+                self._note(f"program_{began}_{time.time()}")
+            return result
+
+        return timed
+
+    def _note(self, name: str) -> None:
+        with contextlib.suppress(OSError):
+            self._folder.mkdir(exist_ok=True)
+            (self._folder / name).touch()
+
+    def _is_called_by_user(self) -> bool:
+        """Return whether the nearest caller, other than Python's own modules and the import of sources, is the user."""
+        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+        for frame in frames:
+            module = str(frame.f_globals.get("__name__"))
+            is_between = module in (__name__, "monarch_titan.frozen_sources")
+            if not is_between and module.partition(".")[0] not in sys.stdlib_module_names:
+                return os.path.realpath(frame.f_code.co_filename) in self._users_files
+        return False
+
+
+def _name(file: str) -> str:
+    return hashlib.sha256(os.fsencode(file)).hexdigest()[:24]

@@ -1,0 +1,63 @@
+"""Takes a user's state back with a window whose edit of the weights is undone.
+
+After ``if not self.pruned: ...``, the code would otherwise never make its edit again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import pickle
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import torch
+
+from monarch_titan.training.state.parts import Part, Use
+from monarch_titan.training.state.pickles import LARGE_BYTES
+
+
+class WindowStart:
+    """The small entries of some objects' ``state_dict`` at the last outer step. A mask or an average is not copied.
+
+    Args:
+        others: the entries that are not the user's.
+    """
+
+    def __init__(self, holders: Mapping[str, Any], others: Collection[str] = ()) -> None:
+        self._holders = holders
+        self._others = others
+        self._entries: dict[str, dict[Any, bytes]] = {}
+
+    def parts(self) -> list[Part]:
+        return [Part("window_start", Use.SHARED, lambda: pickle.dumps(self._entries), self._load)]
+
+    def _load(self, entries: bytes) -> None:
+        self._entries = pickle.loads(entries)
+
+    def note(self) -> None:
+        """Remember the entries as they are now."""
+        self._entries = {name: self._small_entries(each.state_dict()) for name, each in self._holders.items()}
+
+    def restore(self) -> None:
+        """Give each object those entries, and leave it the others."""
+        for name, entries in self._entries.items():
+            holder = self._holders[name]
+            state = holder.state_dict()
+            if entries != self._small_entries(state):
+                holder.load_state_dict(state | {key: pickle.loads(each) for key, each in entries.items()})
+
+    def _small_entries(self, state: object) -> dict[Any, bytes]:
+        entries = {}
+        for key, value in state.items() if isinstance(state, dict) else ():
+            with contextlib.suppress(pickle.PicklingError):
+                if key not in self._others:
+                    _SmallPickler(file := io.BytesIO()).dump(value)
+                    entries[key] = file.getvalue()
+        return entries
+
+
+class _SmallPickler(pickle.Pickler):
+    def persistent_id(self, obj: Any) -> None:
+        if isinstance(obj, torch.Tensor) and (type(obj) is not torch.Tensor or obj.nbytes >= LARGE_BYTES):
+            raise pickle.PicklingError
