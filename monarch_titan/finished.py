@@ -56,7 +56,7 @@ def require_present_phase(
     steps = installed.titan_options(config).steps
     start = point.record.schedule_start
     phases = [each for each in point.record.earlier_phases if target_step(parse_config(each)) == steps]
-    if not phases or steps > start or steps >= point.step:
+    if not phases or steps > start or steps >= point.planned_step:
         return
     changed = changed_values(point, text, chosen, also=OF_A_SWEEP, phase=phases[-1])
     # The others may follow the present phase, as a chosen warm-up does, or have a new default.
@@ -77,7 +77,7 @@ def require_whole_phase(config: MonarchTrainer.Config, folder: RunFolder, point:
     if not begins or is_branch or record.ended_by or options.load_step == point.step:
         return
     planned = target_step(read_config(point.config_file)) or 0
-    if point.step < planned < options.steps and own_job.was_queued_before(record.saved_at):
+    if point.planned_step < planned < options.steps and own_job.was_queued_before(record.saved_at):
         raise ConfigError(
             f"the run in {folder.path} must have trained the {planned} steps of its phase before a queued job begins "
             f"the next, got step {point.step}: submit more jobs for this phase, or submit this job again to begin now."
@@ -110,13 +110,13 @@ def require_work(
     if not point.step or point.within_window or point.plain is not None or options.load_only:
         return []
     ended_by = point.record.ended_by
-    if point.step < options.steps and (reopens or (options.data.infinite and not ended_by)):
+    if point.planned_step < options.steps and (reopens or (options.data.infinite and not ended_by)):
         return []
     last = _last_success(folder, point)
     changed = changed_values(point, text, chosen)
     of_sweep = changed_values(point, text, chosen, also=OF_A_SWEEP)
-    if point.step == options.steps:
-        end = f"has already trained its {point.step} steps"
+    if point.planned_step == options.steps:
+        end = f"has already trained its {options.steps} steps"
         more = "raise training.steps"
     elif ended_by == "callback" and not _continues_after_callback(config, point, of_sweep):
         end = f"was ended by a callback at step {point.step}"
@@ -126,7 +126,7 @@ def require_work(
     else:
         return []
     options.schedule_steps = options.schedule_steps or options.steps  # or a note would tell of a jump in the rate
-    options.steps = point.step
+    options.steps = point.planned_step
     last_config = read_config(folder.config)
     outputs = final_outputs(tomli.loads(text))
     # An export that was interrupted has already written its options into the run's config.toml.

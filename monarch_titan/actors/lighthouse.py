@@ -101,6 +101,7 @@ class LighthouseActor(Actor):
             quorum_tick_ms=options.quorum_tick_ms,
             heartbeat_timeout_ms=options.heartbeat_timeout_ms,
         )
+        self._delay_quorum()
         self.heartbeats = asyncio.create_task(send_heartbeats())  # not before the import, which may be slow
         return port
 
@@ -116,7 +117,7 @@ class LighthouseActor(Actor):
     def _delay_quorum(self) -> None:
         """Send one heartbeat of a member that never joins, so that no quorum forms until it expires.
 
-        Otherwise the first replicas to find a moved lighthouse would leave the others behind.
+        Otherwise the first replicas to find a new lighthouse would leave the others behind, with their whole window.
         """
         from torchft.coordination import LighthouseClient
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.files import damaged_file
 from monarch_titan.control.causes import Kind, kind_of
-from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, PeerGone
+from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, PeerGone, ReplicasWanted
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import Event
@@ -156,17 +156,20 @@ class RankRunner:
                     self.context.lighthouse_attempt = attempt
             case DataPositions(positions):
                 self._positions.learn(of_rank(positions, self._rank))
-            case PeerGone() if self._add_to_launch(order):
+            case PeerGone() | ReplicasWanted() if self._add_to_launch(order):
                 pass
             case _ if self.context is not None:
                 await self.context.obey(order)
 
-    def _add_to_launch(self, gone: PeerGone) -> bool:
-        """Keep a peer's end for the context, unless that exists. The peer's request may still reach a quorum."""
+    def _add_to_launch(self, news: PeerGone | ReplicasWanted) -> bool:
+        """Keep news for the context, unless that exists. A dead peer's request may still reach a quorum."""
         with self._lock:
             if self.launch is None or self.context is not None:
                 return False
-            self.launch = replace(self.launch, gone=self.launch.gone | {gone})
+            if isinstance(news, PeerGone):
+                self.launch = replace(self.launch, gone=self.launch.gone | {news})
+            else:
+                self.launch = replace(self.launch, wanted_replicas=news.replicas)
             return True
 
     def end_as_orphan(self) -> bool:

@@ -150,6 +150,7 @@ class Launch:
     """The last attempt of each replica that has ended. The lighthouse may still put it into this replica's quorum."""
     saves_only: bool = False
     """Whether the replica only loads its copy and saves it as a checkpoint, because its next steps would fail."""
+    wanted_replicas: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +173,13 @@ class DataPositions:
     """Data positions of a peer that is down and may not return."""
 
     positions: Positions
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicasWanted:
+    """The run has been scaled, and each further step is planned for this many replicas."""
+
+    replicas: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +218,16 @@ class RankDied:
 
 
 Order: TypeAlias = (
-    RankDied | LighthouseRestarts | PeerGone | DataPositions | JoinQuorum | EndEarly | SaveNow | WindowLimit | Leave
+    RankDied
+    | LighthouseRestarts
+    | PeerGone
+    | DataPositions
+    | JoinQuorum
+    | EndEarly
+    | SaveNow
+    | WindowLimit
+    | Leave
+    | ReplicasWanted
 )
 
 

@@ -19,6 +19,7 @@ from monarch_titan.control.contracts import (
     LighthouseRestarts,
     Order,
     PeerGone,
+    ReplicasWanted,
 )
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger
@@ -97,6 +98,7 @@ class Controller:
         downloaded: set while the run's folder has the files of the checkpoint to load.
         start: the id of this start.
         without_state: replicas that have saved no checkpoint at ``load_step``.
+        heirs: replicas that load that of another.
         spares: number of hot spares.
         hosted_lighthouse: whether the lighthouse runs on the replicas' hosts, and so cannot start before them. Such a
             run has a scheduler, which it asks for other hosts if a replica stays slow.
@@ -123,6 +125,7 @@ class Controller:
         downloaded: asyncio.Event | None = None,
         start: str = "",
         without_state: Collection[int] = (),
+        heirs: Collection[int] = (),
         spares: int = 0,
         hosted_lighthouse: bool = False,
         max_replicas: int | None = None,
@@ -140,7 +143,8 @@ class Controller:
         self._policy = policy
         self._log = log
         self._changes = ConditionSignal()
-        origins = {each: Origin(step=load_step or 0) for each in range(num_replicas) if each not in without_state}
+        origin = Origin(step=load_step or 0, heirs=tuple(heirs))
+        origins = {each: origin for each in range(num_replicas) if each not in without_state}
         self._records = [
             ReplicaRecord(
                 replica_id,
@@ -219,6 +223,7 @@ class Controller:
             downloaded,
             start,
         )
+        self._announced_replicas = num_replicas
         self._batches = BatchChecks()
         self._warnings: set[str] = set()
         self._free_copies = cluster.free_copies
@@ -237,6 +242,7 @@ class Controller:
                 self._barrier.announce_early_end(),
                 self._barrier.announce_saves(),
                 self._scaling.dismiss(),
+                self._announce_scale(),
                 self._replacement.replace_slow_replicas(),
                 *map(self._barrier.help_peers, self._records),
                 *map(self._keep_spare, range(self._num_spares)),
@@ -430,7 +436,9 @@ class Controller:
                 self._records[message.replica].take_step(message.step)
                 self._note_progress(self._records[message.replica])
             case OuterStep(committed=True):
-                self._records[message.replica].take_outer_step(message.step, contributed=message.contributed)
+                self._records[message.replica].take_outer_step(
+                    message.step, contributed=message.contributed, repeated=message.repeated_steps
+                )
                 self._note_progress(self._records[message.replica])
                 if self._writes_checkpoints:
                     self._saved_batches.note_committed(message.step, message.seen_batches)
@@ -540,6 +548,13 @@ class Controller:
 
         await self._changes.until(all_are_launched)
         await self._spares.keep(number)
+
+    async def _announce_scale(self) -> None:
+        """Tell the replicas each new number, which changes the tokens that a step should have. Never returns."""
+        while True:
+            await self._changes.until(lambda: self._launcher.wanted_replicas != self._announced_replicas)
+            self._announced_replicas = self._launcher.wanted_replicas
+            await self._tell_all(ReplicasWanted(self._announced_replicas))
 
     async def _finish(self) -> None:
         """Let all replicas leave once they have finished and agree."""

@@ -191,6 +191,8 @@ class Ending:
         if self.is_failing:
             saved = "the run has saved step" if len(self._records) == 1 else "the others have saved step"
             raise RunFailed(self._describe_verdict() or f"{self._reason}; {saved} {step}")
+        if ends[0].is_stuck:
+            raise RunFailed(f"no replica has trained the last steps in three tries; the run has stopped at step {step}")
         if self._spike is not None and ends[0].interrupted:
             limit = f"monarch.recovery.max_spike_steps = {max_spike_steps}"
             saved = "" if self._saved_batches is None else f"; step {step} has the state before it. {GO_BACK}"

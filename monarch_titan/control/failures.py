@@ -127,11 +127,16 @@ class Failures:
         """Return False while a replica carries out ``Decision.awaits_peer``, and its peers can do without it."""
         if (wait := self._waits.get(record.name)) is None:
             return True
-        is_late = self._patience.furthest > wait.last_step and self._outer_step > wait.last_outer_step
+        has_trained = self._patience.furthest + self._repeated_steps > wait.last_step
+        is_late = has_trained and self._outer_step > wait.last_outer_step
         is_needed = record.has_state or self._patience.lacks_replicas() or any(each.held for each in self._records)
         if wait.failure.batch_passed or is_late or is_needed:
             del self._waits[record.name]
         return record.name not in self._waits
+
+    @property
+    def _repeated_steps(self) -> int:
+        return max(each.repeated_steps for each in self._records)
 
     @property
     def _outer_step(self) -> int:
@@ -196,7 +201,7 @@ class Failures:
         if decision.blame is Blame.OUTAGE:
             self.note_passed(math.inf, "outage")
         if decision.awaits_peer:  # some dataloaders cannot be taken over, so it waits at most twice as long
-            last_step = incident.progress + 2 * AWAY_STEPS
+            last_step = incident.progress + self._repeated_steps + 2 * AWAY_STEPS
             self._waits[incident.owner] = _Wait(incident, last_step, self._outer_step + 2 * AWAY_OUTER_STEPS)
         if hosts is not None:
             self._exclusions.carry_out(incident, decision, hosts)

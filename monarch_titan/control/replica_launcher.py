@@ -16,6 +16,7 @@ from monarch_titan.control.contracts import (
     Order,
     PeerGone,
     Replica,
+    ReplicasWanted,
     lost_already,
 )
 from monarch_titan.control.data_positions import DataLedger, Positions
@@ -177,7 +178,12 @@ class ReplicaLauncher:
             start=self._start,
             gone=self._gone(),
             saves_only=record.attempt.saves_only,
+            wanted_replicas=self.wanted_replicas,
         )
+
+    @property
+    def wanted_replicas(self) -> int:
+        return sum(record.wanted for record in self._records)
 
     def _gone(self) -> frozenset[PeerGone]:
         restarted = (record for record in self._records if record.attempt.number)
@@ -192,7 +198,7 @@ class ReplicaLauncher:
         if origin is not None and origin.from_copy:
             return Sources(tuple(own), missing)
         if origin is not None:
-            return Sources((*own, Saved(origin.step)), missing)
+            return Sources((*own, Saved(origin.step, origin.heirs)), missing)
         # The next replicas by number come first, so that simultaneous restarts use different peers.
         others = [*self._records[record.replica_id + 1 :], *self._records[: record.replica_id]]
         peers = sorted((peer for peer in others if peer.healthy), key=lambda peer: not peer.attempt.has_state)
@@ -210,6 +216,8 @@ class ReplicaLauncher:
         orders: list[Order] = [*(self._gone() - launch.gone)]
         if launch.lighthouse_attempt != self._lighthouse.attempt:
             orders.append(LighthouseRestarts(self._lighthouse.attempt))
+        if launch.wanted_replicas != self.wanted_replicas:
+            orders.append(ReplicasWanted(self.wanted_replicas))
         positions = self._positions_for(self._records[launch.replica])
         if positions.keys() - launch.positions.keys():
             orders.append(DataPositions(positions))

@@ -35,6 +35,8 @@ class Origin:
     step: int = 0
     """Step of the checkpoint, or 0 for the initial state. With ``from_copy``, the copy must be at least as new."""
     from_copy: bool = False
+    heirs: tuple[int, ...] = ()
+    """See ``Saved``."""
 
 
 class LeaveReason(Enum):
@@ -138,6 +140,7 @@ class ReplicaRecord:
     step: int = 0
     furthest: int = 0
     """The highest step that any attempt has reached."""
+    repeated_steps: int = 0
     wanted: bool = True
     """Whether it should train. An unwanted replica that still runs leaves after its next outer step."""
     joined: bool = True
@@ -364,9 +367,16 @@ class ReplicaRecord:
         attempt.in_exchange = False
         attempt.has_begun = True
 
-    def take_outer_step(self, step: int, *, contributed: bool) -> None:
-        """Record a committed outer step. ``step`` is the inner step; healing makes it jump to that of the peers."""
+    def take_outer_step(self, step: int, *, contributed: bool, repeated: int = 0) -> None:
+        """Record a committed outer step. ``step`` is the inner step; healing makes it jump to that of the peers.
+
+        Args:
+            repeated: ``OuterStep.repeated_steps``. A window that makes up for missed steps is progress too.
+        """
         self.step = step
+        if contributed and repeated > self.repeated_steps:
+            self.failures = 0
+        self.repeated_steps = max(self.repeated_steps, repeated)
         self.attempt.has_committed = True
         # The outer step after healing involves no training. If it counted as progress, a replica that fails in every
         # window would never be given up.

@@ -165,3 +165,5 @@ class TrainerFinished(Report):
     """Hash of the routing biases of a synchronous replica. Empty if this rank's last passes had no update."""
     interrupted: bool = False
     """Whether an order or a lack of replicas ended it before its last step, rather than user code or the data."""
+    is_stuck: bool = False
+    """Whether it has stopped because nobody trains in the run's last window."""

@@ -33,6 +33,8 @@ class Checkpoint:
     outer_step: int = 0
     replicas: Sequence[int] = ()
     """Replicas whose checkpoint is intact."""
+    heirs: tuple[int, ...] = ()
+    """Those of them that load the checkpoint of another."""
     ledger: DataLedger = field(default_factory=DataLedger)
     """The data positions at that step."""
 
@@ -241,7 +243,7 @@ class Restart:
             source = "checkpoint"
             step = checkpoint.step
             outer_step = checkpoint.outer_step
-            origin = Origin(step=step)
+            origin = Origin(step=step, heirs=checkpoint.heirs)
             self.return_count += 1
             self._ledger.add(checkpoint.ledger)
         else:

@@ -62,6 +62,8 @@ class Saved:
     """The replica's checkpoint. Step 0 stands for the initial state."""
 
     step: int = 0
+    heirs: tuple[int, ...] = ()
+    """The replicas that load this step from another's checkpoint."""
 
     @property
     def name(self) -> str:
@@ -97,6 +99,10 @@ class Sources:
         if saved is None:
             return None
         return saved.step or None
+
+    @property
+    def heirs(self) -> tuple[int, ...]:
+        return () if self.saved is None else self.saved.heirs
 
     def peers(self, rank: int) -> dict[int, str]:
         """Return replica -> address of a rank's counterpart, for the running peers."""

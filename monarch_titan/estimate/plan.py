@@ -99,6 +99,7 @@ class Plan:
     extra_hosts: int
     """Paid hosts beyond those of the replicas, including those of hot spares."""
     has_spares: bool
+    makes_up: bool
     uses_diloco: bool
     network: float
     """Bytes per second from one GPU to other replicas."""
@@ -172,6 +173,11 @@ class Plan:
     def days(self) -> float:
         """The length of the run without failures."""
         return self.steps * (self.step + sum(self._waits.values())) / DAY
+
+    @property
+    def days_with_failures(self) -> float:
+        """The length of a run that makes up for the steps that failures and repairs cost."""
+        return self.days / max(1e-9, self.kept * self.staffed(self.extra_hosts, self.days))
 
     def staffed(self, extra: int, days: float) -> float:
         """Return the share of the replicas' time that is not lost to repairs, with ``extra`` hosts for ``days``."""
@@ -352,6 +358,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         min_replicas=monarch.replicas_needed(1),
         extra_hosts=monarch.extra_hosts + monarch.spares * monarch.hosts_per_replica,
         has_spares=monarch.spares > 0,
+        makes_up=monarch.missed_steps == "make_up",
         uses_diloco=replicas > 1 and section.semi_sync_method == "diloco",
         network=network(gpu),
         sensitivities=sensitivity(seconds, gpu),

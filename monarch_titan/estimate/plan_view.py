@@ -197,6 +197,8 @@ def _repair_lines(job: Plan) -> Iterator[str]:
     )
     if extra:
         yield f"- extra hosts{' and hot spares' if job.has_spares else ''} are {extra / pool:.1%} of the pool"
+    if job.makes_up:
+        yield f"- with the steps that are made up for, the run takes {_length(job.days_with_failures)}"
     spares = " and monarch.spares = 0" if job.has_spares else ""
     yield f"recommended for this run: monarch.extra_hosts = {job.best_extra(job.days)}{spares}"
 

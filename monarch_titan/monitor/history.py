@@ -90,9 +90,9 @@ class PageData:
         match event:
             case events.RunStarted():
                 self._reset()
-                self._valid_until = self.summary.step
+                self._valid_until = self._on_axis(self.summary.step)
             case events.Resumed() | events.Restarted(source="checkpoint"):
-                self._valid_until = self.summary.step
+                self._valid_until = self._on_axis(self.summary.step)
             case events.HostsLent():
                 self._devices.update(zip(event.hosts, event.devices, strict=False))
             case events.Step() | events.OuterStep() | events.Validation() | events.Metrics() if (
@@ -109,44 +109,48 @@ class PageData:
                 pass
             case events.Step():
                 if self.summary.replicas[event.replica].state is not State.HEALING:
-                    self._loss[event.replica].add(event.step, event.loss)
+                    self._loss[event.replica].add(self._on_axis(event.step), event.loss)
             case events.Metrics():
                 for name, value in event.values.items():
                     self._custom_means[name].add(event.replica, event.step, value)
                     if point := self._custom_means[name].newest(self.summary.training):
-                        self._custom[name].add(*point)
+                        self._custom[name].add(self._on_axis(point[0]), point[1])
             case events.OuterStep():
                 self._bytes += event.bytes
                 if event.update_norm is not None:
-                    self._update_norms[event.replica].add(event.step, event.update_norm)
+                    self._update_norms[event.replica].add(event.step + event.repeated_steps, event.update_norm)
         self._add_mean(event)
         if not isinstance(event, events.Step | events.Metrics):
             self._add_validation(event)
 
+    def _on_axis(self, step: int) -> int:
+        """Return a step's place in the curves. A repeated step comes after the first one, which may have a spike."""
+        return step + self.summary.repeated_steps
+
     def _discard(self, event: events.OutlierFound) -> None:
         """Draw a window again without an outlier's values."""
         first = self.summary.outliers.first_step(event)
-        self._loss[event.replica].forget_from(first)
+        self._loss[event.replica].forget_from(self._on_axis(first))
         averaged = [(self._run_loss, self.summary.losses), (self._validation, self.summary.validations)]
         for name, means in self._custom_means.items():
             means.discard(event, first)
             averaged.append((self._custom[name], means))
         for curve, means in averaged:
-            curve.forget_from(first)
+            curve.forget_from(self._on_axis(first))
             for mean in means.since(first):
-                curve.add(mean.step, mean.value)
+                curve.add(self._on_axis(mean.step), mean.value)
         for curve in self._readings.values():
-            curve.forget_from(first)
+            curve.forget_from(self._on_axis(first))
         for mean in self.summary.losses.since(first):
             for reading, value in mean.readings.items():
-                self._readings[reading].add(mean.step, value)
+                self._readings[reading].add(self._on_axis(mean.step), value)
 
     def _add_validation(self, event: events.Event) -> None:
         """Draw the run's validation loss if it is new. It can advance without a report, as in ``_add_mean``."""
         before = self._validated
         self._validated = self.summary.mean_validation
         if self._validated and (isinstance(event, events.Validation) or not before or self._validated[0] > before[0]):
-            self._validation.add(*self._validated)
+            self._validation.add(self._on_axis(self._validated[0]), self._validated[1])
 
     def _add_mean(self, event: events.Event) -> None:
         """Draw the run's loss if it is new. It also advances when an awaited replica skips steps, fails or leaves."""
@@ -159,10 +163,11 @@ class PageData:
         else:  # a step that is drawn keeps the loss of a replica that has gone since
             is_new = before is None or self._mean[0] > before[0]
         if is_new:
-            self._run_loss.add(*self._mean)
-            self._throughput.add(self._mean[0], self._tokens_per_second())
+            step = self._on_axis(self._mean[0])
+            self._run_loss.add(step, self._mean[1])
+            self._throughput.add(step, self._tokens_per_second())
             for reading, value in self.summary.readings.items():
-                self._readings[reading].add(self._mean[0], value)
+                self._readings[reading].add(step, value)
 
     def _tokens_per_second(self) -> float:
         return sum(replica.tokens_per_second or 0.0 for replica in self.summary.replicas.values())
@@ -186,6 +191,7 @@ class PageData:
             "remaining": remaining,
             "step": summary.step,
             "steps": summary.steps,
+            "repeated_steps": summary.repeated_steps,
             "loss": _finite(summary.loss),
             "loss_step": None if summary.mean_loss is None else summary.mean_loss[0],
             "validation": summary.validation,

@@ -6,7 +6,9 @@ add one to ``RunState._apply``. Routine events, such as steps, get no line: each
 
 from __future__ import annotations
 
+import copy
 import math
+import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
@@ -337,6 +339,31 @@ def _outer_step(event: events.OuterStep, run: RunState) -> Lines:
         yield "good", _return(event, replica, f"{MISSED} healed from its peers")
     elif replica.state in ALIVE and (replica.source is not None or replica.healed or replica.open_failures):
         yield "good", _return(event, replica, "healed from its peers" if replica.healed else "rejoined")
+    if event.made_up:
+        yield from _make_up(event, run)
+
+
+def _make_up(event: events.OuterStep, run: RunState) -> Lines:
+    """Yield a line for the first of a series. With a replica away, a synchronous run repeats every other step."""
+    last = run.last_make_up
+    is_series = last is not None and last.participants == event.participants < run.planned_replicas
+    if last is not None and event.outer_step <= last.outer_step + (QUIET_WINDOWS if is_series else 0):
+        return
+    after = copy.copy(run)
+    after.step = event.step
+    after.added_steps = event.added_steps
+    after.last_make_up = event
+    if event.added_steps > run.added_steps:
+        line = f"the run trains on to step {after.steps}, to make up for missed steps"
+    else:
+        steps = f"steps {event.step + 1} to {event.step + event.made_up} come" if event.made_up > 1 else ""
+        line = f"{steps or f'step {event.step + 1} comes'} again with new data, to make up for missed steps"
+    if (seconds := after.remaining_seconds(event.time)) is not None:
+        line += f"; about {duration(seconds)} to go"
+    if event.participants < run.planned_replicas and run.started is not None:
+        scale = f"monarch-titan scale {shlex.quote(run.started.dump_folder)} {event.participants}"
+        line += f" with {event.participants} of {run.planned_replicas} replicas. To train fewer tokens instead: {scale}"
+    yield "info", line
 
 
 def _resumed(event: events.Resumed, run: RunState) -> Lines:

@@ -99,6 +99,9 @@ class ReplicaSummary:
     """Host of each rank."""
     has_left: bool = False
     """Whether it has left the run at any time, as for scaling or for other hosts."""
+    repeated_steps: int = 0
+    went_back: int = 0
+    """The steps by which its last outer step has taken it back."""
     windows_cut: int = 0
     """Windows that it has ended early because it was slow."""
     steps_cut: int = 0

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Self
@@ -49,6 +50,11 @@ class RunState:
         """Number of each hot spare -> its state."""
         self.step = 0
         """Furthest inner step of any replica."""
+        self.added_steps = self.added_before = 0
+        """``OuterStep.added_steps``, now and at the checkpoint that the run resumed from."""
+        self.repeated_steps = self.repeated_before = 0
+        """``OuterStep.repeated_steps`` of the newest ``Step``. Curves add it to the number, so that none turns."""
+        self.last_make_up: events.OuterStep | None = None
         self.participants: int | None = None
         """Replicas in the newest quorum."""
         self.losses = StepMeans(window=self.sync_steps)
@@ -94,6 +100,7 @@ class RunState:
         self._start = started.time if started else None
         self._last = started.time if started else 0.0
         self._first_step: tuple[float, int] | None = None
+        self._scaled_to = 0
         self._awaiting_peer_commit: list[Failure] = []
         """Failures after which no peer has committed an outer step yet."""
 
@@ -130,8 +137,8 @@ class RunState:
 
     @property
     def steps(self) -> int:
-        """Target number of inner steps per replica."""
-        return self.started.steps if self.started else 0
+        """The step at which the run ends."""
+        return self.started.steps + self.added_steps if self.started else 0
 
     @property
     def sync_steps(self) -> int:
@@ -274,12 +281,21 @@ class RunState:
         """Convert an epoch time to seconds since the start of the run; never negative, even if a host's clock lags."""
         return 0.0 if self._start is None else max(0.0, time - self._start)
 
+    @property
+    def planned_replicas(self) -> int:
+        """The replicas whose tokens each step should have."""
+        return self._scaled_to or (self.started.num_replicas if self.started else 0)
+
     def remaining_seconds(self, now: float) -> float | None:
         """Estimate the remaining time from the mean pace so far; None until the pace is known."""
-        if self._first_step is None or self.step <= self._first_step[1]:
+        if self._first_step is None:
             return None
         since, first = self._first_step
-        return max(0.0, now - since) / (self.step - first) * max(0, self.steps - self.step)
+        last = self.last_make_up
+        if (taken := self.step + max(self.repeated_steps, last.repeated_steps if last else 0) - first) <= 0:
+            return None
+        slowdown = max(1.0, self.planned_replicas / (self.participants or math.inf)) if last else 1.0
+        return max(0.0, now - since) / taken * max(0, self.steps - self.step) * slowdown
 
     def __call__(self, event: events.Event) -> None:
         """Apply one event. Events that change nothing visible are ignored."""
@@ -380,6 +396,8 @@ class RunState:
                 self._outer_steps_before = event.outer_step
                 self._committed_before = self.tokens_before = event.tokens
                 self.parent = event.parent
+                self.added_steps = self.added_before = event.added_steps
+                self.repeated_steps = self.repeated_before = event.repeated_steps
                 self._find_resumed_run()
             case events.Restarted():
                 self._add_restarted(event)
@@ -402,6 +420,7 @@ class RunState:
             self.spares[event.spare] = State.STARTING  # a new spare reuses the number
 
     def _scale(self, event: events.Scaled) -> None:
+        self._scaled_to = event.to_replicas
         for number in range(event.to_replicas):
             if (replica := self._replica(number)).state in (State.LEFT, State.LOST):
                 replica.state = State.STARTING
@@ -470,8 +489,9 @@ class RunState:
         replica.recent_tokens += SMOOTHING * (event.tokens - replica.recent_tokens)
         replica.recent_seconds += SMOOTHING * (event.seconds - replica.recent_seconds)
         self.step = max(self.step, event.step)
+        self.repeated_steps = max(self.repeated_steps, replica.repeated_steps)
         if self._first_step is None:
-            self._first_step = event.time, event.step
+            self._first_step = event.time, event.step + self.repeated_steps
         if replica.state is State.STARTING:
             # A restarted replica's steps do not count until it has healed.
             heals = replica.heals and len(self.replicas) > 1 and self.method != "none"
@@ -533,6 +553,13 @@ class RunState:
         if not event.contributed or replica.state in (State.HEALING, State.BEHIND):
             replica.reports_from = event.step + 1
         self.step = max(self.step, event.step)
+        replica.went_back = event.made_up if event.repeated_steps > replica.repeated_steps else 0
+        replica.repeated_steps = event.repeated_steps
+        self.added_steps = event.added_steps
+        if event.made_up:
+            self.step = event.step
+            self.last_make_up = event
+            replica.reports_from = min(replica.reports_from, event.step + 1)
         if replica.state in ALIVE:
             replica.state = State.TRAINING
             self._mark_recovered(replica, event.time)

@@ -195,7 +195,9 @@ class TerminalView:
                 peers = plural(event.participants, "replica")
                 outer = f"outer step {event.outer_step} with {peers} in {event.seconds:.2f} s"
                 outer += f", {plural(event.steps_cut, 'step')} early" if event.steps_cut else ""
-                return f"{self._position(event.replica, event.step)}, {outer}"
+                went_back = self.summary.replicas[event.replica].went_back
+                outer += f", back to step {event.step}" if went_back else ""
+                return f"{self._position(event.replica, event.step + went_back)}, {outer}"
             case events.Step() if not self._stepped:
                 self._stepped = True  # otherwise there would be no output for the whole first window
                 return self._position(event.replica, event.step)

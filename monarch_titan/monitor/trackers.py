@@ -46,6 +46,9 @@ FROM_ALL = (LOSS, VALIDATION)
 TRAINED = "tokens/trained"
 """Committed tokens plus the tokens of open windows: a smooth axis, whereas committed tokens jump once per window."""
 
+REPEATED = "steps/repeated"
+"""How far the trackers' axis is ahead of the step's number. It counts repeated steps again, and never turns."""
+
 WANDB = {"WANDB_CONSOLE": "off", "WANDB_INIT_TIMEOUT": "30", "WANDB_FINISH_TIMEOUT": "30"}
 """Default environment for W&B. The timeouts, in seconds, limit starting a run and the final upload; after a timeout the
 run stays on disk."""
@@ -91,7 +94,7 @@ class Tracker:
                 self._windows.pop(event.replica, None)
                 if event.update_norm is not None:
                     self._update_norms[f"update_norm/replica_{event.replica}"] = event.update_norm
-                if event.steps_cut:
+                if event.steps_cut or event.made_up:
                     self._write_means()
             case events.Validation():
                 self._add(VALIDATION, event, event.loss, event.loss_tokens)
@@ -114,22 +117,23 @@ class Tracker:
         text = f"{repeats.warning(event, len(self._summary.replicas))}. The error: {first_line(event.cause)}"
         for writer in self._writers:
             with contextlib.suppress(OSError):  # the next metric deals with a writer that has failed
-                writer.alert(f"{event.place} keeps failing", text, self._summary.step)
+                writer.alert(f"{event.place} keeps failing", text, self._summary.step + self._summary.repeated_steps)
 
     def _discard(self, event: events.OutlierFound) -> None:
         """Take an outlier's window out of the means. W&B cannot change the points that were already logged."""
         first = self._summary.outliers.first_step(event)
+        repeated = self._summary.repeated_steps
         self._windows.pop(event.replica, None)
         corrected: dict[int, dict[str, float]] = {}
         for name, metric in self._metrics.items():
             metric.means.discard(event, first)
             for mean in metric.means.since(first):
-                corrected.setdefault(mean.step, {}).update(_values(name, mean))
+                corrected.setdefault(mean.step + repeated, {}).update(_values(name, mean))
             if event.in_all:  # the steps may be trained again
-                metric.step = min(metric.step, first - 1)
+                metric.step = min(metric.step, first + repeated - 1)
         for writer in self._writers or ():
             if isinstance(writer, _TensorBoard):
-                writer.correct(first, set(self._metrics), corrected)
+                writer.correct(first + repeated, set(self._metrics), corrected)
 
     def _heals(self, replica: int) -> bool:
         """Whether the replica trains on a state that healing is about to replace."""
@@ -146,6 +150,7 @@ class Tracker:
         metric = self._metric(name)
         metric.means.add(event.replica, event.step, value, tokens, event if isinstance(event, events.Step) else None)
         metric.time = self._now
+        metric.repeated_steps = self._summary.repeated_steps
         self._write_mean(name, metric)
 
     def _metric(self, name: str) -> _Metric:
@@ -161,11 +166,15 @@ class Tracker:
     def _write_mean(self, name: str, metric: _Metric, last: bool = False) -> None:
         """Write the newest mean, unless it was already written or the previous write is too recent."""
         mean = metric.means.newest(self._summary.training)
-        if mean is not None and mean[0] > metric.step and (last or self._now - metric.written >= MIN_INTERVAL_SECONDS):
-            metric.step = mean[0]
+        if mean is None or (taken := mean[0] + metric.repeated_steps) <= metric.step:
+            return
+        if last or self._now - metric.written >= MIN_INTERVAL_SECONDS:
+            metric.step = taken
             metric.written = self._now
             values = _values(name, metric.means.since(mean[0])[0])
-            self._write(values | (self._job_metrics() if name == LOSS else {}), mean[0], metric.time)
+            if name == LOSS:
+                values |= self._job_metrics() | ({REPEATED: metric.repeated_steps} if metric.repeated_steps else {})
+            self._write(values, taken, metric.time)
 
     def _job_metrics(self) -> dict[str, float]:
         """Return the job-wide metrics."""
@@ -212,7 +221,8 @@ class Tracker:
         committed_before = summary.all_committed_tokens - summary.committed_tokens
         self._since = summary.started.time if summary.started else self._now, committed_before
         if options.tensorboard:
-            writers.append(_TensorBoard(self._folder / options.tensorboard_folder, summary.resumed + 1))
+            first_step = summary.resumed + summary.repeated_before + 1
+            writers.append(_TensorBoard(self._folder / options.tensorboard_folder, first_step))
         if options.wandb:
             first = summary.parts[0].started
             began = round(first.time, 3) if first else 0.0  # as in the file, where later starts read it
@@ -223,7 +233,7 @@ class Tracker:
         self._write_means(last=True)
         previous = self._job_values
         if (values := self._job_metrics()) != previous:
-            self._write(values, self._summary.step, self._now)
+            self._write(values, self._summary.step + self._summary.repeated_steps, self._now)
         for writer in self._writers or ():
             writer.close(event.status)
 
@@ -238,7 +248,9 @@ class _Metric:
 
     means: StepMeans
     step: int = 0
-    """The last step written."""
+    """The last step written, on the trackers' axis."""
+    repeated_steps: int = 0
+    """``RunState.repeated_steps`` at the latest report."""
     time: float = 0.0
     """Time of the latest report from any replica."""
     written: float = -math.inf

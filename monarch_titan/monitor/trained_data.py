@@ -7,7 +7,7 @@ and those of a replica that failed before it could report them.
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from monarch_titan.control import events
@@ -44,6 +44,7 @@ class TrainedData:
         self._first_step = 0
         """The step of the state that was loaded last."""
         self._resumed = 0
+        self._saved_step = 0
         self._shards: dict[int, _Shard] = defaultdict(_Shard)
         self._tokens = StepTotals()
         self._batches: dict[int, StepTotals] = {}
@@ -81,7 +82,9 @@ class TrainedData:
             return
         match event:
             case events.Resumed():
-                self._first_step = self._resumed = self._tokens.start = event.step
+                self._first_step = self._resumed = self._saved_step = self._tokens.start = event.step
+            case events.CheckpointSaved():
+                self._saved_step = event.step
             case events.Restarted():
                 self._return_to(event.step)
             case events.StepPadded():
@@ -90,6 +93,8 @@ class TrainedData:
                 self._add_skip(event)
             case events.DataLeft():
                 self.has_left_data = True
+            case events.OuterStep(committed=True) if event.made_up and event.step == self._saved_step:
+                self._add_outer_step(replace(event, step=event.step + 1))  # that checkpoint lacks this window
             case events.OuterStep(committed=True):
                 self._add_outer_step(event)
         if isinstance(event, events.Step | events.StepPadded):

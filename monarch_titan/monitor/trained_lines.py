@@ -43,7 +43,7 @@ def tokens_line(run: RunState) -> str:
     trained = sum(start.trained_tokens(end) for start, end in spans)
     first_step = run.parts[0].resumed
     line = f"{trained:,} tokens trained" + (f" since step {first_step}" if first_step else "")
-    planned = sum(_step_tokens(start) * (end - start.resumed) for start, end in spans)
+    planned = sum(_step_tokens(start) * max(0, end - start.resumed - _added(start)) for start, end in spans)
     planned += _step_tokens(run) * max(0, run.steps - run.step)
     is_exact = all(start.trained.is_known for start in run.parts)
     if run.finished is None or not is_exact or trained >= planned:
@@ -84,6 +84,10 @@ def source_lines(record: RunRecord, step: int) -> list[str]:
         for each in record.sources
     ]
     return [f"Read from each source{since} up to step {step}:", *lines] if lines else []
+
+
+def _added(start: RunState) -> int:
+    return start.added_steps - start.added_before
 
 
 def _step_tokens(start: RunState) -> int:

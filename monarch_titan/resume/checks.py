@@ -63,10 +63,10 @@ def require_resumable(config: MonarchTrainer.Config, saved: SavedRun, point: Res
     if (skip := config.monarch.skip_data) and not point.step:
         steps = ", ".join(map(str, saved.folder.steps()[-10:])) or "none"
         raise ConfigError.must(SKIP_DATA, f"begin with a step that has a checkpoint in dump_folder ({steps})", skip)
-    if point.step > options.steps:
+    if (trained := point.planned_step) > options.steps:
         place, other = (options.bucket, "dump_folder and URL") if options.bucket else (saved.folder.path, "dump_folder")
         raise ConfigError(
-            f"training.steps must be at least {point.step}, which the run in {place} has trained, got {options.steps}: "
+            f"training.steps must be at least {trained}, which the run in {place} has trained, got {options.steps}: "
             f"raise it to resume, or use another {other} to start a new run.",
             option="training.steps",
         )

@@ -55,7 +55,7 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     before = _record_of(point)
     spent = _spent(config, given, before, chosen)
     loading.exclude_from_loading = [part for part in given.excluded if part not in spent]
-    start = point.step if SCHEDULE in loading.exclude_from_loading else before.schedule_start
+    start = point.planned_step if SCHEDULE in loading.exclude_from_loading else before.schedule_start
     options.schedule_steps = given.schedule.get("total_steps") or (max(1, options.steps - start) if start else None)
     phases = before.earlier_phases + ([config_text(point.config_file)] if start != before.schedule_start else [])
     record = dataclasses.replace(before, one_time=given, schedule_start=start, earlier_phases=phases, ended_by="")

@@ -29,7 +29,7 @@ def fit_to_phase(config: MonarchTrainer.Config, point: ResumePoint, chosen: Coll
         return []
     excluded = fresh_exclusions(config, point, chosen)
     begins = SCHEDULE in excluded
-    if not (start := point.step if begins else point.record.schedule_start):
+    if not (start := point.planned_step if begins else point.record.schedule_start):
         return []
     if "total_steps" in chosen and options.schedule_steps:
         kept = point.record.one_time.schedule.get("total_steps")

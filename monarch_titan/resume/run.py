@@ -292,7 +292,9 @@ class SavedRun:
             self.history = self.history.then(entry)
         if not self._is_new(point.step):
             self._first_step = point.step
-        return for_replicas(folders, dataclasses.replace(point, ignored=ignored), replicas)
+        return for_replicas(
+            folders, dataclasses.replace(point, ignored=ignored), replicas, all_load=start == self.start
+        )
 
     def _abandoned(self, step: int) -> list[str]:
         """Return a line on the bucket's steps after ``step``, and forget them."""

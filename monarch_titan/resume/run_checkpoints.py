@@ -114,7 +114,9 @@ class RunCheckpoints:
             self._log(resumed_event(point, self._config))
         self._request_download(point.step)
         positions = await run_in_thread(lambda: self.ledger(point))
-        return Checkpoint(step=point.step, outer_step=point.outer_step, replicas=point.replicas, ledger=positions)
+        return Checkpoint(
+            step=point.step, outer_step=point.outer_step, replicas=point.replicas, heirs=point.heirs, ledger=positions
+        )
 
     def _choose(self) -> ResumePoint:
         """Return the newest checkpoint that this start has saved, else the one it resumed from, else an older one."""
@@ -195,5 +197,7 @@ def resumed_event(point: ResumePoint, config: MonarchTrainer.Config) -> Resumed:
         ignored=point.ignored,
         notes=point.notes,
         tokens=record.tokens or 0,
+        repeated_steps=record.make_up.repeated,
+        added_steps=record.make_up.added,
         parent=None if record.parent is None else dataclasses.asdict(record.parent),
     )

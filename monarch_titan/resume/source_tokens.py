@@ -73,7 +73,7 @@ def epoch_lines(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
         sources = [(source, listed) for source, listed in training_sources(config, list_data(config)) if source]
     except ConfigError:  # a plan is often made far from the data
         return []
-    steps = max(0, options.steps - point.step)
+    steps = max(0, options.steps - point.planned_step)
     before = {each.path: each.tokens for each in point.record.sources}
     tokens = steps * options.step_batch * options.seq_len * config.monarch.num_replicas
     total_weight = sum(source.weight for source, _ in sources)

@@ -99,6 +99,11 @@ def _disputed_key(states: list[dict[str, Any]]) -> str:
 
 def _model_notes(point: ResumePoint, keys: list[str]) -> Iterator[str]:
     """Name what this package has changed, and TorchTitan alone would do differently."""
+    if added := point.record.make_up.added:
+        yield (
+            f"the run has added {added} steps for missed ones, so its schedule is at step {point.planned_step}: keep "
+            f"the schedule's length with lr_scheduler.total_steps, and raise training.steps by {added}"
+        )
     base = point.options["torchtitan"]
     if base["tokenization"] == "transformers":
         yield "TorchTitan may add other special tokens to a text than torchtitan.tokenization = 'transformers' has"

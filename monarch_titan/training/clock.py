@@ -2,6 +2,9 @@
 
 TorchTitan adds 1 to the step before it trains, and a loaded state brings its own step. Only this module moves the step
 in any other way, and it moves the learning-rate schedule with it.
+
+To make up for missed steps (``training.missed_steps``), the step's number goes back, so that the run still ends at
+``training.steps``. But a user's code that runs at each step must see no number twice. For it, the end moves instead.
 """
 
 from __future__ import annotations
@@ -13,8 +16,10 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from monarch_titan import titan
+from monarch_titan.checkpoints.folder.run_record import MakeUp
 from monarch_titan.titan.contract import TitanOptions
-from monarch_titan.training.state.parts import Part, Use
+from monarch_titan.training.missed_steps import MAX_EMPTY_ENDS, MissedSteps, Window
+from monarch_titan.training.state.parts import Part, Use, pickled
 from monarch_titan.training.sync.global_request import GlobalRequest
 
 
@@ -57,6 +62,17 @@ class Clock:
         self.schedule_start = 0
         """The step after which it began."""
         self._has_finished = False
+        self._ends_here = False
+        """Whether anything but ``training.steps`` has set the last step."""
+        self._makes_up = False
+        self._may_repeat_numbers = False
+        self._missed = MissedSteps()
+        self.added_steps = 0
+        self.repeated_steps = 0
+        self._highest = 0
+        """These three are as in ``MakeUp``."""
+        self.made_up = 0
+        """The steps that the last outer step has decided to repeat or to add."""
         self.interrupted = False
         """Whether an order or a lack of replicas has ended training before its last step."""
         self.committed = False
@@ -70,21 +86,51 @@ class Clock:
         self.lr_factor = 1.0
         self._pending = self._submitted = GlobalRequest()
 
-    def start(self, schedule_start: int = 0) -> None:
-        """Fix the span of the schedule. Call it once the trainer is built."""
+    def start(self, schedule_start: int = 0, *, makes_up: bool = False, may_repeat_numbers: bool = False) -> None:
+        """Fix the span of the schedule, and what becomes of missed steps. Call it once the trainer is built."""
+        self._makes_up = makes_up
+        self._may_repeat_numbers = may_repeat_numbers
         self.schedule_start = schedule_start
         self.schedule_steps = self._options.schedule_steps or self.last_step
 
     def parts(self) -> list[Part]:
         """Return the clock's parts of the state. The step itself is in TorchTitan's state."""
         return [
-            Part("end", Use.SHARED, lambda: (self.last_step, self.interrupted, self._has_finished), self._load_end),
+            pickled("missed_steps", Use.SHARED, self._save_missed, self._load_missed),
+            Part("end", Use.SHARED, self._save_end, self._load_end),
             Part("request", Use.OWN_COPY, lambda: self._pending, self._load_request),
         ]
 
-    def _load_end(self, end: tuple[int, bool, bool]) -> None:
-        step, interrupted, self._has_finished = end
+    def make_up(self) -> MakeUp:
+        """Return the count of missed steps for a checkpoint's record."""
+        return MakeUp(
+            owed=self._missed.owed,
+            uncounted=self.position - self._missed.counted if self._makes_up else 0,
+            added=self.added_steps,
+            repeated=self.repeated_steps,
+            highest=self._highest,
+        )
+
+    def resume(self, make_up: MakeUp) -> None:
+        """Take that count from the checkpoint whose step has been loaded."""
+        self._load_missed((self._missed, make_up.added, make_up.repeated, make_up.highest))
+        owed = make_up.owed if self._makes_up else 0.0
+        self._missed = MissedSteps(owed=owed, counted=self.position - make_up.uncounted, floor=max(1, self.position))
+
+    def _save_missed(self) -> tuple[MissedSteps, int, int, int]:
+        return self._missed, self.added_steps, self.repeated_steps, self._highest
+
+    def _load_missed(self, state: tuple[MissedSteps, int, int, int]) -> None:
+        self._missed, added, self.repeated_steps, self._highest = state
+        self._add_steps(added - self.added_steps)
+
+    def _save_end(self) -> tuple[int, bool, bool, bool]:
+        return self.last_step, self.interrupted, self._has_finished, self._ends_here
+
+    def _load_end(self, end: tuple[int, bool, bool, bool]) -> None:
+        step, interrupted, self._has_finished, ends_here = end
         self.end_at(step, interrupted=interrupted)
+        self._ends_here = ends_here
 
     def _load_request(self, request: GlobalRequest) -> None:
         self._pending = request
@@ -95,6 +141,16 @@ class Clock:
     def step(self) -> int:
         """The step in progress or, between steps, the last one."""
         return self._counter.step
+
+    @property
+    def position(self) -> int:
+        """The step's place in the plan and in the schedule."""
+        return self.step - self.added_steps
+
+    @property
+    def is_new_step(self) -> bool:
+        """Whether the step's number comes for the first time. One from which the run has gone back is still to come."""
+        return not self.went_back and self.step >= self._highest
 
     def begin_step(self) -> None:
         """Note that a step begins, which TorchTitan has counted."""
@@ -141,6 +197,16 @@ class Clock:
         return self.step >= self.last_step
 
     @property
+    def at_former_end(self) -> bool:
+        """Whether the step has the number ``training.steps``, and its checkpoint would pass for the run's last one."""
+        return not self.at_end and self.step == self.last_step - self.added_steps
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the run stops because nobody trains in its last window."""
+        return self._missed.empty_ends >= MAX_EMPTY_ENDS
+
+    @property
     def is_finished(self) -> bool:
         """Whether a callback has ended the run, or has asked for that after the last outer step of a stop."""
         return self._has_finished or self._pending.finishes
@@ -151,6 +217,7 @@ class Clock:
 
     def end_at(self, step: int, *, interrupted: bool) -> None:
         """Set the last step of this start, and ``interrupted``."""
+        self._ends_here = True
         self._hidden_end = step if interrupted and self.hides_stop else None
         if self._hidden_end is None:
             self._options.steps = step
@@ -199,23 +266,89 @@ class Clock:
         if agreed.lr_factor:
             self.set_lr_factor(agreed.lr_factor)
 
-    def commit(self, agreed: GlobalRequest, steps_behind: int = 0) -> None:
-        """Note a committed outer step: skip to the step of its furthest member, and apply its request."""
+    def commit(
+        self, agreed: GlobalRequest, steps_behind: int = 0, window: Window | None = None, interval: int = 1
+    ) -> GlobalRequest:
+        """Note a committed outer step: skip to the step of its furthest member, and make up for missed steps.
+
+        Returns the part of its request that is applied now. The rest comes again with the next outer step.
+        """
         self.committed = True
-        self.went_back = False
+        self.went_back = self.lost_edits = False
+        self.made_up = 0
         self.skip(min(steps_behind, self.last_step - self.step))
-        self.apply(agreed)
+        applied = agreed
+        if window is not None and self._makes_up:
+            self._missed.count(window, is_last=self.at_end)
+            applied = self._make_up(agreed, interval)
+        if self.at_former_end and applied.interrupts == applied.ends:  # a callback's end is a true one
+            applied = _postponed(applied)
+        self.apply(applied)
+        if agreed.saves and not applied.saves:
+            self.request(saves=True)
+        if applied.saves or not (self.made_up or self.at_end):
+            self._missed.floor = max(1, self.position)
+        return applied
+
+    def _make_up(self, agreed: GlobalRequest, interval: int) -> GlobalRequest:
+        """Repeat the steps that are due, and return the request to apply."""
+        # A stop leaves the missed steps to the next start. But at the last step, the run would look finished.
+        if self._ends_here or (agreed.ends and not (agreed.interrupts and self.at_end)):
+            return agreed
+        if self.is_stuck:
+            agreed = replace(agreed, ends=True, interrupts=True)
+        if not (due := self._missed.due(interval, self.last_step - self.step)):
+            return agreed
+        room = self.position - self._missed.floor
+        if room <= 0 and self.at_end:  # the run has resumed at its last step, whose checkpoint it may not go behind
+            self._repeat(min(due, self.position), keeps_number=True)
+        elif not (agreed.saves or agreed.ends):
+            self._repeat(min(due, room))
+        elif room == 1 and self.at_end and not self.is_stuck:
+            self._repeat(1)
+            return _postponed(agreed)
+        else:  # the checkpoint that follows needs a higher number than the one before
+            self._repeat(min(due, room - 1))
+        return agreed
+
+    def _repeat(self, steps: int, *, keeps_number: bool = False) -> None:
+        """Go back in the plan and in the schedule. The weights stay."""
+        if steps <= 0:
+            return
+        self.made_up = steps
+        self._missed.repeat(steps)
+        if self._may_repeat_numbers and not keeps_number:
+            self._highest = max(self._highest, self.step)
+            self.repeated_steps += steps
+            self._go_back(steps)
+        else:
+            self._add_steps(steps)
+            titan.rewind_schedules(self._counter.lr_schedulers, steps)
+
+    def _add_steps(self, steps: int) -> None:
+        self.added_steps += steps
+        self._options.steps += steps
 
     def repeat_window(self, agreed: GlobalRequest, steps: int, *, has_edits: bool = False) -> None:
         """Go back to the start of a dropped window, and apply the request of its outer step."""
         self.committed = False
-        self.went_back = True
         self.lost_edits = has_edits
+        self.made_up = 0
+        self._go_back(steps)
+        self.apply(agreed)
+
+    def _go_back(self, steps: int) -> None:
+        self.went_back = True
+        self.save_step = None  # that number comes again, with other weights
         self._counter.step -= steps
         titan.rewind_schedules(self._counter.lr_schedulers, steps)
-        self.apply(agreed)
 
     def set_lr_factor(self, factor: float) -> None:
         """Scale the learning-rate schedule by ``factor``, which replaces any earlier one."""
         self.lr_factor = factor
         titan.scale_learning_rate(self._counter.lr_schedulers, factor)
+
+
+def _postponed(request: GlobalRequest) -> GlobalRequest:
+    """Return a request without its checkpoint and its stop. The controller's orders stand until they are applied."""
+    return replace(request, saves=False, ends=False, interrupts=False)

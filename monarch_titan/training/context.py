@@ -19,7 +19,17 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.control.contracts import EndEarly, JoinQuorum, Launch, Leave, Order, PeerGone, SaveNow, WindowLimit
+from monarch_titan.control.contracts import (
+    EndEarly,
+    JoinQuorum,
+    Launch,
+    Leave,
+    Order,
+    PeerGone,
+    ReplicasWanted,
+    SaveNow,
+    WindowLimit,
+)
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event
 from monarch_titan.control.recovery import RecoveryPolicy
@@ -76,6 +86,7 @@ class ReplicaContext:
     orphaned_at: float | None = None
     """Monotonic time at which the host's agent asked for a checkpoint, because the controller is gone."""
     window_limit: WindowLimit | None = None
+    wanted_replicas: int = 0
     commands: queue.SimpleQueue[Future[None] | None] = field(default_factory=queue.SimpleQueue)
     """Commands after the last step. A future: join one more quorum, then resolve it. None: exit."""
 
@@ -94,6 +105,7 @@ class ReplicaContext:
             secret=launch.secret,
             start=launch.start,
             saves_only=launch.saves_only,
+            wanted_replicas=launch.wanted_replicas,
             **fields,
         )
 
@@ -108,6 +120,8 @@ class ReplicaContext:
                 self.save_now = True
             case WindowLimit() if self.window_limit is None or self.window_limit.outer_step < order.outer_step:
                 self.window_limit = order
+            case ReplicasWanted(replicas):
+                self.wanted_replicas = replicas
             case JoinQuorum():
                 joined: Future[None] = Future()
                 self.commands.put(joined)

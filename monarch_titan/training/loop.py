@@ -10,7 +10,8 @@ A step has this order:
     2. The step is counted in the window. A replica that has returned late, or is slow, skips steps.
     3. The controller's order to save or to end makes this step the last of its window, unless the window's exchange
        has started. A callback's request waits for the window's regular end.
-    4. If the window is over, the rank reports its times and takes the outer step. Callbacks follow.
+    4. If the window is over, the rank reports its times and takes the outer step, which may make up for missed steps.
+       Callbacks follow.
 """
 
 from __future__ import annotations
@@ -197,8 +198,14 @@ class Loop:
             saves=own.saves or self.context.save_now,
             interrupts=controller_ends,
             steps_cut=self.sync.steps_cut,
+            replicas=self._planned_replicas,
         )
         return request.on_all_ranks(self.device)
+
+    @property
+    def _planned_replicas(self) -> int:
+        follows_orders = self.monarch.global_batch != "fixed"
+        return (follows_orders and self.context.wanted_replicas) or self.monarch.num_replicas
 
     def _apply(self, result: SyncResult) -> None:
         """Report an attempt at an outer step. If it committed, apply its request and begin the next window."""
@@ -207,12 +214,13 @@ class Loop:
         if not result.committed:
             self._report(result, first_batch)
             return
-        if result.agreed.saves:
-            context.note_save_agreed()
+        applied = result.agreed
         if result.steps_to_repeat:
-            self.clock.repeat_window(result.agreed, result.steps_to_repeat, has_edits=result.has_edits)
+            self.clock.repeat_window(applied, result.steps_to_repeat, has_edits=result.has_edits)
         else:
-            self.clock.commit(result.agreed, result.steps_behind)
+            applied = self.clock.commit(applied, result.steps_behind, result.window, self.sync.interval)
+        if applied.saves:
+            context.note_save_agreed()
         self.sync.begin_window()
         compares = self.monarch.compare_replicas == "outer_step"  # the position must not wait for the hashes
         with contextlib.nullcontext() if compares else context.in_one_message():
@@ -275,6 +283,9 @@ class Loop:
                 steps_cut=self.pace.steps_cut,
                 waiting_seconds=round(result.waiting_seconds, 4),
                 update_norm=significant(result.update_norm) if result.committed and result.contributed else None,
+                made_up=self.clock.made_up if result.committed else 0,
+                repeated_steps=self.clock.repeated_steps,
+                added_steps=self.clock.added_steps,
             )
             self.context.report(event)
 
@@ -299,6 +310,7 @@ class Loop:
             context.report(DataEnded(replica=context.replica, step=clock.step))
         self.data.loaders.report_skipped_rows(at_end=True)
         end = {"step": clock.step, "outer_step": self.sync.outer_step, "interrupted": clock.interrupted}
+        end["is_stuck"] = clock.is_stuck
         context.report(
             TrainerFinished(**context.ids(), **end, state=self.sync.digest(), biases=self.sync.bias_digest())
         )

@@ -49,12 +49,28 @@ class Parent:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
+class MakeUp:
+    """How far a run has made up for the steps that its replicas have missed."""
+
+    owed: float = 0.0
+    """Steps of all planned replicas that are still missing."""
+    uncounted: int = 0
+    """The last steps, of which no outer step has told yet who has trained them."""
+    added: int = 0
+    """Steps by which the run's end lies after ``training.steps``, and its schedule before the step's number."""
+    repeated: int = 0
+    """How many step numbers have come a second time."""
+    highest: int = 0
+    """The highest number from which the run has gone back."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
 class RunRecord:
     """The controller derives it for a start from that of its checkpoint, and the ranks complete it at each save."""
 
     one_time: OneTimeOptions = field(default_factory=OneTimeOptions)
     schedule_start: int = 0
-    """The step after which the learning-rate schedule has begun."""
+    """The step after which the learning-rate schedule has begun, without any added steps."""
     earlier_phases: list[str] = field(default_factory=list)
     """The last ``config.toml`` of each phase before that."""
     saved_at: int = 0
@@ -68,6 +84,7 @@ class RunRecord:
     sources_since: int = 0
     """The step from which on ``sources`` were counted."""
     parent: Parent | None = None
+    make_up: MakeUp = field(default_factory=MakeUp)
 
     @classmethod
     def of(cls, options: Mapping[str, Any]) -> Self:
@@ -78,6 +95,7 @@ class RunRecord:
             "one_time": OneTimeOptions(**stored["one_time"]),
             "sources": [SourceTokens(**each) for each in stored["sources"]],
             "parent": stored["parent"] and Parent(**stored["parent"]),
+            "make_up": MakeUp(**stored.get("make_up", {})),
         }
         return cls(**stored | parts)
 

@@ -74,6 +74,12 @@ class OuterStep(Event):
     gradients."""
     skipped_batches: int = 0
     """Number of the batches in ``seen_batches``, over all shards, that were skipped instead of trained."""
+    made_up: int = field(default=0, metadata={OPTIONAL: True})
+    """The steps that the run now repeats or adds, to make up for missed ones. ``step`` is that after going back."""
+    repeated_steps: int = field(default=0, metadata={OPTIONAL: True})
+    """How many step numbers the run has repeated for that so far, in all its starts."""
+    added_steps: int = field(default=0, metadata={OPTIONAL: True})
+    """The steps by which the run's end lies after ``training.steps`` for that."""
     merged: int = field(default=0, metadata={OPTIONAL: True})
     """Only in the file of a synchronous run: the healthy outer steps before this one that have no line. Their
     ``bytes`` and seconds are included here. Their quorums have no lines either. With ``metrics.log_freq = 1``,

@@ -93,6 +93,9 @@ class Resumed(Event):
     """The tokens in the checkpoint's weights, over all phases; 0 if unknown."""
     parent: dict[str, Any] | None = field(default=None, metadata={OPTIONAL: True})
     """For a branch: the ``run`` and the ``step`` that it began with, and the ``tokens`` up to there."""
+    repeated_steps: int = field(default=0, metadata={OPTIONAL: True})
+    added_steps: int = field(default=0, metadata={OPTIONAL: True})
+    """Both as in ``OuterStep``."""
 
 
 @event_kind

@@ -117,6 +117,7 @@ class HealthySteps:
             or not (step.committed and step.contributed and last.contributed)
         ):
             return False
-        follows = (step.step, step.outer_step) == (last.step + 1, last.outer_step + 1)
+        taken, before = (each.step + each.repeated_steps for each in (step, last))
+        follows = (taken, step.outer_step) == (before + 1, last.outer_step + 1)
         same = ("participants", "weight", "skipped_batches")  # the shard changes at each step while a peer is away
         return follows and all(getattr(step, name) == getattr(last, name) for name in same)

@@ -181,10 +181,10 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     notes = [f"{part} is not loaded, and begins anew" for part in excluded if part != "lr_scheduler"]
     if "lr_scheduler" in excluded:
         options = installed.titan_options(config)
-        end = resume_point.step + (options.schedule_steps or 0)
-        notes.append(f"a new learning-rate schedule runs from step {resume_point.step} to {end}")
+        end = resume_point.planned_step + (options.schedule_steps or 0)
+        notes.append(f"a new learning-rate schedule runs from step {resume_point.planned_step} to {end}")
         if end > options.steps:
-            total = f"{option_name('lr_scheduler.total_steps')} = {options.steps - resume_point.step}"
+            total = f"{option_name('lr_scheduler.total_steps')} = {options.steps - resume_point.planned_step}"
             notes[-1] += f", so training.steps ends it early: to end with its decay, set {total}"
     if not previous:
         return notes
@@ -198,7 +198,7 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     if resume_point.saved_ranks != config.monarch.ranks_per_replica:
         notes = [note for note in notes if not note.startswith("debug.seed")]  # the seed does apply to new ranks
     if type(lookup(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
-        notes += _lr_jump_notes(view.Schedule, previous, current, resume_point.step, _schedule_start(config))
+        notes += _lr_jump_notes(view.Schedule, previous, current, resume_point.planned_step, _schedule_start(config))
     return notes
 
 

@@ -62,7 +62,7 @@ class ShardOwners:
         return [shard for shard, reader in enumerate(self.by_shard) if reader == replica]
 
     def give_back(self, replica: int) -> None:
-        """Let a replica read its own shard at once. Only the one replica that has a state may do that."""
+        """Let a replica read its own shard at once. All replicas that have a state must do that alike."""
         self.by_shard[replica] = replica
         self.missed[replica] = 0
 
@@ -74,7 +74,7 @@ class ShardOwners:
         """Reassign the shards after an outer step in which the ``present`` replicas took part.
 
         The shard of an absent replica goes to the replica with the fewest shards that have not ``ended``. It moves
-        again if its reader has other data while a replica has none.
+        again if its reader has other data while a replica has none. A replica without data does not wait for that.
         """
         self.missed = [0 if active else missed + 1 for active, missed in zip(present, self.missed, strict=True)]
         active = [replica for replica, missed in enumerate(self.missed) if not missed]
@@ -89,7 +89,8 @@ class ShardOwners:
             elif self.missed[reader] >= patience:
                 self.by_shard[shard] = min(active, key=load)
         for shard in unread:
-            if not present[shard] and present[reader := self.by_shard[shard]] and load(reader) > 1:
+            reader = self.by_shard[shard]
+            if not present[shard] and (not present[reader] or load(reader) > 1):
                 self.by_shard[shard] = next((replica for replica in active if not load(replica)), reader)
 
 
@@ -330,6 +331,8 @@ class Shards:
         """Shards whose dataloader must seek before it is read."""
         self._ahead: dict[int, int] = {}
         """Shard -> ``trained`` of a loaded state, until the shard's dataloader has moved to that position."""
+        self.uncounted_steps = 0.0
+        """The steps that have trained its batches, and that no outer step has counted."""
 
     def __iter__(self) -> Shards:
         return self
@@ -371,6 +374,7 @@ class Shards:
         self.present = self.own
         own = self.own.shard
         self._ahead = {}
+        self.uncounted_steps = 0.0
         self._seek(self.own)
         # Batches that we read before we own the shard again do not count.
         self._needs_seek = {*self._others, *(() if self._consumed.reads(own) else (own,))}
@@ -382,6 +386,7 @@ class Shards:
         """
         self.present.return_to(position)
         self._ahead = {}
+        self.uncounted_steps = 0.0
         self._needs_seek = {self.own.shard, *self._others} - {self.present.shard}
 
     def begin_window(self, among: Collection[int] = ()) -> None:

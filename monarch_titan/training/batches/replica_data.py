@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -41,8 +41,11 @@ class ReplicaData:
         self._dataloader.load_state_dict(state)
         self._to_skip = 0  # a copy is from after a step
 
+    def give_back(self, replicas: Iterable[int]) -> None:
+        """Let the replicas that load the checkpoint of another read their own shards at once."""
+
     def take_over_checkpoint(self, *, within_window: bool) -> None:
-        """Prepare to ``resume`` from the checkpoint of another replica, which no peer loads."""
+        """Prepare to ``resume`` from the checkpoint of another replica."""
 
     def resume(self, checkpoint: Path, outer_step: int, *, within_window: bool) -> None:
         """Return to the window of a checkpoint whose parts have been loaded."""
@@ -150,17 +153,26 @@ class SharedData(ReplicaData):
         return self.loaders.batches(shard)
 
     def parts(self) -> list[Part]:
+        own = Use.OWN_COPY | Use.CHECKPOINT
         return [
             Part("batches", Use.ALL, self.consumed.state_dict, self.consumed.load_state_dict, is_data_position=True),
             Part("trained", Use.CHECKPOINT, self.batches.trained, self._load_trained, is_data_position=True),
+            Part("uncounted", own, lambda: self.batches.uncounted_steps, self._load_uncounted, is_data_position=True),
             pickled("data", Use.OWN_COPY, self.batches.state_dict, self.batches.load_state_dict),
         ]
 
     def _load_trained(self, trained: list[int]) -> None:
         self._trained = trained
 
+    def _load_uncounted(self, steps: float) -> None:
+        self.batches.uncounted_steps = steps
+
+    def give_back(self, replicas: Iterable[int]) -> None:
+        for replica in replicas:
+            self.consumed.owners.give_back(replica)
+
     def take_over_checkpoint(self, *, within_window: bool) -> None:
-        self.consumed.owners.give_back(self._context.replica)
+        self.batches.uncounted_steps = 0.0
         if within_window:
             self._trained = self.committed_batches
 

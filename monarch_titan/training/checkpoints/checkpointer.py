@@ -68,6 +68,7 @@ from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase, TimeCategory
 from monarch_titan.training.state.parts import StateTable, Use
+from monarch_titan.training.state.randomness import RANDOM
 from monarch_titan.training.tensors import on_all_ranks
 
 logger = logging.getLogger(__name__)
@@ -173,12 +174,15 @@ class ReplicaCheckpoints(titan.Checkpointer):
         keys = [key.removeprefix(f"{REPLICA}.") for key in stored if key.startswith(f"{REPLICA}.")]
         state = table.template(keys, with_data_position=self.__loads_positions)
         manifest = read_manifest(folder, 0)
+        if manifest.replica not in (None, self.__context.replica):
+            state.pop(RANDOM, None)  # its writer may draw these numbers too
         with torch.no_grad():
             dcp.load({REPLICA: state}, storage_reader=reader, planner=self.__planner(folder))
             table.load(Use.CHECKPOINT, state)
         if manifest.within_window and not self.__has_own_batches(folder):
             self.__sync.restart_from_globals()  # the window's batches are read again
         if self.__loads_positions:
+            self.__saved.data.give_back(self.__context.sources.heirs)
             if not self.__has_own_batches(folder):
                 self.__saved.data.take_over_checkpoint(within_window=manifest.within_window)
             self.__saved.data.resume(folder, manifest.outer_step, within_window=manifest.within_window)
@@ -315,12 +319,20 @@ class ReplicaCheckpoints(titan.Checkpointer):
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
         if self.__saves is None:
             return super()._should_save(curr_step, last_step)
-        first = curr_step == 1 and self.enable_first_step_checkpoint
-        requested = curr_step == self.__clock.save_step
-        if last_step or first or not self.__sync.has_peers:
-            return super()._should_save(curr_step, last_step or requested)
-        passed = curr_step // self.interval > (curr_step - self.__sync.interval) // self.interval
-        return self.enable and not self.load_only and self.__clock.committed and (passed or requested)
+        is_due = self.__is_due(curr_step, last_step)
+        if is_due and self.__clock.at_former_end and not last_step:
+            self.__clock.request(saves=True)
+            return False
+        return is_due
+
+    def __is_due(self, step: int, is_last: bool) -> bool:
+        clock = self.__clock
+        first = step == 1 and self.enable_first_step_checkpoint and not clock.went_back
+        requested = step == clock.save_step
+        if is_last or first or not self.__sync.has_peers:
+            return super()._should_save(step, is_last or requested)
+        passed = step // self.interval > (step - self.__sync.interval) // self.interval and not clock.went_back
+        return self.enable and not self.load_only and clock.committed and (passed or requested)
 
     def _save(self, curr_step: int, last_step: bool = False) -> bool:
         """Start a save in the background. Only the last one is complete when this returns."""

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
-from monarch_titan.checkpoints.folder.run_record import EndCause, RunRecord
+from monarch_titan.checkpoints.folder.run_record import EndCause, MakeUp, RunRecord
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.training.batches.replica_data import ReplicaData
 from monarch_titan.training.clock import Clock
@@ -39,7 +39,9 @@ class Recorder:
 
     def note_loaded(self, own: RunRecord | None) -> None:
         """Note that a checkpoint is loaded. ``own`` is its record if this start has saved it."""
-        self._offset = ((own or self._start).tokens or 0) - self._counted()
+        record = own or self._start
+        self._offset = (record.tokens or 0) - self._counted()
+        self._clock.resume(record.make_up)
 
     def _counted(self) -> int:
         if not (committed := self._data.committed_batches):  # a replica without peers
@@ -53,10 +55,10 @@ class Recorder:
             ended_by = "data"
         elif last and self._clock.is_finished:
             ended_by = "callback"
-        return functools.partial(self._completed, ended_by, self._offset + self._counted())
+        return functools.partial(self._completed, ended_by, self._offset + self._counted(), self._clock.make_up())
 
-    def _completed(self, ended_by: EndCause, tokens: int, by_reader: TokensByReader) -> RunRecord:
-        start = self._start
+    def _completed(self, ended_by: EndCause, tokens: int, make_up: MakeUp, by_reader: TokensByReader) -> RunRecord:
+        start = dataclasses.replace(self._start, make_up=make_up)
         sources = list(start.sources)
         for number, counts in enumerate(zip(*by_reader.values(), strict=False)):
             if number < len(sources):

@@ -17,6 +17,7 @@ import torch
 
 from monarch_titan.control.events import OTHER_STEPS
 from monarch_titan.training.batches.data_position import CommittedBatches, Position
+from monarch_titan.training.missed_steps import Window, Work
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import Drift
 from monarch_titan.training.sync.buffer import SumBuffer
@@ -53,6 +54,7 @@ class SumAttempt:
         position: Position,
         request: GlobalRequest,
         contributes: bool,
+        work: Work,
         same_step: bool = False,
     ) -> None:
         self._consumed = consumed
@@ -64,12 +66,15 @@ class SumAttempt:
         self._comparison = Comparison(manager, consumed)
         self.position = position
         self.request = request
+        self.work = work
         self.contributes = contributes
         self.agreed = GlobalRequest()
         """The merged request of all members, unless the outcome is RETRY."""
         sizes = {"counts": consumed.size, "fingerprints": self._comparison.size, "stats": guard.size}
+        sizes["work"] = len(work) * len(consumed.counts)
         self._rows = {name: torch.zeros(size, dtype=torch.float32, device="cpu") for name, size in sizes.items()}
         consumed.write(self._rows["counts"], position.shard, position.drawn, position.ended, request)
+        self._rows["work"].view(-1, len(work))[consumed.replica] = torch.tensor(work, device="cpu")
 
     def note_state(self, state: SharedState, drift: Drift | None = None) -> None:
         """Complete the rows, before the sum. ``drift``: that of the weights, if they have global values."""
@@ -98,6 +103,11 @@ class SumAttempt:
             return Outcome.DROPPED
         self.buffer.commit()
         return Outcome.COMMITTED
+
+    def window(self, outcome: Outcome) -> Window:
+        """Return the work of all members, once the attempt has committed."""
+        rows = [Work(*row) for row in self.buffer["work"].view(-1, len(Work._fields)).tolist()]
+        return Window.of(rows, self._consumed.ended.count(False), is_dropped=outcome is Outcome.DROPPED)
 
     def _steps_cut(self) -> set[int]:
         """Return the members' values of ``steps_cut`` if they have to be equal."""

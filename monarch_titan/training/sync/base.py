@@ -13,6 +13,7 @@ import torch
 from monarch_titan.options.sections import Float8Comm
 from monarch_titan.training.batches.data_position import CommittedBatches, Position, Shards
 from monarch_titan.training.clock import Clock
+from monarch_titan.training.missed_steps import Window, Work
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.meter import Drift, StepLoss
 from monarch_titan.training.state.parts import Part, Use
@@ -62,6 +63,8 @@ class SyncResult:
     """The merged request of all members, if it committed."""
     steps_behind: int = 0
     """Steps by which another member has trained further in a window that ended early."""
+    window: Window | None = None
+    """The work of all members, if it committed."""
     steps_to_repeat: int = 0
     """Steps of a dropped window, if the replica goes back to its start."""
     waiting_seconds: float = 0.0
@@ -90,6 +93,9 @@ class Sync:
     """Inner steps between two exchanges."""
     window = 0
     """Inner steps in which the replicas train apart, or 0 if they never do."""
+
+    step_share = 1.0
+    """The size of this replica's step, in planned ones. With a fixed global batch, it makes up for absent peers."""
 
     edits = WeightEdits(())
     """Only an outer step needs to know them."""
@@ -341,15 +347,19 @@ class PeerSync(Sync):
         """Return the drift of the weights from their global values, if these exist."""
         return None
 
-    def _begin_attempt(self, request: GlobalRequest, *, contributes: bool) -> SumAttempt:
+    def _begin_attempt(self, request: GlobalRequest, *, contributes: bool, trained: float) -> SumAttempt:
         self._in_quorum = False
+        present = self._batches.present
+        lacks_data = present.ended or self._consumed.ended[present.shard]
+        work = Work(planned=request.replicas, position=self._clock.position, trained=trained, lacks_data=lacks_data)
         return SumAttempt(
             self._manager,
             self._consumed,
             self._guard,
-            position=self._batches.present.position(),
+            position=present.position(),
             request=request,
             contributes=contributes,
+            work=work,
             same_step=bool(self.window) and self._clock.passes_all_steps,
         )
 
@@ -370,6 +380,7 @@ class PeerSync(Sync):
             error=self._manager.failure_reason() if outcome is Outcome.RETRY else None,
             agreed=attempt.agreed,
             steps_behind=0 if outcome is Outcome.RETRY else attempt.request.steps_cut - attempt.agreed.steps_cut,
+            window=None if outcome is Outcome.RETRY else attempt.window(outcome),
             waiting_seconds=self._waited,
         )
         return self._drop_batches(result, window_steps) if outcome is Outcome.DROPPED else result

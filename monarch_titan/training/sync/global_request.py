@@ -35,6 +35,8 @@ class GlobalRequest:
     """New factor on the learning-rate schedule; 0 leaves it unchanged."""
     steps_cut: int = 0
     """Inner steps by which the window ends early. Merged, it is the value of the replica that trained furthest."""
+    replicas: int = 0
+    """The number that the run plans with. It is merged over the ranks, and travels in ``missed_steps.Work``."""
 
     def encode(self) -> tuple[float, float]:
         """Return the request as two floats for an all-reduce. The first is never 0, which means an absent replica."""
@@ -56,10 +58,11 @@ class GlobalRequest:
 
     def on_all_ranks(self, device: torch.device) -> GlobalRequest:
         """Merge the requests of this replica's ranks. All ranks must call this together."""
-        values = [self.ends, self.saves, self.interrupts, self.finishes, self.lr_factor]
+        values = [self.ends, self.saves, self.interrupts, self.finishes, self.lr_factor, self.replicas]
         fields = torch.tensor(values, dtype=torch.float32, device="cpu").to(device, non_blocking=True)
         if dist.get_world_size() > 1:
             dist.all_reduce(fields, dist.ReduceOp.MAX)
-        *flags, lr_factor = fields.tolist()
+        *flags, lr_factor, replicas = fields.tolist()
         ends, saves, interrupts, finishes = map(bool, flags)
-        return replace(self, ends=ends, saves=saves, interrupts=interrupts, finishes=finishes, lr_factor=lr_factor)
+        merged = replace(self, ends=ends, saves=saves, interrupts=interrupts, finishes=finishes)
+        return replace(merged, lr_factor=lr_factor, replicas=round(replicas))

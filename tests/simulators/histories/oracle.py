@@ -53,6 +53,8 @@ class Oracle:
         self._commits = {}
         """An outer step -> the first member's weights."""
         self._rates = {}
+        self._plans = set()
+        """The numbers of replicas that the run has been started with, or scaled to."""
         self._saved = 0, 0
         """The outer step and the step of the newest complete checkpoint. A replica that saves alone may have trained
         past the step at which its peers have taken an outer step, so that one decides."""
@@ -99,7 +101,7 @@ class Oracle:
                 self._broken("trains from no global state", f"replica {reading.replica} at step {reading.step}")
 
     def _check_optimizer(self, reading):
-        rate = self._rates.setdefault(reading.step, reading.learning_rate)
+        rate = self._rates.setdefault(reading.step - reading.added_steps, reading.learning_rate)
         if not math.isclose(rate, reading.learning_rate):
             self._broken("learning rate", f"step {reading.step} has {rate} and {reading.learning_rate}")
         if not (reading.has_inner_state or self.is_damaged) and reading.global_[:, 1:].any():
@@ -137,6 +139,9 @@ class Oracle:
         if self._fragments == 1 and reading.has_windows:
             self._check_samples(reading, reading.counted)
 
+    def note_scale(self, replicas):
+        self._plans.add(replicas)
+
     def note_saved(self, event):
         self._saved = max(self._saved, (event.outer_step, event.step))
 
@@ -157,6 +162,7 @@ class Oracle:
 
     def note_start(self, config, checkpoint):
         self._config = config
+        self.note_scale(config.monarch.num_replicas)
         self._last_pass.clear()
         self._check_age(checkpoint, "a start")
 
@@ -182,7 +188,7 @@ class Oracle:
 
     def _check_final_model(self, reading, lengths):
         """A run that is over must have trained all its steps or all its data."""
-        has_all_steps = reading.step >= self._config.training.steps
+        has_all_steps = reading.step - reading.added_steps >= self._config.training.steps
         if not (has_all_steps or lengths):
             self._broken("ended early", f"at step {reading.step}")
         newest = max((self.passes[each + 1].step for each in numpy.flatnonzero(reading.global_[0, 1:])), default=0)
@@ -192,8 +198,26 @@ class Oracle:
         )  # docs/reference/data.md has this exception
         if reading.step > newest + IDLE_STEPS and reading.counted != lengths and waits_for_all:
             self._broken("idle with data left", f"from step {newest} to {reading.step}")
+        self._check_plan(reading, lengths)
         self._excuse_ends_of_lines(reading.global_)
         self._check_samples(reading, lengths if lengths and not has_all_steps else reading.counted)
+
+    def _check_plan(self, reading, lengths):
+        """failures.md: the final weights have the batches of ``training.steps`` steps of all planned replicas."""
+        monarch = self._config.monarch
+        options = self._config.fault_tolerance
+        if monarch.missed_steps == "drop" or not options.enable:
+            return
+        passes = [self.passes[each + 1] for each in numpy.flatnonzero(reading.global_[:, 1:].any(0))]
+        batches = len({(each.shard, each.batch) for each in passes})
+        steps = self._config.training.steps
+        # With one fragment, the last outer step has no place for the steps of its delay.
+        least = min(self._plans) * (steps - 1 - (options.applied_delay if self._fragments == 1 else 0))
+        if lengths:  # a replica without data owes nothing, but one batch in each step is always possible
+            least = min(steps - 1 - options.applied_delay, sum(lengths))
+        window = options.sync_steps if reading.has_windows else 1
+        if not least <= batches <= max(self._plans) * (steps + window):
+            self._broken("planned batches", f"{batches} in {steps} steps of {sorted(self._plans)} replicas")
 
     def _check_last_checkpoint(self, reading, folder):
         saved = folder.replica(reading.replica) / "checkpoint" / f"step-{reading.step}"

@@ -25,6 +25,7 @@ from monarch_titan.control.events import (
     OuterStep,
     Quorum,
     ReplicasDiffer,
+    Scaled,
     SourceUsed,
     Step,
 )
@@ -250,6 +251,8 @@ class _Run(Watcher):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def on_logged(self, event):
+        if isinstance(event, Scaled):
+            self._oracle.note_scale(event.to_replicas)
         self._result.events.append(event)
         if self._planted:
             self._planted.note_logged(event)

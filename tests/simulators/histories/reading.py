@@ -21,6 +21,8 @@ class Reading:
     process: tuple
     """Tells its attempts apart, in all starts of the run."""
     step: int
+    added_steps: int
+    """By how many steps the run claims that its end has moved."""
     names: list[str]
     """The full names of ``PARAMETERS``."""
     own: numpy.ndarray
@@ -64,6 +66,7 @@ def read(trainer):
         replica=context.replica,
         process=(context.start, context.replica, context.attempt),
         step=rank.step,
+        added_steps=rank.clock.added_steps,
         names=list(parameters),
         own=own,
         global_=global_,

@@ -18,6 +18,7 @@ from monarch_titan.control.events import (
     Quorum,
     ReplicaFailed,
     ReplicasDiffer,
+    Scaled,
     SourceUsed,
     to_json,
 )
@@ -130,6 +131,8 @@ class Player:
         with (self.story.folder / "events.jsonl").open("a", encoding="utf-8") as file:
             print(to_json(event), file=file)
         match event:
+            case Scaled():
+                self.story.judge.oracle.note_scale(event.to_replicas)
             case CheckpointSaved():
                 self.story.judge.oracle.note_saved(event)
             case Quorum(healing=True) | SourceUsed():

@@ -55,6 +55,8 @@ class _Passes(NamedTuple):
 
     weight: torch.Tensor
     contributes: bool
+    is_trained: bool
+    """Whether its batches count, also if all their labels are masked."""
     is_outdated: bool
     checksum: int
     """Of the weights."""
@@ -226,14 +228,16 @@ class GradientSync(PeerSync):
         checksum = quick_sum() + self._frozen.checksum
         if self._compares_exactly:
             checksum += int(self.digest(), 16)
-        return _Passes(weight, own_weight > 0, bool(is_outdated), checksum, own_request)
+        is_trained = tokens is not NO_TOKENS and self._consumed.reads(self._batches.present.shard)
+        return _Passes(weight, own_weight > 0, is_trained, bool(is_outdated), checksum, own_request)
 
     def _attempt(self, own: _Passes) -> SyncResult:
         begin = time.monotonic()
         weight = own.weight
         in_place = self._in_place
         buffer = self._overlap.send_rest(weight, in_place=in_place)
-        attempt = self._begin_attempt(own.request, contributes=own.contributes)
+        trained = self.step_share if own.is_trained else 0.0
+        attempt = self._begin_attempt(own.request, contributes=own.contributes, trained=trained)
         attempt.note_state(SharedState(step=self.outer_step, checksum=own.checksum))
         self._sum(attempt, buffer, weight, is_outdated=own.is_outdated)
         # A member has sent a bucket during its backward pass, and a further pass has then added to those gradients. The
