@@ -55,12 +55,12 @@ def require_present_phase(
     """
     steps = installed.titan_options(config).steps
     start = point.record.schedule_start
-    phases = [each for each in point.record.earlier_phases if target_step(parse_config(each)) == steps]
+    phases = [each for each in point.record.earlier_phases if (target_step(parse_config(each)) or 0) >= steps]
     if not phases or steps > start or steps >= point.planned_step:
         return
-    changed = changed_values(point, text, chosen, also=OF_A_SWEEP, phase=phases[-1])
+    changed = changed_values(point, text, chosen, also=OF_A_SWEEP, phase=phases[0])
     # The others may follow the present phase, as a chosen warm-up does, or have a new default.
-    has_same_defaults = has_this_version(phases[-1]) and not config.torchtitan.model
+    has_same_defaults = has_this_version(phases[0]) and not config.torchtitan.model
     end = f"has already trained these {steps} steps"
     changed = {name: each for name, each in changed.items() if has_same_defaults or name in chosen}
     _require_no_change(changed, folder, end)

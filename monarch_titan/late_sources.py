@@ -7,6 +7,7 @@ first rank has found it.
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import os
 import subprocess
@@ -17,9 +18,6 @@ import uuid
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
-
-MOST_PROGRAMS = 20
-"""A rank notes only its first programs. A callback may run one at every step, and a generator comes early."""
 
 CLOCK_SECONDS = 0.05
 """A file's time lags behind the clock by a tick of the kernel."""
@@ -38,20 +36,22 @@ class LateSources:
         users_files: the real paths of the user's Python files.
     """
 
+    is_setting_up = True
+    """Until the first step. A file that changes during a later program, such as an evaluation, is a person's edit."""
+
     def __init__(self, folder: Path, users_files: Iterable[str]) -> None:
         self._folder = folder
         self._users_files = set(users_files)
-        self._programs = 0
 
     def watch(self) -> None:
         """From now on, note the Python files that this process writes, and when the user's code runs a program."""
         sys.addaudithook(self._on_event)
-        subprocess.run = self._timed(subprocess.run)
-        subprocess.call = self._timed(subprocess.call)
-        os.system = self._timed(os.system)
+        subprocess.Popen.__init__ = self._timed(subprocess.Popen.__init__, of_process=True)
+        subprocess.Popen.wait = self._timed(subprocess.Popen.wait, of_process=True)
+        os.system = self._timed(os.system, of_process=False)
 
     def is_generated(self, file: str) -> bool:
-        """Return whether a rank has written a file, itself or through a program."""
+        """Return whether a rank has written a file, itself or through a program of its set-up."""
         with contextlib.suppress(OSError):
             if f"{_name(file)}.written" in (notes := os.listdir(self._folder)):
                 return True
@@ -89,15 +89,18 @@ class LateSources:
             if file in self._users_files or self._is_called_by_user():  # a compiler writes thousands of others
                 self._note(f"{_name(file)}.written")
 
-    def _timed(self, run: Callable[..., Any]) -> Any:
+    def _timed(self, call: Callable[..., Any], *, of_process: bool) -> Any:
+        """Wrap a call that starts a program, or waits for it, to note the time from the program's start."""
+
+        @functools.wraps(call)
         def timed(*arguments: Any, **keywords: Any) -> Any:
-            began = time.time()
-            result = run(*arguments, **keywords)
-            if self._programs < MOST_PROGRAMS and self._is_called_by_user():
-                self._programs += 1
+            began = vars(arguments[0]).setdefault("began_at", time.time()) if of_process else time.time()
+            result = call(*arguments, **keywords)
+            if self.is_setting_up and self._is_called_by_user():
                 self._note(f"program_{began}_{time.time()}")
             return result
 
+        timed.__module__ = call.__module__ if of_process else "os"  # where pickle finds it
         return timed
 
     def _note(self, name: str) -> None:

@@ -17,8 +17,8 @@ from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.outer.diloco import OuterSync
 from tests.support.numbers import shards
 
-ROWS = 4 * 2 * (3 * (4 + 8) + 1)
-"""Bytes of both copies of the counts, requests and fingerprints of three replicas, and of the number of members."""
+ROWS = 4 * 2 * (3 * (4 + 8 + 4) + 1)
+"""Bytes of both copies of the counts, requests, fingerprints and work of three replicas, and of the members' number."""
 
 DESCRIPTION = 3 * 4
 """Bytes that describe a block of values, or a term."""
@@ -140,6 +140,10 @@ class Manager:
         pass
 
 
+NO_CLOCK = SimpleNamespace(position=0)
+"""For a test of one exchange of gradients."""
+
+
 class _Clock:
     """The clock of a Replica whose test sets ``progress`` and ``at_end``."""
 
@@ -147,8 +151,8 @@ class _Clock:
         self._replica = replica
 
     passes_all_steps = False
-    schedule_start = 0
-    step = property(lambda self: self._replica.progress[0])
+    schedule_start = added_steps = 0
+    step = position = property(lambda self: self._replica.progress[0])
     schedule_steps = property(lambda self: self._replica.progress[1])
     at_end = property(lambda self: self._replica.at_end)
 

@@ -19,7 +19,7 @@ from monarch_titan.runtime.files import read_tail
 from monarch_titan.runtime.timeouts import SSH_RECONNECT_SECONDS
 from monarch_titan.secret_values import fully_redacted
 
-COPY_SECONDS = 0.5
+COPY_SECONDS = 0.2
 """How long the last words of a command that has exited may take to reach the log."""
 
 LAST_BYTES = 2000
@@ -102,7 +102,7 @@ class NamedHosts(abc.ABC):
     async def pending_reason(self, job: str) -> str:
         for host, process in zip(_hosts_of(job), self._running.get(job, ()), strict=False):
             if (code := process.returncode) is not None:
-                said = await asyncio.to_thread(self._last_line, job)
+                said = self._last_line(job)
                 reason = await self._explain(host, code, said)
                 raise HostUnreachable(host, reason or f"exit code {code}{f' ({said})' if said else ''}")
         if job not in self._running and time.monotonic() - self._started > SSH_RECONNECT_SECONDS:

@@ -115,16 +115,19 @@ def _overwritten(kind: type) -> set[str]:
 
 def _updated(kind: type) -> set[str]:
     """Return the attributes that ``on_begin`` computes from their own values, as in ``self.rate *= 0.5``."""
-    found = set()
+    updated = set()
+    reset = set()
     for _, grouped in itertools.groupby(_instructions(kind, "on_begin"), lambda each: each.positions[0]):
         line = list(grouped)
         read = {each.argval for each in line if each.opname == "LOAD_ATTR"}
+        stored = {each.argval for each in line if each.opname == "STORE_ATTR"}
+        containers = read if any(each.opname == "STORE_SUBSCR" for each in line) else set()
         operators = [each.argrepr for each in line if each.opname == "BINARY_OP"]
-        if any(each.endswith("=") for each in operators) and line[-1].opname != "STORE_FAST":
-            found |= read
-        elif operators:
-            found |= read & {each.argval for each in line if each.opname == "STORE_ATTR"}
-    return found
+        own = read & stored if operators else set()
+        own |= containers if any(each.endswith("=") for each in operators) else set()
+        updated |= own
+        reset |= (stored | containers) - own  # ``self.seen = 0``, and then a method with ``self.seen += 1``
+    return updated - reset
 
 
 def _instructions(kind: type, method: str) -> Iterator[Any]:

@@ -27,7 +27,7 @@ class WindowStart:
     def __init__(self, holders: Mapping[str, Any], others: Collection[str] = ()) -> None:
         self._holders = holders
         self._others = others
-        self._entries: dict[str, dict[Any, bytes]] = {}
+        self._entries: dict[str, Any] = {}
 
     def parts(self) -> list[Part]:
         return [Part("window_start", Use.SHARED, lambda: pickle.dumps(self._entries), self._load)]
@@ -37,24 +37,36 @@ class WindowStart:
 
     def note(self) -> None:
         """Remember the entries as they are now."""
-        self._entries = {name: self._small_entries(each.state_dict()) for name, each in self._holders.items()}
+        self._entries = {name: self._small_part(each.state_dict()) for name, each in self._holders.items()}
 
     def restore(self) -> None:
         """Give each object those entries, and leave it the others."""
         for name, entries in self._entries.items():
             holder = self._holders[name]
             state = holder.state_dict()
-            if entries != self._small_entries(state):
-                holder.load_state_dict(state | {key: pickle.loads(each) for key, each in entries.items()})
+            if entries != self._small_part(state):
+                holder.load_state_dict(_merged(entries, state))
 
-    def _small_entries(self, state: object) -> dict[Any, bytes]:
-        entries = {}
-        for key, value in state.items() if isinstance(state, dict) else ():
-            with contextlib.suppress(pickle.PicklingError):
-                if key not in self._others:
-                    _SmallPickler(file := io.BytesIO()).dump(value)
-                    entries[key] = file.getvalue()
-        return entries
+    def _small_part(self, state: object) -> Any:
+        if not isinstance(state, dict):
+            return _pickled(state)
+        return {key: None if key in self._others else _pickled(value) for key, value in state.items()}
+
+
+def _pickled(value: object) -> bytes | dict[Any, Any] | None:
+    """Return a small value's pickle, the same for each item of a large dictionary, and None for other large values."""
+    with contextlib.suppress(pickle.PicklingError):
+        _SmallPickler(file := io.BytesIO()).dump(value)
+        return file.getvalue()
+    return {key: _pickled(item) for key, item in value.items()} if isinstance(value, dict) else None
+
+
+def _merged(then: Any, now: Any) -> Any:
+    if isinstance(then, bytes):
+        return pickle.loads(then)
+    if isinstance(then, dict) and isinstance(now, dict):
+        return {key: _merged(each, now.get(key)) for key, each in then.items() if each is not None or key in now}
+    return now
 
 
 class _SmallPickler(pickle.Pickler):

@@ -106,7 +106,7 @@ class SumAttempt:
 
     def window(self, outcome: Outcome) -> Window:
         """Return the work of all members, once the attempt has committed."""
-        rows = [Work(*row) for row in self.buffer["work"].view(-1, len(Work._fields)).tolist()]
+        rows = [Work(*row) for row in self.buffer["work"].view(-1, len(self.work)).tolist()]
         return Window.of(rows, self._consumed.ended.count(False), is_dropped=outcome is Outcome.DROPPED)
 
     def _steps_cut(self) -> set[int]:

@@ -94,8 +94,7 @@ class Sync:
     window = 0
     """Inner steps in which the replicas train apart, or 0 if they never do."""
 
-    step_share = 1.0
-    """The size of this replica's step, in planned ones. With a fixed global batch, it makes up for absent peers."""
+    _step_share = 1.0
 
     edits = WeightEdits(())
     """Only an outer step needs to know them."""
@@ -106,6 +105,10 @@ class Sync:
 
     def join_quorum(self) -> None:
         """Join the quorum of the next exchange, and heal if this replica is behind. A second call does nothing."""
+
+    def note_share(self, share: float) -> None:
+        """Note the size of this replica's steps, in planned ones. A fixed global batch makes up for absent peers."""
+        self._step_share = share
 
     def begin_passes(self, tokens: Callable[[], StepTokens]) -> None:
         """Note that a step's forward and backward passes begin. ``tokens`` may be called during them."""

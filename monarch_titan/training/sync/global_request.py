@@ -35,7 +35,7 @@ class GlobalRequest:
     """New factor on the learning-rate schedule; 0 leaves it unchanged."""
     steps_cut: int = 0
     """Inner steps by which the window ends early. Merged, it is the value of the replica that trained furthest."""
-    replicas: int = 0
+    replicas: int = 1
     """The number that the run plans with. It is merged over the ranks, and travels in ``missed_steps.Work``."""
 
     def encode(self) -> tuple[float, float]:

@@ -27,6 +27,7 @@ from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.user_loop import code_checks
 from monarch_titan.training.user_loop.batch_checks import UsersBatches
 from monarch_titan.training.user_loop.own_loop import OwnCount, sets_step_from_loop
+from monarch_titan.training.user_loop.shared_draws import SharedDraws
 
 
 class _Ended(BaseException):
@@ -86,7 +87,7 @@ class Steps:
         self._has_gradients = False
         self._has_drawn = False
         self._draws = 0
-        self._draws_at_update = 0
+        self._shared_draws: SharedDraws | None = None
         self._in_users_step = False
         """Whether the passes are in a user's ``train_step``, which may do anything before and after them."""
         self._awaits_batch = False
@@ -173,7 +174,8 @@ class Steps:
             for optimizer in rank.optimizers.optimizers:
                 stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
             self._follow_all_optimizers(stack)
-            stack.callback(rank.randomness.unshare)
+            if rank.shares_shards:
+                self._share_draws(stack)
         if "train_step" in rank.methods:
             last = rank.optimizers.optimizers[-1]
             stack.enter_context(last.register_step_post_hook(self._after_update))
@@ -192,23 +194,24 @@ class Steps:
             if threading.current_thread() is self._thread:
                 updates.pop().close()
                 self._check_optimizer(optimizer)
-                if not updates and self._in_passes:
-                    self._draws_at_update = self._draws
-                    self._share_random_numbers("after")
+                if self._shared_draws is not None and not updates and self._in_passes:
+                    self._shared_draws.note_update(self._rank.step)
 
         stack.enter_context(register_optimizer_step_pre_hook(begin))
         stack.enter_context(register_optimizer_step_post_hook(end))
 
-    def _share_random_numbers(self, moment: str) -> None:
-        """Let a user's trainer draw the same new weights in all replicas, between an update and the next batch.
-
-        The mean of 16 draws has a quarter of their deviation. But a trainer may also draw its data at random.
-        """
+    def _share_draws(self, stack: contextlib.ExitStack) -> None:
         rank = self._rank
-        if self._has_returned and not self._draws:
-            rank.randomness.unshare()
-        elif rank.methods and rank.shares_shards and self._thread is not None:
-            rank.randomness.share(rank.options.seed or 0, rank.step, moment)
+        draws = self._shared_draws = SharedDraws(rank.randomness, rank.options.seed or 0)
+
+        @torch.compiler.disable
+        def before_forward(*_: object) -> None:
+            if self._in_passes:
+                draws.note_forward_pass()
+
+        for model in rank.model_parts:
+            stack.enter_context(model.register_forward_pre_hook(before_forward))
+        stack.callback(rank.randomness.unshare)
 
     def _check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Refuse a further optimizer of the model's weights in the first step, if nothing can save its state."""
@@ -385,8 +388,8 @@ class Steps:
         try:
             with self._count.step() if self._count else contextlib.nullcontext(), rank.counting_step():
                 self._last_finished_step = rank.step - 1  # after a restart, this process has finished none
-                if self._draws == self._draws_at_update:  # else the loop has drawn this step's batch already
-                    self._share_random_numbers("before")
+                if self._shared_draws is not None:
+                    self._shared_draws.note_step_begin(rank.step)
                 result = train_step(*arguments, **keywords)
                 if is_replica and self._steps_begun == taken:
                     # The subclass usually calls super().train_step(), but has skipped it this time, as for a bad batch.
@@ -396,6 +399,8 @@ class Steps:
                 self._last_finished_step = rank.step
         finally:
             self._in_step = False
+        if self._shared_draws is not None:
+            self._shared_draws.note_step_end(rank.step)
         self._step_follows = None
         self._has_drawn = False
         self._has_returned = True
@@ -592,7 +597,8 @@ class Steps:
         self._draws += 1
         if rank.context is None or threading.current_thread() is not self._thread:
             return next_batch()
-        rank.randomness.unshare()
+        if self._shared_draws is not None:
+            self._shared_draws.note_batch()
         # A user's loop may draw its batch before it calls anything else. The recovery and the copy of the last step
         # must come first. Otherwise that batch would be from the old position, or the copy would count it as trained.
         self._prepare_next_step()

@@ -106,8 +106,9 @@ def test_phase_has_the_rates_of_a_new_run_through_a_stop(run, monkeypatch, optio
         run.train(*options, *PHASE, *schedule, "training.steps=16")
     with pytest.raises(ConfigError, match=r"trained these 16 steps with .*lr = 0.02, so 0.5 would train nothing"):
         run.train(*options, *PHASE, *schedule, "training.steps=16", "optimizer.lr=0.5")
-    with pytest.raises(AlreadyFinished):
-        run.train(*options, "training.steps=4")
+    for steps in (2, 4):  # a script may have extended its first phase
+        with pytest.raises(AlreadyFinished):
+            run.train(*options, f"training.steps={steps}")
     run.folder = run.folder.with_name("new")
     run.train(*options, PHASE[1], *schedule, "training.steps=12")
     assert phase == [Rates.seen[step] for step in range(1, 13)]

@@ -67,7 +67,8 @@ def test_damaged_and_missing_objects_cost_only_the_parts_that_need_them(here, el
         ".metadata of replica 0, 1 is missing or damaged",
         "seal-0.json of replica 0 is missing or damaged",
     ]
-    assert (elsewhere.resumed.step, elsewhere.resumed.replicas) == (5, [1])
+    assert (elsewhere.resumed.step, elsewhere.resumed.replicas) == (5, [0, 1])
+    assert "replica 0 loads the checkpoint of replica 1" in " ".join(elsewhere.resumed.notes)
 
 
 def test_run_does_not_begin_again_because_all_its_steps_are_damaged(here, elsewhere, bucket):

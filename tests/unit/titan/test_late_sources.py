@@ -60,8 +60,14 @@ def test_file_that_the_controller_has_not_seen_is_as_the_first_rank_has_found_it
         "pathlib.Path('draft').write_text('VALUE = 7'); os.replace('draft', 'late.py')",
         "subprocess.check_call('echo VALUE = 7 > late.py', shell=True)",
         "subprocess.check_output('echo VALUE = 7 > late.py', shell=True)",
-        "os.system('echo VALUE = 7 > late.py')",
+        "subprocess.Popen('echo VALUE = 7 > late.py', shell=True).wait()",
+        "import pickle; pickle.loads(pickle.dumps(os.system))('echo VALUE = 7 > late.py')",
     ],
 )
 def test_generated_file_is_imported_as_it_is_also_by_another_rank(home, generate):
     assert value_in_rank(home, f"{generate}; import late") == value_in_rank(home, "import late") == "7"
+
+
+def test_file_that_changes_during_a_program_of_the_training_is_as_at_the_start(home):
+    training = "from monarch_titan.late_sources import LateSources; LateSources.is_setting_up = False"
+    assert value_in_rank(home, f"{training}; os.system('echo VALUE = 7 > late.py'); import late") == "old"

@@ -213,7 +213,8 @@ class Updates(Callback):
         self.halved = self.halved / 2
         self.table["starts"] += 3
         self.log(steps=self.steps)
-        self.steps = 0
+        self.steps = -1
+        self.on_step()
 
     def on_step(self):
         self.steps += 1

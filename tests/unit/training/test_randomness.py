@@ -8,6 +8,7 @@ import torch
 
 from monarch_titan.training.state.parts import StateTable, Use
 from monarch_titan.training.state.randomness import Randomness, random_state, set_random_state
+from monarch_titan.training.user_loop.shared_draws import SharedDraws
 
 
 @pytest.fixture(autouse=True)
@@ -83,7 +84,7 @@ def test_replicas_share_numbers_for_a_while_and_then_go_on_with_their_own():
         started(replica)
         table = StateTable((randomness := Randomness()).parts())
         randomness.begin(0, 0)
-        randomness.share(7, 20, "after")
+        randomness.share("seed")
         shared.add(draw())
         saved = table.save(Use.OWN_COPY)
         randomness.unshare()
@@ -91,8 +92,33 @@ def test_replicas_share_numbers_for_a_while_and_then_go_on_with_their_own():
     assert len(shared) == 1
 
 
-def test_seed_that_a_user_chooses_while_numbers_are_shared_stays():
-    (randomness := Randomness()).share(7, 20, "before")
-    torch.manual_seed(5)
+@pytest.mark.parametrize("chosen", range(3), ids=["torch", "Python", "NumPy"])
+def test_seed_that_a_user_chooses_while_numbers_are_shared_stays_in_its_generator(chosen):
+    expected = list(first_draw(1))
+    expected[chosen] = first_draw(0, seed=5)[chosen]
+    started(1)
+    (randomness := Randomness()).share("seed")
+    (torch.manual_seed, random.seed, numpy.random.seed)[chosen](5)
     randomness.unshare()
-    assert torch.initial_seed() == 5
+    assert list(draw()) == expected
+
+
+@pytest.mark.parametrize("has_batches", [True, False])
+def test_trainer_shares_the_numbers_for_its_weights_and_not_those_for_its_data(has_batches):
+    def steps(replica):
+        started(replica)
+        draws = SharedDraws(Randomness(), 7)
+        for step in (1, 2, 3):
+            draws.note_step_begin(step)
+            before = draw()
+            if has_batches:
+                draws.note_batch()
+            draws.note_forward_pass()
+            dropout = draw()
+            draws.note_update(step)
+            yield before, dropout, draw()
+            draws.note_step_end(step)
+
+    first, second = list(steps(1)), list(steps(2))
+    equal = [[own == other for own, other in zip(*each, strict=True)] for each in zip(first, second, strict=True)]
+    assert equal[1:] == [[has_batches, False, True]] * 2

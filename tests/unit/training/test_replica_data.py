@@ -50,7 +50,7 @@ def test_batches_of_a_sync_delay_are_read_again_after_a_dropped_window(data):
 def test_replica_that_takes_over_a_checkpoint_gets_its_shard_back(data):
     data.consumed.owners.by_shard[0] = 1
     assert data.loader_states_for_peers() == {}
-    data.take_over_checkpoint(within_window=False)
+    data.give_back([0])
     assert list(data.loader_states_for_peers()) == [0]
 
 

@@ -127,10 +127,10 @@ class Once(Callback):
             self.done = True
 
     def state_dict(self):
-        return {"done": self.done}
+        return {"pruning": {"mask": torch.ones(2**15)} | ({"done": True} if self.done else {})}
 
     def load_state_dict(self, state):
-        self.done = state["done"]
+        self.done = "done" in state["pruning"]
 
 
 class PrunesOnce(MonarchTrainer):

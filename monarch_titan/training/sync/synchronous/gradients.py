@@ -236,7 +236,7 @@ class GradientSync(PeerSync):
         weight = own.weight
         in_place = self._in_place
         buffer = self._overlap.send_rest(weight, in_place=in_place)
-        trained = self.step_share if own.is_trained else 0.0
+        trained = self._step_share if own.is_trained else 0.0
         attempt = self._begin_attempt(own.request, contributes=own.contributes, trained=trained)
         attempt.note_state(SharedState(step=self.outer_step, checksum=own.checksum))
         self._sum(attempt, buffer, weight, is_outdated=own.is_outdated)

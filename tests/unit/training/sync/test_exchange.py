@@ -28,7 +28,7 @@ from tests.simulators.wires import together
 from tests.support import outer_steps
 from tests.support.float8_exchange import FLOAT8, SIZES, Peers, replicas, same
 from tests.support.numbers import shards
-from tests.support.outer_steps import Replica, pseudo_gradient
+from tests.support.outer_steps import NO_CLOCK, Replica, pseudo_gradient
 
 
 def windows(replicas, seed, **options):
@@ -124,7 +124,7 @@ def test_gradients_of_every_step():
         gradients.append(layer.weight.grad.clone())
         outcomes = []
         seen = CommittedBatches(3, rank)
-        sync = GradientSync(manager, None, [layer], shards(seen, rank), seen, FLOAT8)
+        sync = GradientSync(manager, NO_CLOCK, [layer], shards(seen, rank), seen, FLOAT8)
         syncs.append((layer, outcomes, sync))
         manager.refusals = 1
     attempts = [(outcomes, sync.after_backward(StepTokens(1, 1), GlobalRequest)) for _, outcomes, sync in syncs]

@@ -9,6 +9,7 @@ from torch.distributed import ReduceOp
 
 from monarch_titan.training import tensors
 from monarch_titan.training.batches.data_position import COLUMNS, CommittedBatches
+from monarch_titan.training.missed_steps import Work
 from monarch_titan.training.rank import share
 from monarch_titan.training.sync import comparison
 from monarch_titan.training.sync.base import StepTokens
@@ -16,7 +17,7 @@ from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.synchronous.gradients import GradientSync, StepSuperseded
 from monarch_titan.training.tensors import digest
 from tests.support.numbers import shards
-from tests.support.outer_steps import DESCRIPTION
+from tests.support.outer_steps import DESCRIPTION, NO_CLOCK
 
 
 class Manager:
@@ -70,7 +71,7 @@ class Manager:
 
 REPLICAS = 2
 FULL = StepTokens(8, 8)
-ROWS = (COLUMNS + comparison.COLUMNS) * REPLICAS + 4 + 3
+ROWS = (COLUMNS + comparison.COLUMNS + len(Work._fields)) * REPLICAS + 4 + 3
 """The counts and the fingerprints, a flag for each of 4 parameters, the contributors, "outdated" and the members."""
 TAIL = 4 * 2 * ROWS + 2 * DESCRIPTION
 
@@ -79,7 +80,7 @@ def sync_of(manager, parts):
     """A GradientSync whose outcomes are in ``outcomes``, with its ``batches`` and what it has ``seen``."""
     outcomes, seen = [], CommittedBatches(REPLICAS, 0)
     batches = shards(seen)
-    sync = GradientSync(manager, None, parts, batches, seen)
+    sync = GradientSync(manager, NO_CLOCK, parts, batches, seen)
     sync.average = lambda tokens=FULL: outcomes.extend(sync.after_backward(tokens, GlobalRequest))
     sync.end_step = lambda: outcomes.extend(sync.outer_steps(GlobalRequest))
     sync.outcomes, sync.batches, sync.seen = outcomes, batches, seen

@@ -16,6 +16,7 @@ from monarch_titan.training.sync.synchronous.overlap import FIRST_PAUSE_STEPS
 from monarch_titan.training.trainer import rank_of
 from tests.support.float8_exchange import FLOAT8, Peers
 from tests.support.numbers import shards
+from tests.support.outer_steps import NO_CLOCK
 from tests.support.threads.actions import kill_at_once, lose_sum, scale_gradients
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import SYNCHRONOUS
@@ -41,7 +42,9 @@ class Replica:
         self.inputs = torch.randn(3, WIDTH, dtype=dtype) + self.rank
         consumed = CommittedBatches(2, self.rank)
         batches = shards(consumed, self.rank)
-        self.sync = GradientSync(manager, None, [self.model], batches, consumed, float8, has_user_code=has_user_code)
+        self.sync = GradientSync(
+            manager, NO_CLOCK, [self.model], batches, consumed, float8, has_user_code=has_user_code
+        )
 
     def step(self, passes, change):
         """Return the number of buckets that were sent during the passes, and the replica's own gradients."""

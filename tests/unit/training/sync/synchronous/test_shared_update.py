@@ -10,6 +10,7 @@ from monarch_titan.training.sync.synchronous.gradients import GradientSync
 from monarch_titan.training.sync.synchronous.shared_update import LARGEST_BUFFER
 from tests.support.float8_exchange import Peers
 from tests.support.numbers import shards
+from tests.support.outer_steps import NO_CLOCK
 from tests.support.threads.run import SYNCHRONOUS
 
 FULL = StepTokens(1, 1)
@@ -44,7 +45,7 @@ class Trio:
         self.syncs = []
         for manager, model in zip(self.peers.managers, self.models, strict=True):
             consumed = CommittedBatches(3, manager.rank)
-            self.syncs.append(GradientSync(manager, None, [model], shards(consumed, manager.rank), consumed))
+            self.syncs.append(GradientSync(manager, NO_CLOCK, [model], shards(consumed, manager.rank), consumed))
 
     def until_update(self, tokens=(FULL, FULL, FULL)):
         def step(rank):
@@ -125,7 +126,7 @@ def test_users_optimizer_draws_the_same_numbers_in_each_replica_and_other_ones_i
     def draws(own_seed):
         torch.manual_seed(own_seed)
         model, consumed = Model(), CommittedBatches(2, 0)
-        sync = GradientSync(Peers(1).managers[0], None, [model], shards(consumed), consumed)
+        sync = GradientSync(Peers(1).managers[0], NO_CLOCK, [model], shards(consumed), consumed)
         in_updates = []
         for _ in range(2):
             model(1).backward()
