@@ -43,7 +43,7 @@ VARIANTS = (
     *(f"replicas={count},{setting}" for count in (2, 4, 8) for setting in ("lr=0.5", "lr=1.0", "momentum=0.7")),
     "float8=true",
     *("fragments=2,delay=2", "fragments=2,delay=2,alpha=0.5"),
-    "kill_every=10",
+    *(f"{fault},make_up={is_on}" for fault in ("kill_every=10", "away=0.33") for is_on in ("false", "true")),
     "float8=true,fragments=2,delay=2,kill_every=10",
     *("task=qwen3,replicas=1", "task=qwen3,ramp=false"),
     # One replica at half speed: its windows are cut, or all wait and take about half the steps in the same time.

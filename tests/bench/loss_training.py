@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import itertools
 
 import torch
 
 from monarch_titan.options.sections import FaultTolerance, Float8Comm, OuterOptimizer
 from monarch_titan.titan.stepping.muon import ARGUMENTS
+from monarch_titan.training.missed_steps import MissedSteps, Window
 from tests.bench.loss_muon import Muon, matrices
 from tests.bench.loss_tasks import SEQUENCE, TASKS
 from tests.support.float8_exchange import Peers
@@ -42,6 +44,10 @@ class Variant:
     alpha: float = 0.0
     kill_every: int = 0
     """Windows between two failures, each of which loses a replica's whole window and its tokens."""
+    away: float = 0.0
+    """Share of the planned steps, in the middle of the run, for which the last replica is away."""
+    make_up: bool = False
+    """Whether the run makes up for the steps that ``kill_every`` and ``away`` cost."""
     orthogonalize: bool = False
     gain: float = DEFAULT.outer_optimizer.orthogonal_gain
 
@@ -111,6 +117,17 @@ def inner_step(model, optimizers, loss, rate):
         optimizer.zero_grad()
 
 
+def go_back(missed, trained, step, variant, replicas):
+    """Count a window with each replica's ``trained`` steps, and return the step after which the run continues."""
+    window = Window(step, sum(trained), planned=len(trained), present=len(trained))
+    missed.count(window, is_last=step == variant.steps)
+    missed.repeat(steps := min(missed.due(variant.sync_steps, variant.steps - step), variant.sync_steps))
+    for replica in replicas:
+        replica.progress = step - steps, variant.steps
+        replica.sync.begin_window()
+    return step - steps
+
+
 def train(variant, seed, training_loss=loss_of):
     """Return the validation loss by tokens, and the payload of one replica's exchanges, see ``PendingSum.bytes``."""
     task = TASKS[variant.task]
@@ -119,21 +136,37 @@ def train(variant, seed, training_loss=loss_of):
     optimizers = [inner_optimizers(variant, model) for model in models]
     replicas = connect(variant, models) if variant.replicas > 1 else []
     losses, period = {}, variant.kill_every * variant.sync_steps
-    for step, batch in enumerate(data.split(variant.batch), start=1):
+    parts = itertools.cycle(data.split(variant.batch // variant.replicas))
+    missed, window = MissedSteps(), [[] for _ in models]
+    step = taken = 0
+    while step < variant.steps:
+        step += 1
+        taken += 1
         done = step / variant.steps
         # The rate rises during the first 5% of the steps, and falls to zero during the last 80%.
         rate = variant.inner_lr * min(done / 0.05, 1, (1 - done) / 0.8)
         cut = models[-1] if (step - 1) % variant.sync_steps >= variant.slow * variant.sync_steps else None
-        for model, own, part in zip(models, optimizers, batch.chunk(variant.replicas), strict=True):
+        began = (taken - 1) // variant.sync_steps * variant.sync_steps
+        if abs(began / variant.steps - 0.5) < variant.away / 2:
+            cut = models[-1]
+        for model, own, trained in zip(models, optimizers, window, strict=True):
             if model is not cut:
-                inner_step(model, own, training_loss(model, part), rate)
+                trained.append(next(parts))
+                inner_step(model, own, training_loss(model, trained[-1]), rate)
+            elif not variant.make_up:
+                next(parts)
         for replica in replicas:
             replica.at_end, replica.progress = step == variant.steps, (step, variant.steps)
             replica.sync.count_steps(1, trained=replica.model is not cut)
-        if period and (step + variant.delay) % period == variant.kill_every // 2 * variant.sync_steps:
-            kill(step // period % variant.replicas, replicas, optimizers)
+        if period and (taken + variant.delay) % period == variant.kill_every // 2 * variant.sync_steps:
+            kill(victim := taken // period % variant.replicas, replicas, optimizers)
+            parts = itertools.chain(window[victim], parts) if variant.make_up else parts
+            window[victim] = []
         if replicas and (replicas[0].at_end or replicas[0].sync.steps_to_quorum <= 0):
             replicas[0].manager.peers.together([replica.outer_steps for replica in replicas])
+            if variant.make_up:
+                step = go_back(missed, [*map(len, window)], step, variant, replicas)
+            window = [[] for _ in models]
         if step % (variant.steps // POINTS) == 0:
             with torch.no_grad():
                 loss = torch.stack([loss_of(models[0], part) for part in held_out.split(16)]).mean()
