@@ -49,6 +49,7 @@ class Sources:
         if is_installed(file) and module.rpartition(".")[2] not in _names(self):
             return None
         real = os.path.realpath(file)
+        late.note_import(real)
         is_elsewhere = real not in self.files and module in self.imported
         content = self.content(self.imported[module] if is_elsewhere else real)
         if (content := late.first_copy(real) if content is None else content) is None:

@@ -42,6 +42,9 @@ class LateSources:
     def __init__(self, folder: Path, users_files: Iterable[str]) -> None:
         self._folder = folder
         self._users_files = set(users_files)
+        self._imported: set[str] = set()
+        self._rewritten: set[str] = set()
+        """Those of ``_imported`` that this process has written since, for a reload of its own."""
 
     def watch(self) -> None:
         """From now on, note the Python files that this process writes, and when the user's code runs a program."""
@@ -50,8 +53,13 @@ class LateSources:
         subprocess.Popen.wait = self._timed(subprocess.Popen.wait, of_process=True)
         os.system = self._timed(os.system, of_process=False)
 
+    def note_import(self, file: str) -> None:
+        self._imported.add(file)
+
     def is_generated(self, file: str) -> bool:
         """Return whether a rank has written a file, itself or through a program of its set-up."""
+        if file in self._rewritten:
+            return True
         with contextlib.suppress(OSError):
             if f"{_name(file)}.written" in (notes := os.listdir(self._folder)):
                 return True
@@ -86,7 +94,9 @@ class LateSources:
             return
         if str(target).endswith(".py"):
             file = os.path.realpath(target)
-            if file in self._users_files or self._is_called_by_user():  # a compiler writes thousands of others
+            if file in self._imported:  # the peers run it as it was, and so must a replica that restarts
+                self._rewritten.add(file)
+            elif file in self._users_files or self._is_called_by_user():  # a compiler writes thousands of others
                 self._note(f"{_name(file)}.written")
 
     def _timed(self, call: Callable[..., Any], *, of_process: bool) -> Any:

@@ -51,8 +51,9 @@ def test_common_state_is_stored_once_and_each_folder_loads_alone(tmp_path, inner
         shutil.rmtree(folder)
     torch.testing.assert_close(load_checkpoint(tmp_path / "backup"), whole, rtol=0, atol=0)
     with TrainingRun(tmp_path, *options, "training.steps=15") as run:
-        run.assert_ended_well(survivors=())
-        assert [(each.step, each.replicas) for each in run.events(Resumed)] == [(10, [1, 2])]
+        assert run.finish() == 0, run.terminal()
+        assert [(each.step, each.replicas) for each in run.events(Resumed)] == [(10, [0, 1, 2])]
+        assert "replica 0 loads the checkpoint of replica 1" in " ".join(run.terminal().split())
 
 
 def test_kill_at_any_stage_leaves_no_part_that_looks_complete_and_spares_the_part_of_the_peer(tmp_path):

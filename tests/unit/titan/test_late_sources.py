@@ -71,3 +71,8 @@ def test_generated_file_is_imported_as_it_is_also_by_another_rank(home, generate
 def test_file_that_changes_during_a_program_of_the_training_is_as_at_the_start(home):
     training = "from monarch_titan.late_sources import LateSources; LateSources.is_setting_up = False"
     assert value_in_rank(home, f"{training}; os.system('echo VALUE = 7 > late.py'); import late") == "old"
+
+
+def test_imported_file_that_a_rank_writes_changes_only_for_its_own_reload(home):
+    code = "import late; pathlib.Path('late.py').write_text('VALUE = 7'); importlib.reload(late)"
+    assert (value_in_rank(home, code), value_in_rank(home, "import late")) == ("7", "old")
