@@ -97,9 +97,10 @@ def test_every_shard_is_trained_to_its_end_through_a_resume_and_a_kill(run):
     expected.train(0, [1])
     expected.train(1, [1, 2])
     expected.outer_step(2)
-    expected.windows(steps=2, shards={1: 1}).windows(steps=2, shards={0: 2})
+    expected.windows(steps=2, shards={0: 2, 1: 1})  # replica 0 has no data of its own left
+    expected.train(0, [5], shard=2)
+    expected.outer_step(6)
     expected.heal(1, peer=0)
-    expected.train(0, [7], shard=2)
     expected.train(1, [7, 8])
     expected.outer_step(8)
     expected.step = 10  # a window without data shows that shard 1 has ended

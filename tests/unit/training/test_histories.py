@@ -27,6 +27,7 @@ from monarch_titan.control.recovery import Action
 from monarch_titan.control.restart import Restart
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.batches.data_position import Batches, Shards
+from monarch_titan.training.missed_steps import MissedSteps
 from monarch_titan.training.outliers.guard import OutlierGuard
 from monarch_titan.training.outliers.response import Response
 from monarch_titan.training.sync.outer.fragments import Fragment
@@ -87,7 +88,7 @@ FOUND = {
         options=PAIR
         | USER_CODE
         | {"fault_tolerance.sync_steps": 4, "dataloader.lengths": [4, 16], "training.steps": 99},
-        faults=[Fault("lose_host", 6, of=1, seconds=600), Fault("damage", 30, of=0)],
+        faults=[Fault("lose_host", 6, of=1, seconds=600), Fault("damage", 14, of=0)],
     ),
     "stop during a delayed exchange": FaultHistory(options=PAIR | DELAY | ALPHA, faults=[Fault("stop", 18, "quorum")]),
     "one crash after resuming the checkpoint of one replica": FaultHistory(
@@ -102,7 +103,8 @@ FOUND = {
         ]
     ),
     "majority behind a checkpoint whose last holder fails": FaultHistory(
-        options={
+        options={"monarch.missed_steps": "drop"}
+        | {
             "fault_tolerance.semi_sync_method": "none",
             "training.steps": 18,
             "monarch.lighthouse.max_join_wait_ms": 3000,
@@ -133,7 +135,7 @@ FOUND = {
         faults=[Fault("kill", 62, of=1), Fault("kill_controller", 74, seconds=30), Fault("kill_lighthouse", 75)],
     ),
     "kills of the only replica with a state while it waits at the end": FaultHistory(
-        options=PAIR | {"training.steps": 40},
+        options=PAIR | {"training.steps": 40, "monarch.missed_steps": "drop"},
         faults=[Fault("kill", 39, of=1), *[Fault("kill", 40, "TrainerFinished", of=0, after=0.01)] * 7],
         timing=Timing(step=10.0, start=180.0),
         age=86400,
@@ -286,7 +288,7 @@ def test_others_read_the_shards_of_a_replica_that_is_given_up_and_of_one_that_ne
     options |= {"monarch.max_replicas": 4, "monarch.recovery.respawns": 1, "monarch.recovery.max_failures": 2}
     result = holds(short(Fault("kill", 11, of=1), Fault("kill", 11, "built", of=1), options=options))
     assert [event.replica for event in result.of(ReplicaLost)] == [1]
-    assert sum(counted(result)) == 210 and min(counted(result)) >= 30
+    assert sum(counted(result)) == 3 * 100 and min(counted(result)) >= 60
 
 
 @pytest.mark.parametrize("step", [0.3, 3.0, 300.0])
@@ -616,3 +618,13 @@ def test_oracle_notices_a_repeat_if_that_replica_has_died_before_the_quorum(monk
     holds(history)
     ignore_newer_checkpoints(monkeypatch)
     assert list(play(history).broken) == ["older than a checkpoint"]
+
+
+def test_oracle_reports_a_mistake_in_the_count_of_missed_steps(monkeypatch):
+    count = MissedSteps.count
+
+    def count_too_many(self, window, **keywords):
+        count(self, window._replace(trained=window.trained + 2), **keywords)
+
+    monkeypatch.setattr(MissedSteps, "count", count_too_many)
+    assert "planned batches" in play(short(Fault("lose_host", 2, of=1, seconds=600))).broken
