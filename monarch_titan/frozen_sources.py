@@ -37,7 +37,7 @@ class Sources:
         from_disk = SourceFileLoader.get_code
 
         def get_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
-            content = self._as_at_start(fullname, loader.path, late)
+            content = self._as_at_start(fullname, os.fspath(loader.path), late)
             if content is None:
                 return from_disk(loader, fullname)
             return loader.source_to_code(content, loader.path)  # the cached bytecode is that of the file on disk

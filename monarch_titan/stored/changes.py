@@ -24,6 +24,7 @@ NEW_DEFAULTS = (
     ("fault_tolerance.process_group",),
     ("fault_tolerance.process_group_timeout_ms",),
     ("fault_tolerance.sync_frozen_parameters",),
+    ("monarch.missed_steps",),
     ("monarch.recovery.copy_interval",),
     ("monarch.recovery.max_window_factor",),
     ("monarch.recovery.outliers",),
@@ -34,6 +35,7 @@ NEW_DEFAULTS = (
 BEFORE_THEIR_OPTION = {
     "fault_tolerance.outer_optimizer.ramp_momentum": False,
     "fault_tolerance.sync_frozen_parameters": True,
+    "monarch.missed_steps": "drop",
     "monarch.recovery.max_window_factor": 0.0,
     "monarch.recovery.outliers": "report",
     "monarch.save_inner_optimizer": "each",

@@ -336,7 +336,7 @@ class Callbacks:
         """Pass TorchTitan's metrics to the callbacks, but not the metrics that they log themselves."""
         if (loss := metrics.get("validation_metrics/loss")) is not None:
             self._call_watched("on_validation", float(loss))
-        elif "loss_metrics/global_avg_loss" in metrics and self._clock.is_new_step:
+        elif "loss_metrics/global_avg_loss" in metrics and not self._clock.is_repeated_step:
             self._call_watched("on_log", metrics)
 
     def request(self, **fields: Any) -> None:

@@ -148,9 +148,14 @@ class Clock:
         return self.step - self.added_steps
 
     @property
-    def is_new_step(self) -> bool:
-        """Whether the step's number comes for the first time. One from which the run has gone back is still to come."""
-        return not self.went_back and self.step >= self._highest
+    def is_repeated_step(self) -> bool:
+        """Whether the run has trained the step's number before, and makes up for missed steps with it."""
+        return self.step <= self._highest
+
+    @property
+    def has_passed_step(self) -> bool:
+        """Between steps: whether the run has gone on from this number before, with its validation."""
+        return self.went_back or self.step < self._highest
 
     def begin_step(self) -> None:
         """Note that a step begins, which TorchTitan has counted."""

@@ -310,7 +310,5 @@ class Loop:
             context.report(DataEnded(replica=context.replica, step=clock.step))
         self.data.loaders.report_skipped_rows(at_end=True)
         end = {"step": clock.step, "outer_step": self.sync.outer_step, "interrupted": clock.interrupted}
-        end["is_stuck"] = clock.is_stuck
-        context.report(
-            TrainerFinished(**context.ids(), **end, state=self.sync.digest(), biases=self.sync.bias_digest())
-        )
+        hashes = {"state": self.sync.digest(), "biases": self.sync.bias_digest()}
+        context.report(TrainerFinished(**context.ids(), **end, **hashes, is_stuck=clock.is_stuck))

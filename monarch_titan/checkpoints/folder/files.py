@@ -30,7 +30,7 @@ What each format has added:
     4   assets/, keys below ``of_ranks``, __R_0.positions, the start and a checksum in each manifest, KEEP.spike,
         ``skips_incomplete`` in the data manifest, ``rank_layout`` in options.json, and ``replica.window_shard``,
         which is no longer written or read
-    5   ``run`` in options.json, and the tokens of each source in the positions of ``local_text``
+    5   ``run`` in options.json, ``replica.uncounted``, and the tokens of each source in the positions of ``local_text``
 """
 
 from __future__ import annotations

@@ -35,7 +35,9 @@ JOBS = {
     "67ffcbf3": ("released_0.7.0_jobs", "one_pass"),
 }
 
+SINCE_0_7 = ['monarch.missed_steps = "make_up" (was "drop")']
 SINCE_0_2 = [
+    *SINCE_0_7,
     "fault_tolerance.sync_frozen_parameters = false (was true)",
     'monarch.recovery.outliers = "leave_out" (was "report")',
     "outer steps stay at multiples of the window",
@@ -82,7 +84,7 @@ def saved_files(run):
         ("3c8985f", SINCE_FIRST, "torchtitan"),
         ("84bb2be", SINCE_THIRD, "torchtitan"),
         ("d2270ae", SINCE_0_2, "transformers"),
-        ("67ffcbf3", [], "transformers"),
+        ("67ffcbf3", SINCE_0_7, "transformers"),
     ],
 )
 def test_each_start_names_the_changes_and_leaves_the_step_alone(job, commit, expected, tokenization):
@@ -129,7 +131,8 @@ def test_run_that_0_7_0_has_continued_with_old_values_is_told_so_and_is_no_exper
         now = to_toml(resolved.config)
         assert upgrade_notes(resolved.previous, now) == [
             "changed since monarch-titan 0.7.0 saved step 8: fault_tolerance.outer_optimizer.lr = 0.5 (was 0.7); "
-            "fault_tolerance.sync_frozen_parameters = false (was true); replicas are weighed by their loss tokens"
+            "fault_tolerance.sync_frozen_parameters = false (was true); "
+            f"{SINCE_0_7[0]}; replicas are weighed by their loss tokens"
         ]
         assert changed_options(resolved.previous, now) == ["fault_tolerance.outer_optimizer.lr"]
 

@@ -97,6 +97,21 @@ def test_callback_sees_each_update_and_no_number_twice(run, method):
     assert STEPS not in saved_steps(run) and saved_steps(run)[-1] == last_step(run)
 
 
+class Logs(Callback):
+    def on_setup(self):
+        self.steps = []
+
+    def on_log(self, metrics):
+        self.steps.append(self.trainer.step)
+
+
+def test_callback_without_on_step_keeps_the_last_step_and_logs_each_number_once(run):
+    run.before(step=2, replica=1, do=kill_for(3))
+    run.train(*JOB, f"monarch.callbacks=[{__name__}.Logs]", "metrics.log_freq=1")
+    (callback,) = rank_of(run.replicas[0].trainer).callbacks._callbacks.values()
+    assert callback.steps == [*range(1, STEPS + 1)] and batches(run) >= 2 * STEPS
+
+
 def test_own_trainer_sees_no_number_twice(run, monkeypatch):
     monkeypatch.setattr(MonarchTrainer.Config, "_owner", Counts)
     run.before(step=2, replica=1, do=kill_for(3))
