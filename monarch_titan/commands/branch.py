@@ -10,9 +10,10 @@ import shutil
 import sys
 from pathlib import Path
 
-from monarch_titan.checkpoints.folder.files import STEP, CheckpointCorrupt
+from monarch_titan.checkpoints.folder.files import STEP, CheckpointCorrupt, read_options
 from monarch_titan.checkpoints.folder.history import new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.commands.arguments import PROGRAM, source_options
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
@@ -70,7 +71,8 @@ def _print_command(folder: RunFolder, step: int) -> None:
     from monarch_titan.titan.configuration.stored_options import target_step
 
     steps = target_step(read_config(folder.config))
-    command = None if steps is None else resume_command(folder, step, steps=steps)
+    added = RunRecord.of(read_options(folder.step_dir(folder.replicas()[0], step))).make_up.added
+    command = None if steps is None else resume_command(folder, step, steps=steps + added)
     if command is None:
         _say(f"{folder.path} has step {step}. Start your program or file with this dump_folder, and not the run's URL")
     else:

@@ -291,7 +291,7 @@ class Clock:
         self.apply(applied)
         if agreed.saves and not applied.saves:
             self.request(saves=True)
-        if applied.saves or not (self.made_up or self.at_end):
+        if not self.at_end and (applied.saves or not self.made_up):  # at the end, another fragment may follow
             self._missed.floor = max(1, self.position)
         return applied
 
