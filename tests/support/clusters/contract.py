@@ -71,18 +71,16 @@ async def _shell(command: str, **variables: str) -> str:
     return await asyncio.to_thread(subprocess.check_output, command, **options)
 
 
-async def _started_worker(agent: psutil.Process) -> psutil.Process:
-    """Wait until an agent's worker listens. Until then the host has no trainers, and need not outlast SIGTERM."""
+def _started_worker(agent: psutil.Process) -> psutil.Process:
+    """Return the worker of an agent whose host is lent."""
     (worker,) = (each for each in agent.children() if "monarch_titan.host.monarch_worker" in each.cmdline())
-    async with asyncio.timeout(120):
-        while not _listens(worker):
-            await asyncio.sleep(0.1)
+    assert _listens(worker)
     return worker
 
 
 def _listens(worker: psutil.Process) -> bool:
     """Return whether the worker's port is open in its network namespace, which psutil does not see."""
-    port = int(worker.cmdline()[-1].rpartition(":")[2])
+    port = int(worker.cmdline()[-2].rpartition(":")[2])
     sockets = "".join(table.read_text() for table in Path(f"/proc/{worker.pid}/net").glob("tcp*"))
     return re.search(rf":{port:04X} \w+:0000 {TCP_LISTEN} ", sockets) is not None
 
@@ -147,7 +145,7 @@ async def _control(site: Site, folder: Path) -> None:
         agents = agents_of(folder)
         assert len(agents) == site.hosts
         for agent in agents:
-            _check_host(await _started_worker(agent), folder / "hosts/replica0.log")
+            _check_host(_started_worker(agent), folder / "hosts/replica0.log")
         await _check_sigterm(site, hosts, lent[0].number, agents[-1])
         await hosts.release()
         await _check_nothing_left(site, folder)
