@@ -50,7 +50,7 @@ def train_through_a_kill(folder, variables, recipe, *options):
     assert len({state.replica for state in final}) == len({state.global_parameters for state in final}) == 2  # ranks
     assert run.verdict().healthy
     losses = [event.loss for event in run.events(Step) if event.replica == 0]
-    assert len(losses) == STEPS and all(map(math.isfinite, losses))
+    assert len(losses) == STEPS + run.events(OuterStep)[-1].repeated_steps and all(map(math.isfinite, losses))
     assert all(event.update_norm > 0 for event in run.events(OuterStep) if event.replica == 0 and event.committed)
     counts = read_counts(folder)
     assert len(counts) == 6 and not any(each["top-k"]["backward"] for each in counts)
