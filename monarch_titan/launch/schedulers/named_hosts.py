@@ -131,7 +131,7 @@ class NamedHosts(abc.ABC):
 
 def _copy_redacted(descriptor: int, log: BinaryIO) -> None:
     """Append what the local commands print to a log. They may repeat a secret of their arguments."""
-    with log, open(descriptor, errors="replace") as lines:
+    with log, open(descriptor, encoding="utf-8", errors="replace") as lines:
         for line in lines:
             with contextlib.suppress(OSError):  # a full disk must not block the commands
                 log.write(fully_redacted(line).encode())
