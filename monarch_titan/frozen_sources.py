@@ -15,7 +15,7 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
 
-from monarch_titan.late_sources import LateSources, is_installed
+from monarch_titan.late_sources import LateSources, is_library_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Sources:
 
     def _as_at_start(self, module: str, file: str, late: LateSources) -> bytes | None:
         """Return the content with which to import a file, or None for the one on disk."""
-        if is_installed(file) and module.rpartition(".")[2] not in _names(self):
+        if is_library_file(file) and module.rpartition(".")[2] not in _names(self):
             return None
         real = os.path.realpath(file)
         late.note_import(real)

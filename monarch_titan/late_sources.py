@@ -25,7 +25,7 @@ CLOCK_SECONDS = 0.05
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 
 
-def is_installed(file: str) -> bool:
+def is_library_file(file: str) -> bool:
     return "-packages/" in file or file.startswith((_STANDARD_LIBRARY, "<", os.path.dirname(__file__) + os.sep))
 
 
@@ -70,7 +70,7 @@ class LateSources:
 
     def first_copy(self, file: str) -> bytes | None:
         """Return a file as it was when a rank first imported it, if the user's code is importing it."""
-        if is_installed(file) or not self._is_called_by_user():
+        if is_library_file(file) or not self._is_called_by_user():
             return None
         self._users_files.add(file)
         copy = self._folder / _name(file)

@@ -166,4 +166,4 @@ class TrainerFinished(Report):
     interrupted: bool = False
     """Whether an order or a lack of replicas ended it before its last step, rather than user code or the data."""
     is_stuck: bool = False
-    """Whether it has stopped because nobody trains in the run's last window."""
+    """Whether it has stopped because no replica trains the run's last window."""

@@ -356,8 +356,9 @@ def _make_up(event: events.OuterStep, run: RunState) -> Lines:
     if event.added_steps > run.added_steps:
         line = f"the run trains on to step {after.steps}, to make up for missed steps"
     else:
-        steps = f"steps {event.step + 1} to {event.step + event.made_up} come" if event.made_up > 1 else ""
-        line = f"{steps or f'step {event.step + 1} comes'} again with new data, to make up for missed steps"
+        first = event.step + 1
+        steps = f"steps {first} to {event.step + event.made_up} come" if event.made_up > 1 else f"step {first} comes"
+        line = f"{steps} again with new data, to make up for missed steps"
     if (seconds := after.remaining_seconds(event.time)) is not None:
         line += f"; about {duration(seconds)} to go"
     if event.participants < run.planned_replicas and run.started is not None:

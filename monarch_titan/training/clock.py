@@ -208,7 +208,7 @@ class Clock:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the run stops because nobody trains in its last window."""
+        """Whether the run stops because no replica trains its last window."""
         return self._missed.empty_ends >= MAX_EMPTY_ENDS
 
     @property

@@ -18,7 +18,7 @@ ROUNDING = 1e-3
 """Thirds of a step do not add up exactly."""
 
 MAX_EMPTY_ENDS = 3
-"""A run fails once nobody has trained in its last window this often in a row."""
+"""A run fails once no replica has trained its last window this often in a row."""
 
 
 class Work(NamedTuple):

@@ -112,7 +112,7 @@ class NamedHosts(abc.ABC):
     def _last_line(self, job: str) -> str:
         """Return the last line that a job's local process or its host has printed."""
         path, start, copying = self._logs[job]
-        copying.join(COPY_SECONDS)  # it goes on if the job has other hosts
+        copying.join(COPY_SECONDS)  # the pipe stays open while another host's command runs
         with contextlib.suppress(OSError):
             was_rotated = path.stat().st_size < start
             tail = read_tail(path, LAST_BYTES, 0 if was_rotated else start)
