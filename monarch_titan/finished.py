@@ -14,7 +14,6 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RUN_RECORD
 from monarch_titan.config.toml_text import inline
 from monarch_titan.errors import ConfigError
-from monarch_titan.launch.schedulers import own_job
 from monarch_titan.options.given import lookup
 from monarch_titan.resume.checks import OF_ONE_START, changed_values
 from monarch_titan.resume.data import has_same_files
@@ -69,7 +68,7 @@ def require_present_phase(
 
 
 def require_whole_phase(config: MonarchTrainer.Config, folder: RunFolder, point: ResumePoint) -> None:
-    """Raise ConfigError if a job that was queued for the next phase would begin it before this one has ended."""
+    """Raise ConfigError if the next phase would begin before this one has ended, as after a stop in a script."""
     options = installed.titan_options(config)
     record = point.record
     begins = (own := config.torchtitan.start.record) is not None and own.schedule_start != record.schedule_start
@@ -77,10 +76,11 @@ def require_whole_phase(config: MonarchTrainer.Config, folder: RunFolder, point:
     if not begins or is_branch or record.ended_by or options.load_step == point.step:
         return
     planned = target_step(read_config(point.config_file)) or 0
-    if point.planned_step < planned < options.steps and own_job.was_queued_before(record.saved_at):
+    if point.planned_step < planned < options.steps:
         raise ConfigError(
-            f"the run in {folder.path} must have trained the {planned} steps of its phase before a queued job begins "
-            f"the next, got step {point.step}: submit more jobs for this phase, or submit this job again to begin now."
+            f"the run in {folder.path} must have trained the {planned} steps of its phase before the next begins, "
+            f"got {point.planned_step}: repeat the command of that phase, or set "
+            f"checkpoint.load_step = {point.step} to end it there."
         )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import math
 import os
 import subprocess
 import sys
@@ -21,6 +22,10 @@ from typing import Any
 
 CLOCK_SECONDS = 0.05
 """A file's time lags behind the clock by a tick of the kernel."""
+
+_SET_UP = "set-up"
+_TRAINING = "training"
+"""How the note of a program begins, by the time at which it ran."""
 
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 
@@ -36,8 +41,8 @@ class LateSources:
         users_files: the real paths of the user's Python files.
     """
 
-    is_setting_up = True
-    """Until the first step. A file that changes during a later program, such as an evaluation, is a person's edit."""
+    trains_since = math.inf
+    """The time at which this process finished its first step."""
 
     def __init__(self, folder: Path, users_files: Iterable[str]) -> None:
         self._folder = folder
@@ -57,15 +62,21 @@ class LateSources:
         self._imported.add(file)
 
     def is_generated(self, file: str) -> bool:
-        """Return whether a rank has written a file, itself or through a program of its set-up."""
+        """Return whether a rank has written a file, itself or through a program."""
         if file in self._rewritten:
             return True
         with contextlib.suppress(OSError):
-            if f"{_name(file)}.written" in (notes := os.listdir(self._folder)):
+            if (written := f"{_name(file)}.written") in (notes := os.listdir(self._folder)):
                 return True
             changed = os.path.getmtime(file)
-            times = (note.split("_")[1:] for note in notes if note.startswith("program_"))
-            return any(float(began) - CLOCK_SECONDS <= changed <= float(ended) for began, ended in times)
+            programs = (note.split("_") for note in notes if note.startswith((_SET_UP, _TRAINING)))
+            for kind, began, ended in programs:
+                # A person may edit a file while the peers run an evaluation. They keep the module that they have, so
+                # a replica that restarts afterwards must get that one.
+                is_awaited = kind == _SET_UP or float(began) >= self.trains_since
+                if is_awaited and float(began) - CLOCK_SECONDS <= changed <= float(ended):
+                    self._note(written)
+                    return True
         return False
 
     def first_copy(self, file: str) -> bytes | None:
@@ -106,8 +117,8 @@ class LateSources:
         def timed(*arguments: Any, **keywords: Any) -> Any:
             began = vars(arguments[0]).setdefault("began_at", time.time()) if of_process else time.time()
             result = call(*arguments, **keywords)
-            if self.is_setting_up and self._is_called_by_user():
-                self._note(f"program_{began}_{time.time()}")
+            if self._is_called_by_user():
+                self._note(f"{_SET_UP if began < self.trains_since else _TRAINING}_{began}_{time.time()}")
             return result
 
         timed.__module__ = call.__module__ if of_process else "os"  # where pickle finds it

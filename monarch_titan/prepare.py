@@ -54,6 +54,9 @@ from monarch_titan.resume.way_in import borrow, remove_borrowed
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import LOCK_SECONDS, REPEAT_SECONDS
+from monarch_titan.secret_values import fully_redacted
+from monarch_titan.size_changes import SizeChanges
+from monarch_titan.sizes import Sizes
 from monarch_titan.start_check import StartCheck
 from monarch_titan.stored.config import config_text, is_stored, read_as_written
 from monarch_titan.stored.step import needs_shared_config
@@ -78,8 +81,11 @@ class RunPlan:
     """The checkpoint to resume from; its step is 0 for a new run."""
     first_events: tuple[Event, ...]
     """``RunStarted`` and, if the folder has checkpoints, ``Resumed``."""
+    own_observers: tuple[Callable[[Event], None], ...]
+    """The observers that the configuration enables. They serve only this start."""
     observers: tuple[Callable[[Event], None], ...]
-    """The observers that the configuration enables, then the caller's."""
+    """The caller's."""
+    sizes: Sizes
     host_requirements: dict[str, Any]
     """The files, package versions and kernels that remote hosts need."""
     environment: dict[str, str]
@@ -102,18 +108,31 @@ class RunPlan:
 
 
 @contextlib.contextmanager
-def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event], None]]) -> Generator[RunPlan]:
+def prepare(
+    original: MonarchTrainer.Config,
+    observers: Sequence[Callable[[Event], None]],
+    changes: SizeChanges | None = None,
+    held: contextlib.ExitStack | None = None,
+) -> Generator[RunPlan]:
     """Lock the folder, resolve and check a copy of the configuration, and yield the plan.
 
     The checkpoint is chosen first, because defaults and checks depend on it. No saved step changes before the last
     check. The lock is held until the block ends. Raises ConfigError or AlreadyFinished.
+
+    Args:
+        changes: those of the command's earlier starts.
+        held: keeps the lock for its later ones.
     """
+    changes = changes or SizeChanges()
     versions.check_working_directory()
     tell = functools.partial(say, quiet=not observers)
     unresolved = with_checkpoints(original)
     saved = saved_run(unresolved)
     folder = saved.folder
-    with _lock_folder(unresolved, folder, tell), contextlib.closing(saved), contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack:
+        if changes.size is None:
+            (held or stack).enter_context(_lock_folder(unresolved, folder, tell))
+        stack.enter_context(contextlib.closing(saved))
         stack.enter_context(keeping_run_folder(folder.path))
         with keeping_hosts(folder.path):
             last_failure = LastFailure.read(folder.last_failure)
@@ -123,7 +142,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             remove_borrowed(folder)  # of a start that was killed
             stack.callback(remove_borrowed, folder)
             saved.open(tell)
-            start = StartCheck(original, saved, choose(unresolved, saved))
+            start = StartCheck(original, saved, choose(unresolved, saved), changes.size, changes.sizes)
             is_local = _adapt_host(start.config)
             start.check_job(on_this_device=is_local)
             start.check_host(allocates=True, downloads=True)
@@ -154,22 +173,27 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         folder.last_failure.unlink(missing_ok=True)
         if saved.saves:
             folder.last_success.unlink(missing_ok=True)
-        for of_last_start in (folder.hub_answers, folder.late_sources):
+        for of_last_start in (folder.hub_answers, folder.late_sources) if changes.size is None else ():
             shutil.rmtree(of_last_start, ignore_errors=True)
         if options.bucket:  # replace the URL with the local folder, because trainers write only there
             options.checkpoint_location = options.checkpoint_folder
         started = _run_started(config, saved, data, start.notes, exportable=start.is_exportable)
+        if changes.news:
+            started = replace(started, follows_change=True, warnings=[fully_redacted(changes.news), *started.warnings])
         # The run uses a copy of the user's recovery policy. At the end, the original gets that copy's attributes.
         stack.callback(return_own_state, monarch.recovery, original.monarch.recovery)
         first_events: list[Event] = [started]
         if checkpoint.step or checkpoint.ignored:
             first_events.append(resumed_event(checkpoint, config))
+        assert start.sizes is not None
         yield RunPlan(
             config=config,
             saved=saved,
             checkpoint=checkpoint,
             first_events=tuple(first_events),
-            observers=(*configured, *observers),
+            own_observers=tuple(configured),
+            observers=tuple(observers),
+            sizes=start.sizes,
             host_requirements=host_requirements(config, data, checkpoint),
             environment=_monarch_environment(monarch),
             seconds_left=own_job.seconds_left,
@@ -314,7 +338,9 @@ def _run_started(
         start_id=start_id,
         step_tokens=step_tokens,
         step_batches=options.step_batches,
+        data_ends=not options.data.infinite,
         has_outer_steps=config.fault_tolerance.enable,
+        planned_step_tokens=0 if (share := config.torchtitan.start.step_share) == 1 else round(step_tokens / share),
     )
 
 

@@ -30,6 +30,7 @@ from monarch_titan.resume.one_time import apply_once, chosen_for_model
 from monarch_titan.resume.phase_defaults import fit_to_phase
 from monarch_titan.resume.previous import choose, looking_at
 from monarch_titan.resume.run import SavedRun
+from monarch_titan.sizes import Sizes, allowed_sizes, take_size
 from monarch_titan.stored.config import with_version
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf import hub
@@ -44,9 +45,22 @@ class StartCheck:
     """Resolves a copy of a configuration for a checkpoint. Then call ``check_job`` and ``check_host``.
 
     The checks raise ConfigError. The attributes have what they have found up to there.
+
+    Args:
+        size: the hosts per replica; by default the checkpoint's if the run may take those, and else the configured.
+        sizes: those that it may take, if an earlier start has found them.
     """
 
-    def __init__(self, original: MonarchTrainer.Config, saved: SavedRun, checkpoint: ResumePoint) -> None:
+    def __init__(
+        self,
+        original: MonarchTrainer.Config,
+        saved: SavedRun,
+        checkpoint: ResumePoint,
+        size: int | None = None,
+        sizes: Sizes | None = None,
+    ) -> None:
+        self._size = size
+        self.sizes = sizes
         self._original = original
         self._saved = saved
         self._resolve(checkpoint)
@@ -86,6 +100,7 @@ class StartCheck:
         require_whole_phase(config, saved.folder, point)
         self.resume_notes += one_time.notes
         check(config, files=False)
+        self._choose_size()
         require_packable(config)
         self.changed = changed_options(point, self.text, self._chosen)
         require_no_experiment(config, saved, self.changed)
@@ -102,6 +117,18 @@ class StartCheck:
         require_same_code(self.checkpoint, self.text, saved.folder.config if saved.has_matching_config() else None)
         titan.check_end_tokens(config, point, self.data.end_tokens)
         self.is_exportable = is_exportable(config, self.notes, point)
+
+    def _choose_size(self) -> None:
+        """``text`` keeps the full size, so that the same command can return to it."""
+        monarch = self.config.monarch
+        full = monarch.hosts_per_replica
+        self.sizes = self.sizes or allowed_sizes(self.config)
+        saved = self.checkpoint.saved_ranks // monarch.procs_per_host if self.checkpoint.step else full
+        if (size := self._size or saved) != full and size in self.sizes.speeds:
+            take_size(self.config, size)
+            self.notes.append(f"each replica has {size} of its {full} hosts, until more of them stay healthy")
+        elif smaller := [str(each) for each in self.sizes.speeds if each < full]:
+            self.notes.append(f"during a repair, the replicas of {full} hosts may continue with {' or '.join(smaller)}")
 
     @property
     def _is_from_hub(self) -> bool:

@@ -23,6 +23,7 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
 from monarch_titan.control.events import Event, FallbackUsed, LighthouseStarted, Step
 from monarch_titan.control.reports import Report
+from monarch_titan.frozen_sources import Sources
 from monarch_titan.host.forkserver import PRELOADED, bootstrap_command
 from monarch_titan.host.forkserver_early import take_server
 from monarch_titan.host.services import HostServices
@@ -34,7 +35,6 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.agreement import RankValues
 from monarch_titan.titan.user_code.calls import drawn_paths
 from monarch_titan.titan.user_code.packing import Program, pack
-from monarch_titan.titan.user_code.source_files import freeze
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Monarch
@@ -69,6 +69,7 @@ class MonarchCluster:
         self,
         config: MonarchTrainer.Config,
         program: Program,
+        sources: Sources,
         folder: Path,
         launcher: MeshLauncher,
         log: Callable[[Event], None],
@@ -82,7 +83,7 @@ class MonarchCluster:
         self._program = program
         self._pickled = pack(config, self._program)
         self._values = RankValues(drawn_paths(config))
-        self._sources = freeze(config)
+        self._sources = sources
         self._modules = PRELOADED if preload else ()
         self._local: HostServices | None = None
         """The services of a local run. On a cluster, each host's agent has its own."""

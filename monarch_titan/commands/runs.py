@@ -84,7 +84,7 @@ def attach(options: argparse.Namespace) -> int:
 
     folder = _run_folder(options)
     try:
-        follow(folder, Console(), lambda: requests.is_running(folder))
+        follow(folder, Console(), lambda: requests.liveness(folder))
     except KeyboardInterrupt:
         print(f"monarch-titan: the run in {folder} continues")
     return 0
@@ -100,7 +100,7 @@ def dashboard(options: argparse.Namespace) -> int:
     folder = _run_folder(options)
     try:
         server = _served(
-            lambda port: Dashboard(folder, options.host, port, lambda: requests.is_running(folder)), options.port
+            lambda port: Dashboard(folder, options.host, port, lambda: requests.liveness(folder)), options.port
         )
     except (OSError, OverflowError) as error:
         why = str(getattr(error, "strerror", None) or error).rstrip(".")
@@ -170,7 +170,7 @@ def report(options: argparse.Namespace) -> int:
     from monarch_titan.monitor.dashboard import static_page
 
     folder = _run_folder(options)
-    write_new(options.output, static_page(folder, lives=requests.is_running(folder)))
+    write_new(options.output, static_page(folder))
     return 0
 
 

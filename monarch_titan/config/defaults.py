@@ -43,6 +43,9 @@ def derive_defaults(config: MonarchTrainer.Config, sources: Mapping[str, str]) -
     ``sources`` maps each option that is set to its source, as ``options_set`` returns it.
     """
     _adjust_sections(config, sources)
+    # A replica without data reaches each quorum at once. Its peers would be late for all of them.
+    if not installed.titan_options(config).data.infinite:
+        config.monarch.lighthouse.max_join_wait_ms = None
     is_default = EXCHANGE_TIMEOUT not in sources and lookup(config, EXCHANGE_TIMEOUT) == _default(EXCHANGE_TIMEOUT)
     # A CPU may orthogonalize for minutes, and a faster peer waits for it within the exchange.
     takes_long = installed.titan_options(config).may_use_gpus or config.fault_tolerance.outer_optimizer.orthogonalize

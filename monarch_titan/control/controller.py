@@ -63,6 +63,7 @@ from monarch_titan.control.reports import (
     CopyKept,
     MembersDiffer,
     OuterStepCommitted,
+    PositionSent,
     Report,
     ShardOpened,
     StateAdopted,
@@ -474,6 +475,9 @@ class Controller:
 
     def _receive_report(self, report: Report) -> None:
         record = self._records[report.replica]
+        if isinstance(report, PositionSent):
+            self._ledger.note_sent(report.shard, report.rank, report.batches, report.data, reader=report.replica)
+            return
         if isinstance(report, OuterStepCommitted):
             # Positions are valid even if the attempt has just failed.
             self._ledger.record(report.shard, report.rank, report.batches, report.data, reader=report.replica)
@@ -517,6 +521,11 @@ class Controller:
             ranks_agree = len(record.outer_steps) == 1
             if ranks_agree:
                 self._log(ReplicaFinished(replica=report.replica, step=report.step, outer_step=report.outer_step))
+
+    @property
+    def is_training(self) -> bool:
+        """Whether a replica runs and has taken a step."""
+        return any(record.step and record.replica is not None for record in self._records)
 
     def scale(self, replicas: int, reason: str) -> str:
         """Set the number of replicas. Returns one line for the user. Raises Refused."""

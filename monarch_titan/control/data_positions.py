@@ -37,6 +37,8 @@ class DataLedger:
         """Shard -> replica that read it last."""
         self._pinned: dict[int, deque[dict[int, tuple[int, Any]]]] = {}
         """Shard -> for each pin, rank -> (batches drawn, position)."""
+        self._sent: dict[int, dict[int, tuple[int, Any]]] = {}
+        """Shard -> rank -> the same for the last exchange that it has entered. Failed ones must not push out others."""
         self._saved: set[int] = set()
         """The shards that are still at their position in the checkpoint, which each replica's files have."""
 
@@ -67,6 +69,11 @@ class DataLedger:
         for oldest in list(positions)[:-KEPT]:
             del positions[oldest]
 
+    def note_sent(self, shard: int, rank: int, batches: int, position: Any, *, reader: int) -> None:
+        """Record a position that an outer step is about to commit."""
+        self._readers[shard] = reader
+        self._sent.setdefault(shard, {})[rank] = batches, position
+
     def add(self, other: DataLedger) -> None:
         """Make the positions of another ledger the most recent ones, because the run returns to them."""
         for shard, ranks in other._positions.items():
@@ -78,7 +85,7 @@ class DataLedger:
     def pin(self, replica: int) -> None:
         """Keep the oldest known positions of the shards that a replica reads, until PINNED newer pins replace them."""
         for shard in (shard for shard, reader in self._readers.items() if reader == replica):
-            oldest = {rank: next(iter(positions.items())) for rank, positions in self._positions[shard].items()}
+            oldest = {rank: next(iter(positions.items())) for rank, positions in self._positions.get(shard, {}).items()}
             self._pinned.setdefault(shard, deque(maxlen=PINNED)).append(oldest)
 
     def drawn(self, shard: int) -> int:
@@ -100,14 +107,14 @@ class DataLedger:
 
     def of(self, shards: Collection[int]) -> Positions:
         """Return the positions of these shards, if any are known."""
-        return {
-            shard: {
-                rank: dict(pin[rank] for pin in self._pinned.get(shard, ()) if rank in pin) | positions
-                for rank, positions in self._positions[shard].items()
-            }
-            for shard in sorted(shards)
-            if shard in self._positions
-        }
+        known: Positions = {}
+        for shard in sorted(shards):
+            for of_ranks in (*self._pinned.get(shard, ()), self._sent.get(shard, {})):
+                for rank, (batches, position) in of_ranks.items():
+                    known.setdefault(shard, {}).setdefault(rank, {})[batches] = position
+            for rank, positions in self._positions.get(shard, {}).items():
+                known.setdefault(shard, {}).setdefault(rank, {}).update(positions)
+        return known
 
 
 def of_rank(positions: Positions, rank: int) -> Mapping[int, dict[int, Any]]:

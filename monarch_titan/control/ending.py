@@ -70,6 +70,8 @@ class Ending:
         self.verdict: Verdict | None = None
         """The failure of a replica that ends the run, if any."""
         self.has_finished = False
+        self.is_interrupted = False
+        """With ``has_finished``: whether an order has ended the start before the run's end."""
 
     @property
     def is_failing(self) -> bool:
@@ -135,7 +137,7 @@ class Ending:
     def refuse_code(self, reason: str, *, saves: bool) -> None:
         """Fail the run because of a user's code, at once or after a final checkpoint."""
         if saves:
-            self._save_and_fail(reason, reason)
+            self._save_and_fail(reason, CODE_FAILS)
         else:
             self.fail(reason)
 
@@ -202,6 +204,7 @@ class Ending:
         if not ends[0].interrupted:
             self._failures.report_blocked_shards()
             self._report_missed_on_end()
+        self.is_interrupted = ends[0].interrupted
         self.has_finished = True
 
     def _report_missed_on_end(self) -> None:

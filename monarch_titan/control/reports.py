@@ -83,6 +83,15 @@ class StateAdopted(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
+class PositionSent(Report):
+    """This rank enters an exchange at a position. Its peers may commit that, although it dies before it can tell."""
+
+    shard: int
+    batches: int
+    data: Any
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
 class OuterStepCommitted(Report):
     """An outer step committed; the rank's data position belongs to it."""
 

@@ -51,11 +51,13 @@ class _Signals:
         self.has_begun_training = False
         self.stop: Callable[[signal.Signals], None] | None = None
         """Takes a signal on the event loop, once training has begun."""
+        self.first: signal.Signals | None = None
         self._count = 0
         self._last_sigterm = -math.inf
 
     def note(self, number: signal.Signals) -> bool:
         """Count a signal, and return whether it stops the run even while that is ending."""
+        self.first = self.first or number
         if number in stop_signals.ALL:
             stop_signals.announce()
         if number in stop_signals.NOTICES:
@@ -103,6 +105,15 @@ def terminable(*, is_command: bool = False) -> Generator[None]:
         _run.reset(outer)
     if postponed and not (has_raised or is_command):  # a program must not start its next run
         raise Interrupted(postponed[0])
+
+
+def begin_next_start() -> None:
+    """Let a signal stop the run at once again. Raises Interrupted if one has come during the last start."""
+    signals = _current()
+    signals.has_begun_training = False
+    signals.stop = None
+    if signals.first is not None:
+        raise Interrupted(signals.first)
 
 
 async def interruptible(run: Awaitable[object], end: Callable[[signal.Signals], bool]) -> None:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import codecs
+import itertools
 import json
-from collections.abc import Callable, Collection, Mapping
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from monarch_titan.data.chat.chat_rows import (
     MESSAGE_LISTS,
@@ -44,6 +46,20 @@ MAX_WARNINGS = 64
 LONGEST_DOCUMENT = 2**28
 """Bytes of a line of JSON, or characters in a row of a table, above which a document is unusable."""
 
+CHUNK = 2**15
+"""Bytes or characters of a long document that are tokenized at once. Positions in checkpoints depend on it."""
+
+WORD_END = re.compile(r"(?<=\w)\W")
+
+CONTEXT = 2**8
+"""Characters on each side of a cut that decide whether a token crosses it, if those before it have a word's end."""
+
+LONGEST_RUN = 8000
+"""Otherwise, the characters that are searched for one. They lie within the chunk before the cut."""
+
+TOKEN_BYTES = 8
+"""The bytes that a token counts as. Most tokenizers have about 4."""
+
 
 @dataclass(frozen=True, slots=True)
 class Unusable:
@@ -69,6 +85,36 @@ Tokens: TypeAlias = "list[numpy.ndarray]"
 
 
 Document: TypeAlias = "str | Chat | Tokens | Unusable"
+
+
+class TextChunk(NamedTuple):
+    """A stretch of a long text, and the text around it. That is empty at the ends of the document."""
+
+    before: str
+    text: str
+    after: str
+    mended: str = ""
+    """Its place, if it had bytes that are no characters."""
+
+
+class Chunks(Protocol):
+    """A document as one or more chunks."""
+
+    @property
+    def chunk_size(self) -> int:
+        """The bytes that a chunk counts as."""
+
+    def count(self, present: int, limit: int) -> int:
+        """Count the chunks up to a limit. A stream forgets those before ``present``."""
+
+    def read(self, index: int) -> Document | TextChunk: ...
+
+
+class FileChunks(Chunks, Protocol):
+    """A file that is one document."""
+
+    def where(self, index: int) -> str:
+        """Name the place of a chunk in its file."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -127,6 +173,15 @@ class Block:
     """Returns the document at an index of the block."""
     lines: int = 0
     """Lines of the file that the block covers, if messages name lines."""
+    place: tuple[float, float] = (0.0, 1.0)
+    """Its beginning and end, as shares of the file. In a stream, they are estimates."""
+    sizes: Callable[[], Sequence[int]] | None = None
+    """Returns the bytes that each document counts as, if that is known."""
+    where: Callable[[int], str] = lambda _: "start"
+    """Names the place of a document in its file."""
+
+    def document_sizes(self) -> Sequence[int]:
+        return [0] * self.documents if self.sizes is None else self.sizes()
 
 
 class DataFile(Protocol):
@@ -138,12 +193,27 @@ class DataFile(Protocol):
     @property
     def lost(self) -> int:
         """Stored bytes after the damage that has ended a stream."""
+        return 0
 
     def block(self, index: int, line: int | None = None) -> Block | None:
         """Return a block, or None after a stream's last one. ``line`` is the number of earlier lines, if known."""
 
+    def blocks_between(self, low: float, high: float) -> range:
+        """Return at least the blocks whose ``place`` touches a stretch of the file, unless that is a stream."""
+        return range(self.blocks or 0)
+
     def check(self) -> None:
         """Sample the file, and raise ConfigError if all of it looks unusable."""
+
+
+def blocks_of(file: DataFile) -> Iterator[Block]:
+    """Yield the blocks of a file in its order."""
+    line = 0
+    for index in itertools.count() if file.blocks is None else range(file.blocks):
+        if (block := file.block(index, line)) is None:
+            return
+        yield block
+        line += block.lines
 
 
 def decode(content: bytes, encoding: str, where: str, *, whole: bool = True) -> str | Unusable:
@@ -167,6 +237,15 @@ def decode(content: bytes, encoding: str, where: str, *, whole: bool = True) -> 
     return text
 
 
+def lenient_text(content: bytes) -> str:
+    """Decode UTF-8 as ``read_text`` does, however many bad bytes it has."""
+    return _plain(content.decode(errors="replace"))
+
+
+def _plain(text: str) -> str:
+    return text.replace("\0", REPLACEMENT).replace("\r\n", "\n").replace("\r", "\n")
+
+
 class Mended(str):
     """A plain text in which a few bytes were no characters. ``where`` names its file."""
 
@@ -180,7 +259,7 @@ def read_text(content: bytes, encoding: str, where: str) -> str | Unusable:
     replaced = content.decode(bom_encoding(content) or encoding, errors="replace").replace("\0", REPLACEMENT)
     if replaced.count(REPLACEMENT) > max(1, MAX_BAD_SHARE * len(replaced)):
         return text
-    mended = Mended(replaced.replace("\r\n", "\n").replace("\r", "\n"))
+    mended = Mended(_plain(replaced))
     mended.where = where
     return mended
 

@@ -50,6 +50,8 @@ class RankGroup:
     """The number of ranks in the group."""
     parameters: int
     """The number of parameter elements on ``rank``."""
+    padding: tuple[float, float]
+    """See ``Layout``."""
     exchanged: int
     """The number of these that replicas exchange."""
     buckets: list[int]
@@ -245,6 +247,7 @@ def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel, host_bytes: f
         coordinates=rank_model.coordinates,
         ranks=model.world_size // model.dims.pp,
         parameters=sum(shard.numel() for shard in rank_model.shards()),
+        padding=rank_model.padding(),
         exchanged=exchanged_numel(
             model.config, (each for module in rank_model.modules for each in module.named_parameters())
         ),

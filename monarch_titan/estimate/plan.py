@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ from monarch_titan.estimate.formats import format_error
 from monarch_titan.estimate.job import Estimate, measure
 from monarch_titan.estimate.overheads import Exchange, Pause
 from monarch_titan.estimate.rates import Rates
+from monarch_titan.estimate.reading import Seconds, Source, seconds_for
 from monarch_titan.estimate.throughput import (
     NETWORK_EFFICIENCY,
     Gpu,
@@ -23,6 +25,7 @@ from monarch_titan.estimate.throughput import (
     step,
 )
 from monarch_titan.options.given import at_least, require
+from monarch_titan.runtime.timeouts import RESIZE_SECONDS
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Costs
 from monarch_titan.titan.user_code.inspection import inspecting
@@ -50,6 +53,8 @@ class Assumptions:
     speed: float | None = None
     """Measured tokens per second and GPU of a single replica, if known."""
     rates: Rates = field(default_factory=Rates)
+    sources: list[Source] = field(default_factory=list)
+    """The local files of the training data, if they can be listed."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -64,6 +69,8 @@ class Plan:
     gpu: Gpu
     times: dict[str, float]
     """Seconds per step, by purpose."""
+    reading: Seconds = field(default_factory=Seconds)
+    """Seconds for which a process reads its data of a step, beside that step. 0 if that is unknown."""
     sync_steps: int
     exchange: Exchange
     waiting: float
@@ -106,6 +113,14 @@ class Plan:
     sensitivities: dict[str, float]
     """Relative gain in speed per relative gain in each hardware rate."""
     assumed: Assumptions
+    sizes: dict[int, float] = field(default_factory=dict)
+    """The hosts per replica with which the job could train during a repair -> their relative speed per GPU."""
+    resizes: bool = False
+    """Whether it takes them."""
+    need_of_sizes: str = ""
+    """What else it would need for that."""
+    fewest_extra_hosts: int = 0
+    """The extra hosts that the scheduler needs for other sizes."""
 
     @property
     def step(self) -> float:
@@ -128,6 +143,7 @@ class Plan:
             "outer steps": self.waiting / self.sync_steps,
             "copies": self.copies.per_step,
             "checkpoints": self.checkpoints.per_step,
+            "reading": max(0.0, sum(self.reading) - self.step),
         }
 
     @property
@@ -181,7 +197,8 @@ class Plan:
 
     def staffed(self, extra: int, days: float) -> float:
         """Return the share of the replicas' time that is not lost to repairs, with ``extra`` hosts for ``days``."""
-        return repairs.staffed_share(
+        share = functools.partial(
+            repairs.staffed_share,
             self.estimate.num_replicas,
             self.estimate.hosts_per_replica,
             extra,
@@ -190,6 +207,14 @@ class Plan:
             mtbf_days=self.assumed.days,
             repair_days=self.assumed.repair_days,
         )
+        fixed = share()
+        if not self.resizes:
+            return fixed
+        # A repair costs at most two changes, and the wait before them.
+        change = self.absence + self.loading + self.writing
+        changes = 2 * change * self.hosts * repairs.REPAIRED / (DAY * self.assumed.days)
+        waiting = min(1.0, RESIZE_SECONDS / (DAY * min(days, self.assumed.repair_days)))
+        return fixed + max(0.0, (share(speeds=self.sizes) - fixed) * (1 - waiting) - changes)
 
     def useful(self, extra: int, days: float) -> float:
         """Return the share of the paid GPU hours that reaches the model, with ``extra`` hosts for ``days``."""
@@ -197,7 +222,8 @@ class Plan:
 
     def best_extra(self, days: float) -> int:
         """Return the number of extra hosts with the largest useful share in a run of ``days``."""
-        return repairs.best_extra(self.hosts, lambda extra: self.staffed(extra, days))
+        best = repairs.best_extra(self.hosts, lambda extra: self.staffed(extra, days))
+        return max(best, self.fewest_extra_hosts) if self.resizes else best
 
     def lost_steps(self, sync_steps: int) -> float:
         """Return the mean number of steps that a replica loses with a host."""
@@ -337,6 +363,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         layout=replica_layout,
         gpu=gpu,
         times=step_times,
+        reading=_reading_seconds(config, replica_layout, assumed),
         sync_steps=sync_steps,
         exchange=exchange,
         waiting=waiting,
@@ -364,6 +391,15 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         sensitivities=sensitivity(seconds, gpu),
         assumed=assumed,
     )
+
+
+def _reading_seconds(config: MonarchTrainer.Config, replica_layout: Layout, assumed: Assumptions) -> Seconds:
+    if assumed.speed:  # a measured speed includes any wait for the data
+        return Seconds()
+    options = installed.titan_options(config)
+    readers = options.dp_ranks * (getattr(options.data.loader, "num_workers", 0) or 1)
+    all_readers = readers * config.monarch.data_shards
+    return seconds_for(replica_layout.tokens / readers, assumed.sources, all_readers)
 
 
 def _exposed_seconds(seconds: float, section: FaultTolerance, step_seconds: float) -> float:
@@ -401,4 +437,5 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
         reduces_float8=float8.reduce_scatter,
         dispatched_bytes=1.75 if float8.expert_dispatch else 2,  # results and both gradients are sent in bf16
         muon=config.torchtitan.optimizer == "muon",
+        padding=estimate.worst.padding,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -140,6 +141,13 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
             f"takes {job.writing:,.0f} s, and training waits {job.checkpoints.seconds:.1f} s for it: "
             f"{shares['checkpoints']:.2%} of the time"
         )
+    reading = sum(job.reading)
+    if shares["reading"]:
+        has_few_files = job.reading.scanning > job.reading.tokenizing
+        remedy = "split the data into a file for every 8 ranks" if has_few_files else "raise dataloader.num_workers"
+        yield f"- reading a step's data takes {reading:.2f} s: {shares['reading']:.2%} of the time; {remedy}"
+    elif reading:
+        yield f"- reading the next step's data takes {reading:.2g} s of a core, during the step"
 
 
 def _storage_lines(job: Plan) -> Iterator[str]:
@@ -201,6 +209,9 @@ def _repair_lines(job: Plan) -> Iterator[str]:
         yield f"- with the steps that are made up for, the run takes {_length(job.days_with_failures)}"
     spares = " and monarch.spares = 0" if job.has_spares else ""
     yield f"recommended for this run: monarch.extra_hosts = {job.best_extra(job.days)}{spares}"
+    if len(job.sizes) > 1 and not job.resizes:
+        need = f", and {job.need_of_sizes}" if job.need_of_sizes else ""
+        yield f"smaller replicas during a repair need monarch.min_hosts_per_replica = {min(job.sizes)}{need}"
 
 
 def _length(days: float) -> str:
@@ -211,11 +222,17 @@ def _length(days: float) -> str:
 
 
 def _extra_hosts_table(job: Plan) -> RenderableType:
-    table = _table("length", f"useful with {job.extra_hosts} extra", "best extra_hosts", "useful with those")
+    headings = ["length", f"useful with {job.extra_hosts} extra", "best extra_hosts", "useful with those"]
+    other = None if job.resizes or len(job.sizes) < 2 else dataclasses.replace(job, resizes=True)
+    table = _table(*headings, *(["with smaller replicas"] if other else []))
     lengths = {"this run": job.days} | {f"{days} days": days for days in RUN_DAYS}
     for name, days in lengths.items():
         best = job.best_extra(days)
-        table.add_row(name, f"{job.useful(job.extra_hosts, days):.1%}", str(best), f"{job.useful(best, days):.1%}")
+        cells = [f"{job.useful(job.extra_hosts, days):.1%}", str(best), f"{job.useful(best, days):.1%}"]
+        if other is not None:
+            best = other.best_extra(days)
+            cells.append(f"{other.useful(best, days):.1%}, {best} extra")
+        table.add_row(name, *cells)
     return table
 
 

@@ -10,7 +10,7 @@ repairs of 400 GPU servers in its first 259 days, if a fault within an hour of a
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import numpy as np
 
@@ -42,6 +42,7 @@ def staffed_share(
     min_replicas: int = 1,
     mtbf_days: float = MTBF_DAYS,
     repair_days: float = REPAIR_DAYS,
+    speeds: Mapping[int, float] | None = None,
 ) -> float:
     """Return the mean share of the replicas that have all their hosts, during a run of ``days``.
 
@@ -49,12 +50,15 @@ def staffed_share(
         hosts: the hosts of one replica.
         extra: the hosts of the pool beyond those of the replicas.
         min_replicas: while fewer replicas have hosts, none counts.
+        speeds: the sizes that replicas may take -> their relative speed per host. The share is then one of the speed.
     """
     pool = replicas * hosts + extra
     counted = min(pool, LARGE_POOL)
     healthy = np.linspace(float(pool), 0, counted + 1)
-    staffed = np.minimum(replicas, healthy // hosts)
-    staffed[staffed < min_replicas] = 0
+    staffed = np.zeros_like(healthy)
+    for size, speed in (speeds or {hosts: 1.0}).items():
+        whole = np.minimum(replicas, healthy // size)
+        staffed = np.maximum(staffed, np.where(whole < min_replicas, 0, whole) * speed * size / hosts)
     # Quantiles of the time of a repair, in units of its mean.
     repairs = (-np.log(_midpoints(1000))) ** (1 / REPAIR_SHAPE)
     repairs /= repairs.mean()

@@ -227,6 +227,8 @@ class Layout:
     """Whether gradients are sent in FP8, for which the reduce-scatter is an all-to-all."""
     dispatched_bytes: float = 2
     muon: bool = False
+    padding: tuple[float, float] = (1.0, 1.0)
+    """The largest shard over the mean one, of the dense parameters and of the experts. FSDP pads all to the largest."""
 
     @property
     def tokens(self) -> float:
@@ -308,8 +310,9 @@ def _fsdp(model: Costs, gpu: Gpu, layout: Layout) -> tuple[float, float, float]:
     experts = model.experts if layout.expert > 1 else 0.0
     link = COPY_EFFICIENCY * gpu.link
     card = NETWORK_EFFICIENCY * gpu.network
-    for parameters, degree in ((model.parameters - experts, layout.tensor), (experts, layout.expert)):
-        whole = parameters / degree / layout.pipeline
+    groups = zip((model.parameters - experts, experts), (layout.tensor, layout.expert), layout.padding, strict=True)
+    for parameters, degree, padding in groups:
+        whole = padding * parameters / degree / layout.pipeline
         shards = layout.ranks / degree / layout.pipeline
         gathered = whole * max(0.0, 1 - 1 / shards)
         on_host = max(1, gpu.per_host // degree)

@@ -19,6 +19,7 @@ def main(address: str, guarded: str) -> None:
     stop_signals.defer_to_owner()
     from monarch.actor import run_worker_loop_forever
 
+    upstream.refuse_messages()
     threading.Thread(target=_guard, args=[address, int(guarded)], daemon=True).start()
     run_worker_loop_forever(address=upstream.worker_address(address), ca="trust_all_connections")
 

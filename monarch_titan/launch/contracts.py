@@ -217,7 +217,7 @@ class MeshLauncher(Launcher, Protocol):
     def stop_preloading(self) -> None:
         """Let the hosts of later allocations fork their processes from a server that has imported no library."""
 
-    def keep_jobs(self) -> None:
+    def keep_jobs(self, *, same_process: bool = False) -> None:
         """Leave the jobs to the next controller, instead of cancelling them at the end."""
 
     def movers(self) -> Sequence[Mover]:

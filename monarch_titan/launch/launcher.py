@@ -14,6 +14,7 @@ import psutil
 from monarch_titan import upstream
 from monarch_titan.control.events import Event
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
+from monarch_titan.launch.agents.host_table import Health
 from monarch_titan.launch.agents.job_queue import agent_command
 from monarch_titan.launch.agents.lending import EXTRA
 from monarch_titan.launch.contracts import MeshLauncher, Scheduler
@@ -76,12 +77,19 @@ def _extra_hosts(monarch: Monarch) -> int:
 
 @contextlib.asynccontextmanager
 async def launcher(
-    monarch: Monarch, folder: Path, needs: dict[str, Any], log: Callable[[Event], None]
+    monarch: Monarch,
+    folder: Path,
+    needs: dict[str, Any],
+    log: Callable[[Event], None],
+    lacking: int = 0,
+    health: dict[str, Health] | None = None,
 ) -> AsyncGenerator[MeshLauncher]:
     """Yield the run's launcher, and release all its hosts on exit.
 
     Args:
         needs: files and package versions that remote hosts must have, see ``AgentLauncher``.
+        lacking: see ``Lending``.
+        health: what the command's earlier starts know about the machines. It gets what this one finds.
     """
     if monarch.scheduler == "local":
         upstream.listen_privately()
@@ -112,7 +120,11 @@ async def launcher(
     ) as hosts:
         hosts.lending.holds_copies = monarch.recovery.copies > 0
         hosts.lending.min_replicas = monarch.replicas_needed(1)
+        hosts.lending.lacking = lacking
+        hosts.table.health.update(health or {})
         yield hosts
+        if health is not None:
+            health.update(hosts.table.health)
 
 
 def tls_environment(monarch: Monarch) -> dict[str, str]:

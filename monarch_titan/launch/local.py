@@ -103,7 +103,7 @@ class LocalLauncher:
     def stop_preloading(self) -> None:
         """Do nothing: the only fork server has started with the run."""
 
-    def keep_jobs(self) -> None:
+    def keep_jobs(self, *, same_process: bool = False) -> None:
         """Do nothing: there are no jobs."""
 
     def movers(self) -> list[Mover]:

@@ -15,17 +15,20 @@ from pathlib import Path
 from socket import AF_INET, AF_INET6
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.event_file import BLOCK, EventFile
 from monarch_titan.monitor.history import PageData
-from monarch_titan.runtime.files import read_tail
+from monarch_titan.monitor.report import read_run
+from monarch_titan.runtime.files import COLOURS, read_tail
 
 POLL_SECONDS = 0.25
 
-PUBLISH_SECONDS = 1.0
-"""Interval between updates to browsers while a long event file is being read."""
+PUBLISH_SECONDS = 0.5
+"""Shortest interval between two states. One that takes long to make comes only after ``REST`` times as long."""
 
-HEARTBEAT_SECONDS = 10.0
-"""Interval between heartbeats on an idle event stream."""
+REST = 5
+
+REFRESH_SECONDS = 5.0
+"""Interval between two states of a running run without events, whose speed is then out of date."""
 
 FIRST_STATE_SECONDS = 2.0
 """Maximum time that a page request waits for the first state."""
@@ -51,21 +54,21 @@ class Dashboard(ThreadingHTTPServer):
     Every path begins with a random token, because any user of this machine can connect.
 
     Args:
-        lives: returns whether the run is still running.
+        lives: returns whether the run is still running, or None if that is unknown.
     """
 
     daemon_threads = True
 
-    def __init__(self, run_dir: Path, host: str, port: int, lives: Callable[[], bool]) -> None:
+    def __init__(self, run_dir: Path, host: str, port: int, lives: Callable[[], bool | None]) -> None:
         self.address_family = AF_INET6 if ":" in host else AF_INET
         super().__init__((host, port), _Handler)
         self.run_dir = run_dir
         self.token = secrets.token_hex(16)
         self._lives = lives
         self.loopback_only = host in LOOPBACK
-        self._changed = threading.Condition()
-        self._state = "{}"
-        self._version = 0
+        self._has_state = threading.Event()
+        self._state = '{"live":true}', ""
+        self._published_at = self._rests_until = 0.0
         threading.Thread(target=self._follow, name="events", daemon=True).start()
 
     @property
@@ -73,41 +76,54 @@ class Dashboard(ThreadingHTTPServer):
         host, port = self.server_address[:2]
         return f"http://{f'[{host!s}]' if ':' in str(host) else host}:{port}/{self.token}/"
 
-    def state(self, known: int = 0, timeout: float | None = None) -> tuple[str, int]:
-        """Wait for a version newer than ``known``, or the timeout. Returns the state as JSON and its version."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._version > known, timeout)
-            return self._state, self._version
+    def state(self) -> tuple[str, str]:
+        """Return the newest state as JSON, and its tag."""
+        self._has_state.wait(FIRST_STATE_SECONDS)
+        return self._state
 
     def _follow(self) -> None:
-        history = PageData()
-        was_alive = None
-        path = RunFolder(self.run_dir).events
-        file = EventFile(path)
-        self._publish(history, self._lives(), 0.0)
-        published_at = time.monotonic()
+        try:
+            while True:
+                with (
+                    contextlib.suppress(OSError),
+                    contextlib.closing(EventFile(RunFolder(self.run_dir).events)) as file,
+                ):
+                    self._follow_file(file, PageData())
+                self._publish(PageData())  # until the folder has a run again
+                time.sleep(PUBLISH_SECONDS)
+        finally:  # after an error here, the last state would look current for ever
+            self.shutdown()
+
+    def _follow_file(self, file: EventFile, history: PageData) -> None:
+        """Publish the state of a file until another takes its place."""
+        summary = history.summary
+        has_changed = True
         while True:
-            with contextlib.suppress(OSError):  # the page stays as it is until the folder can be read again
-                lives = self._lives()
-                new = False
+            was_alive = summary.is_alive
+            try:
+                summary.is_alive = self._lives()  # before the events, or a run that ends in between would seem killed
+                if file.is_replaced:
+                    return
                 for event in file.new():
                     history(event)
-                    new = True
-                    if time.monotonic() > published_at + PUBLISH_SECONDS:
-                        self._publish(history, lives, file.read / max(1, path.stat().st_size))
-                        published_at = time.monotonic()
-                if new or lives != was_alive:
-                    self._publish(history, lives)
-                    was_alive = lives
-                    published_at = time.monotonic()
+                    has_changed = True
+                    if time.monotonic() > self._rests_until and file.size - file.read > BLOCK:  # not just a new line
+                        self._publish(history, read=file.read / file.size)
+            except OSError:  # the folder cannot be read for now
+                summary.is_alive = None
+            is_old = summary.is_running and time.monotonic() > self._published_at + REFRESH_SECONDS
+            has_changed = has_changed or is_old or summary.is_alive != was_alive
+            if has_changed and time.monotonic() > self._rests_until:
+                self._publish(history)
+                has_changed = False
             time.sleep(POLL_SECONDS)
 
-    def _publish(self, history: PageData, lives: bool, read: float = 1.0) -> None:
-        state = as_json(history, self.run_dir, lives=lives, live=True, read=read)
-        with self._changed:
-            self._state = state
-            self._version += 1
-            self._changed.notify_all()
+    def _publish(self, history: PageData, read: float = 1.0) -> None:
+        began = time.monotonic()
+        self._state = as_json(history, self.run_dir, live=True, read=read), f'"{secrets.token_hex(8)}"'
+        self._has_state.set()
+        self._published_at = time.monotonic()
+        self._rests_until = self._published_at + max(PUBLISH_SECONDS, REST * (self._published_at - began))
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -133,42 +149,39 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header("Location", f"{token}/")
             self.end_headers()
         elif route == "/":
-            self._send(page(self._dashboard.state(0, FIRST_STATE_SECONDS)[0]).encode(), "text/html")
-        elif route == "/events":
-            self._events()
+            self._send(page(self._dashboard.state()[0]).encode(), "text/html")
+        elif route == "/state":
+            self._state()
         elif log := LOG.fullmatch(route):
             self._log(self._dashboard.run_dir / log[1])
         else:
             self.send_error(HTTPStatus.NOT_FOUND)
 
-    def _head(self, kind: str) -> None:
+    def _send(self, content: bytes, kind: str, tag: str = "") -> None:
         self.send_response(HTTPStatus.OK)
         self.send_header("Content-Type", f"{kind}; charset=utf-8")
+        self.send_header("Content-Length", str(len(content)))
         self.send_header("Cache-Control", "no-store")
         self.send_header("X-Content-Type-Options", "nosniff")
         self.send_header("Content-Security-Policy", CONTENT_SECURITY_POLICY)
-
-    def _send(self, content: bytes, kind: str) -> None:
-        self._head(kind)
-        self.send_header("Content-Length", str(len(content)))
+        if tag:
+            self.send_header("ETag", tag)
         self.end_headers()
-        self.wfile.write(content)
+        with contextlib.suppress(ConnectionError):  # the tab was closed
+            self.wfile.write(content)
 
-    def _events(self) -> None:
-        self._head("text/event-stream")
-        self.end_headers()
-        version = 0
-        while True:
-            state, newest = self._dashboard.state(version, HEARTBEAT_SECONDS)
-            try:
-                self.wfile.write(f"data: {state}\n\n".encode() if newest > version else b":\n\n")
-            except OSError:  # the browser has disconnected
-                return
-            version = newest
+    def _state(self) -> None:
+        """Answer at once. A browser opens only six connections to a server, so no tab may keep one."""
+        state, tag = self._dashboard.state()
+        if self.headers.get("If-None-Match") == tag:
+            self.send_response(HTTPStatus.NOT_MODIFIED)
+            self.end_headers()
+        else:
+            self._send(state.encode(), "application/json", tag)
 
     def _log(self, path: Path) -> None:
         try:
-            self._send(read_tail(path, LOG_BYTES), "text/plain")
+            self._send(COLOURS.sub("", read_tail(path, LOG_BYTES).decode(errors="replace")).encode(), "text/plain")
         except FileNotFoundError:
             self.send_error(HTTPStatus.NOT_FOUND)
 
@@ -184,21 +197,18 @@ def page(state: str) -> str:
     return f"{before}{STATE_ELEMENT.replace('{}', state.replace('<', chr(92) + 'u003c'))}{after}"
 
 
-def as_json(history: PageData, run_dir: Path, *, lives: bool = False, live: bool = False, read: float = 1.0) -> str:
+def as_json(history: PageData, run_dir: Path, *, live: bool = False, read: float = 1.0) -> str:
     """Serialize the state of a run for the page.
 
     Args:
-        lives: whether the run is still running.
         live: whether a server sends updates.
         read: share of the event file read so far.
     """
-    return json.dumps(history.page(run_dir, lives=lives) | {"live": live, "read": read})
+    return json.dumps(history.page(run_dir) | {"live": live, "read": read}, separators=(",", ":"))
 
 
-def static_page(run_dir: Path, *, lives: bool) -> str:
-    """Return a static page of the last run in a folder. Raises OSError if there is none."""
+def static_page(run_dir: Path) -> str:
+    """Return a static page of the last run in a folder. Raises ConfigError if there is none."""
     history = PageData()
-    with contextlib.closing(EventFile(RunFolder(run_dir).events)) as file:
-        for event in file.rest():
-            history(event)
-    return page(as_json(history, run_dir, lives=lives))
+    read_run(run_dir, history, history.summary)
+    return page(as_json(history, run_dir))

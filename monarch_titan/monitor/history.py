@@ -8,49 +8,32 @@ from __future__ import annotations
 
 import math
 import time
-from collections import defaultdict, deque
-from dataclasses import dataclass, field, replace
+from collections import Counter, defaultdict
+from collections.abc import Mapping
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from monarch_titan.control import events
-from monarch_titan.monitor.formats import first_line, spaced
+from monarch_titan.monitor.curves import CURVE_POINTS, Curve, width_for
+from monarch_titan.monitor.formats import duration, first_line, loss_text, spaced
 from monarch_titan.monitor.notes import outlier_line, paragraph
-from monarch_titan.monitor.outliers import DISCARDING, is_refused
+from monarch_titan.monitor.outliers import DISCARDING
 from monarch_titan.monitor.readings import READINGS
 from monarch_titan.monitor.replica_summary import State
 from monarch_titan.monitor.step_means import StepMeans
 from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.monitor.timeline import Timeline
+from monarch_titan.monitor.trained_lines import token_lines
 
 MAX_SHOWN = 300
-"""Number of recent failures and notes on the page."""
+"""Number of recent failures, outliers and notes on the page."""
 
-MAX_POINTS = 12_000
-"""Point budget shared by all curves."""
+MEAN = "mean of replicas"
 
-CURVE_POINTS = 300
-"""Number of points that a curve keeps when it is downsampled."""
-
-MAX_TIMELINE_ENTRIES = 1000
-"""Limit on each of: phases per replica, exchanges, quorums."""
-
-PHASES = {
-    State.STARTING: "starting",
-    State.TRAINING: "training",
-    State.HEALING: "healing",
-    State.BEHIND: "healing",
-    State.WAITING: "finished",
-    State.FINISHED: "finished",
-    State.READY: "ready",
-    State.RESPAWNING: "away",
-    State.REALLOCATING: "away",
-    State.LOST: "away",
-    State.LEFT: "gone",
-    State.STOPPED: "gone",
-}
-
-PHASE_PRIORITY = ("away", "healing", "starting", "training", "ready", "finished", "gone")
-"""Phases by descending priority, for merging them in a full timeline."""
+CHART_POINTS = 6000
+MIN_POINTS = 100
+"""The lines of a chart share the first number of points, but each may have the second."""
 
 
 class PageData:
@@ -68,10 +51,10 @@ class PageData:
         self._update_norms: dict[int, Curve] = defaultdict(Curve)
         self._valid_until: int | None = None
         """Step after which all curves are truncated when the next point arrives."""
+        self._timeline = Timeline()
         self._reset()
 
     def _reset(self) -> None:
-        self._timeline = Timeline()
         self._custom_means: dict[str, StepMeans] = defaultdict(
             lambda: StepMeans(from_all=False, window=self.summary.sync_steps)
         )
@@ -119,6 +102,8 @@ class PageData:
                 self._bytes += event.bytes
                 if event.update_norm is not None:
                     self._update_norms[event.replica].add(event.step + event.repeated_steps, event.update_norm)
+        if isinstance(event, events.CheckpointSaved):  # frequent, and no mean waits for it
+            return
         self._add_mean(event)
         if not isinstance(event, events.Step | events.Metrics):
             self._add_validation(event)
@@ -165,74 +150,76 @@ class PageData:
         if is_new:
             step = self._on_axis(self._mean[0])
             self._run_loss.add(step, self._mean[1])
-            self._throughput.add(step, self._tokens_per_second())
+            if speeds := self.summary.logged_speeds(event.time):
+                self._throughput.add(step, sum(speeds.values()))
             for reading, value in self.summary.readings.items():
                 self._readings[reading].add(step, value)
 
-    def _tokens_per_second(self) -> float:
-        return sum(replica.tokens_per_second or 0.0 for replica in self.summary.replicas.values())
-
-    def page(self, run_dir: Path, *, lives: bool = False, now: float | None = None) -> dict[str, Any]:
-        """Return the page's data in JSON types. Times are seconds since the start of the run."""
+    def page(self, run_dir: Path, now: float | None = None) -> dict[str, Any]:
+        """Return the page's data in JSON types. Times are seconds since the run's first start."""
         summary = self.summary
-        ended = summary.finished is not None or not lives
-        now = time.time() if now is None else now
-        elapsed = summary.elapsed if ended else summary.seconds_at(now)
-        remaining = None if ended else summary.remaining_seconds(now)
-        hours = summary.all_hours() if ended else summary.all_hours(now)
-        started = summary.started
+        if not summary.is_running:
+            now = summary.last_time
+        elif now is None:
+            now = time.time()
+        starts = summary.parts
+        began = starts[0].started.time if starts[0].started else 0.0
+        hours = summary.all_hours(now)
+        failures = summary.all_failures
+        left = summary.remaining_seconds(now)
         return {
             "name": run_dir.absolute().name,
-            "folder": str(run_dir.absolute()),
-            "began": None if started is None else started.time,
-            "status": summary.status if summary.finished or lives else "no end recorded",
-            "reason": summary.finished.reason if summary.finished else "",
-            "elapsed": elapsed,
-            "remaining": remaining,
+            "began": began,
+            "now": max(0.0, now - began),
+            "starts": [each.started.time - began for each in starts if each.started],
+            "status": summary.status if summary.started else "no run",
+            "reason": summary.reason if summary.started else "",
+            "elapsed": summary.seconds_at(now) if summary.is_running else summary.elapsed,
+            "remaining": None if left is None else f"{summary.remaining_qualifier} {duration(left)} left",
             "step": summary.step,
             "steps": summary.steps,
             "repeated_steps": summary.repeated_steps,
-            "loss": _finite(summary.loss),
+            "loss": _loss_text(summary.loss),
             "loss_step": None if summary.mean_loss is None else summary.mean_loss[0],
             "validation": summary.validation,
-            "tokens_per_second": summary.tokens_per_second if ended else self._tokens_per_second(),
-            "goodput": summary.committed_tokens / elapsed if elapsed > 0 else 0.0,
+            "tokens": summary.tokens if summary.trained.has_tokens else None,
+            "token_lines": token_lines(summary),
+            "speed": summary.speed(now),
+            "overall_speed": summary.tokens_per_second,
             "outer_steps": summary.outer_steps,
             "resumed": summary.resumed,
             "participants": summary.participants,
-            "wanted": None if started is None else started.num_replicas,
-            "method": summary.method,
+            "wanted": summary.planned_replicas,
             "bytes": self._bytes,
-            "replicas": self._replicas(),
+            "replicas": self._replicas(now),
             "hosts": self._hosts(),
             "hosts_title": summary.hosts.headline or "Hosts",
             "hours": {"title": hours.title, "rows": hours.rows()},
             "outage": None if summary.outage is None else first_line(summary.outage.reason),
-            "timeline": self._timeline_data(),
-            "checkpoints": [
-                [round(summary.seconds_at(each.time), 3), each.step, each.cost] for each in summary.checkpoints.complete
-            ],
-            "failures": self._failures(),
-            "failure_count": len(summary.all_failures),
-            "failures_since": summary.parts[0].resumed,
-            "recovered": sum(failure.back is not None for failure, _ in summary.all_failures),
-            "outliers": self._outliers(),
-            "spikes": summary.outliers.spikes,
-            "notes": [[note.seconds, note.kind, note.text] for note in summary.notes[-MAX_SHOWN:]],
-            "curves": self._curve_data(),
+            "timeline": self._timeline.since(began),
+            "checkpoints": self._checkpoints(began),
+            "failures": self._failures(began),
+            "failure_count": len(failures),
+            "first_step": starts[0].resumed,
+            "recovered": sum(failure.back is not None for failure, _ in failures),
+            "outliers": self._outliers(began),
+            "outliers_alone": sum((start.outliers.alone for start in starts), Counter()),
+            "spikes": sum(start.outliers.spikes for start in starts),
+            "notes": self._notes(began),
+            "charts": self._charts(),
         }
 
-    def _replicas(self) -> list[dict[str, Any]]:
+    def _replicas(self, now: float) -> list[dict[str, Any]]:
+        speeds = self.summary.speeds(now)
         return [
             {
                 "replica": number,
-                "state": replica.state.value,
+                "state": self.summary.state_text(replica),
                 "step": replica.step,
-                "loss": _finite(replica.loss),
-                "tokens_per_second": replica.tokens_per_second,
+                "loss": _loss_text(replica.loss),
+                "speed": speeds.get(number),
                 "outer_steps": replica.outer_steps,
                 "failures": len(replica.failures),
-                "outliers": self.summary.outliers.alone[number],
                 "steps_cut": replica.steps_cut,
                 "waiting_seconds": replica.waiting_seconds,
                 "hosts": list(dict.fromkeys(replica.hosts)),
@@ -240,17 +227,40 @@ class PageData:
             for number, replica in sorted(self.summary.replicas.items())
         ]
 
-    def _outliers(self) -> list[dict[str, Any]]:
+    def _notes(self, began: float) -> list[list[Any]]:
+        """Return the newest notes. Each has a number, by which the page finds it again."""
+        starts = self.summary.parts
+        notes = [note for start in starts for note in start.notes[-MAX_SHOWN:]][-MAX_SHOWN:]
+        first = sum(len(start.notes) for start in starts) - len(notes)
+        return [[number, note.time - began, note.kind, note.text] for number, note in enumerate(notes, first)]
+
+    def _checkpoints(self, began: float) -> list[list[Any]]:
+        """Return the time, step, cost and place in the curves of each. One that is loaded again was saved before."""
+        kept: dict[int, list[Any]] = {}
+        for start in self.summary.parts:
+            kept = {step: each for step, each in kept.items() if step <= start.resumed}
+            for each in start.checkpoints.complete:
+                if each.cost or each.step not in kept:
+                    kept[each.step] = [
+                        round(each.time - began, 3),
+                        each.step,
+                        each.cost,
+                        each.step + each.repeated_steps,
+                    ]
+        return list(kept.values())
+
+    def _outliers(self, began: float) -> list[dict[str, Any]]:
+        findings = [(each, start) for start in self.summary.parts for each in start.outliers.findings.values()]
         return [
             {
-                "time": self.summary.seconds_at(each.event.time),
+                "time": each.event.time - began,
                 "replica": None if each.event.in_all else each.event.replica,
-                "first_step": each.first_step,
                 "step": each.event.step,
+                "window": [each.first_step + each.repeated_steps, each.event.step + each.repeated_steps],
                 "discarded": each.event.action in DISCARDING,
-                "text": outlier_line(each.event, self.summary),
+                "text": outlier_line(each.event, start),
             }
-            for each in self.summary.outliers.findings.values()
+            for each, start in findings[-MAX_SHOWN:]
         ]
 
     def _hosts(self) -> list[dict[str, Any]]:
@@ -273,188 +283,50 @@ class PageData:
             rows.setdefault(tuple(row.values()), row | {"names": []})["names"].append(name)
         return list(rows.values())
 
-    def _timeline_data(self) -> dict[str, Any]:
-        at = self.summary.seconds_at
-        exchanges = [
-            [
-                event.replica,
-                round(at(begin), 3),
-                round(event.seconds, 3),
-                event.committed,
-                event.outer_step,
-                waited,
-                is_refused(event),
-            ]
-            for begin, waited, event in self._timeline.exchanges
-        ]
-        return {
-            "phases": {
-                name: [[round(at(begin), 3), phase] for begin, phase in changes]
-                for name, changes in self._timeline.phases.items()
-            },
-            "exchanges": exchanges,
-            "quorums": [
-                [round(at(members.begin), 3), quorum, sorted(members.replicas), members.size]
-                for quorum, members in self._timeline.quorums.items()
-            ],
-        }
-
-    def _failures(self) -> list[dict[str, Any]]:
+    def _failures(self, began: float) -> list[dict[str, Any]]:
         failures = self.summary.all_failures
         return [
             {
                 "number": len(failures) - index,
-                "time": self.summary.seconds_at(failure.event.time) if start is self.summary else None,
+                "time": max(0.0, failure.event.time - began),
                 "replica": failure.event.replica,
-                "step": failure.event.step,
                 "cause": failure.cause,
                 "text": paragraph(failure, start, earlier=start is not self.summary),
-                "back": None if failure.back is None else failure.back - failure.event.time,
+                "back": None if failure.back is None else failure.recovery_phrase(failure.back),
                 "log": failure.event.log,
                 "last_lines": failure.event.last_lines,
             }
             for index, (failure, start) in enumerate(reversed(failures[-MAX_SHOWN:]))
         ]
 
-    def _curve_data(self) -> dict[str, Any]:
-        limit = max(50, MAX_POINTS // max(1, len(self._curves())))
+    def _charts(self) -> dict[str, Any]:
+        until = math.inf if self._valid_until is None else self._valid_until
+        losses = _of_replicas(self._loss) if len(self._loss) > 1 else {}
+        more = {
+            reading.title: {MEAN if reading.combine is fmean else "highest": each}
+            for reading, each in self._readings.items()
+        }
+        more["Update norms in outer steps"] = _of_replicas(self._update_norms)
+        more |= {name: {MEAN: curve} for name, curve in sorted(self._custom.items())}
         return {
-            "loss": {str(replica): curve.points(limit) for replica, curve in sorted(self._loss.items())},
-            "run_loss": self._run_loss.points(),
-            "validation": self._validation.points(),
-            "tokens_per_second": self._throughput.points(),
-            "readings": {
-                reading.title: points for reading, curve in self._readings.items() if (points := curve.points(limit))
-            },
-            "update_norms": {
-                str(replica): curve.points(limit) for replica, curve in sorted(self._update_norms.items())
-            },
-            "custom": {name: curve.points(limit) for name, curve in sorted(self._custom.items())},
+            "loss": _chart({MEAN: self._run_loss, "validation": self._validation, **losses}, until),
+            "speed": _chart({"all replicas": self._throughput}, until),
+            "more": {title: chart for title, each in more.items() if (chart := _chart(each, until))["lines"]},
         }
 
 
-def _finite(value: float | None) -> float | None:
-    return value if value is not None and math.isfinite(value) else None
+def _of_replicas(curves: Mapping[int, Curve]) -> dict[str, Curve]:
+    return {f"replica {number}": curve for number, curve in sorted(curves.items())}
 
 
-class Curve:
-    """Points with ascending x, downsampled by averaging once there are many."""
-
-    def __init__(self) -> None:
-        self._newest: tuple[float, float] | None = None
-        self._points: list[tuple[float, float]] = []
-        self._pending: list[tuple[float, float]] = []
-        self._stride = 1
-        """Number of added points per stored point."""
-
-    def add(self, x: float, y: float) -> None:
-        """Add a point if its value is finite. It replaces the points from ``x`` on, whose steps are being repeated."""
-        if not math.isfinite(y):
-            return
-        if self._newest is not None and x <= self._newest[0]:
-            self.forget_from(x)
-        self._newest = x, y
-        self._pending.append((x, y))
-        if len(self._pending) < self._stride:
-            return
-        self._points.append(_mean(self._pending))
-        self._pending.clear()
-        if len(self._points) == 2 * CURVE_POINTS:
-            self._points = _downsample(self._points, 2)
-            self._stride *= 2
-
-    def forget_from(self, x: float) -> None:
-        """Drop the points from ``x`` on, and with them every average that includes one."""
-        self._points = [point for point in self._points if point[0] < x]
-        self._pending = [point for point in self._pending if point[0] < x]
-        self._newest = next(reversed([*self._points, *self._pending]), None)
-
-    def points(self, limit: int = 2 * CURVE_POINTS) -> list[tuple[float, float]]:
-        """Return at most ``limit`` points. The last one is the newest point, not an average."""
-        points = [*self._points, *([_mean(self._pending)] if self._pending else [])]
-        points = _downsample(points, math.ceil(len(points) / limit)) if len(points) > limit else points
-        return points if self._newest is None else [*points[:-1], self._newest]
+def _loss_text(loss: float | None) -> str | None:
+    return None if loss is None else loss_text(loss)
 
 
-def _downsample(points: list[tuple[float, float]], stride: int) -> list[tuple[float, float]]:
-    return [_mean(points[at : at + stride]) for at in range(0, len(points), stride)]
-
-
-def _mean(points: list[tuple[float, float]]) -> tuple[float, float]:
-    """Return the mean value at the last point's x, so that a curve ends at the current step."""
-    return points[-1][0], sum(value for _, value in points) / len(points)
-
-
-@dataclass(slots=True)
-class QuorumMembers:
-    """The members of a quorum."""
-
-    begin: float
-    replicas: set[int] = field(default_factory=set)
-    size: int = 0
-    """Size of the quorum. Some members may not have reported it yet."""
-
-
-class Timeline:
-    """Folds events into phases; times are epoch seconds. The summary must receive each event first."""
-
-    def __init__(self) -> None:
-        self.phases: dict[str, list[tuple[float, str]]] = defaultdict(list)
-        """Name of a replica or spare -> start time and name of each phase, in order."""
-        self.exchanges: deque[tuple[float, float, events.OuterStep]] = deque(maxlen=MAX_TIMELINE_ENTRIES)
-        """Recent outer steps with their start times, and the seconds of waiting for peers before them."""
-        self.quorums: dict[int, QuorumMembers] = {}
-        """Recent quorums by id."""
-
-    def __call__(self, event: events.Event, summary: RunSummary) -> None:
-        match event:
-            case events.OuterStep():
-                event = _mean_of(event)
-                begin = event.time - event.seconds
-                changes = self.phases[f"replica {event.replica}"]
-                training = begin - changes[-1][0] if changes and changes[-1][1] == "training" else 0.0
-                self.exchanges.append((begin, round(max(0.0, min(event.waiting_seconds, training)), 3), event))
-            case events.SpareLeft():
-                self._note(f"spare {event.spare}", event.time, State.LEFT)
-            case events.Quorum():
-                members = self.quorums.setdefault(event.quorum_id, QuorumMembers(event.time))
-                members.replicas.add(event.replica)
-                members.size = max(members.size, event.participants)
-                if len(self.quorums) > MAX_TIMELINE_ENTRIES:
-                    del self.quorums[next(iter(self.quorums))]
-            case events.Step() | events.Metrics() | events.ReplicaState():
-                if event.replica in summary.replicas:  # fast path for the most frequent events
-                    self._note(f"replica {event.replica}", event.time, summary.replicas[event.replica].state)
-                return
-        for number, replica in summary.replicas.items():
-            self._note(f"replica {number}", event.time, replica.state)
-        for number, state in summary.spares.items():
-            self._note(f"spare {number}", event.time, state)
-
-    def _note(self, name: str, time: float, state: State) -> None:
-        phase = PHASES[state]
-        changes = self.phases[name]
-        if changes and changes[-1][1] == phase:
-            return
-        changes.append((time, phase))
-        if len(changes) > MAX_TIMELINE_ENTRIES:
-            self.phases[name] = _coarser(changes)
-
-
-def _mean_of(step: events.OuterStep) -> events.OuterStep:
-    """Return an outer step with the mean times and bytes of all that its line stands for."""
-    if not step.merged:
-        return step
-    count = 1 + step.merged
-    seconds, waiting = round(step.seconds / count, 4), step.waiting_seconds / count
-    return replace(step, seconds=seconds, waiting_seconds=waiting, bytes=step.bytes // count, merged=0)
-
-
-def _coarser(changes: list[tuple[float, str]]) -> list[tuple[float, str]]:
-    """Halve the number of phases, keeping the higher priority of each pair."""
-    merged: list[tuple[float, str]] = []
-    for at in range(0, len(changes), 2):
-        phase = min((phase for _, phase in changes[at : at + 2]), key=PHASE_PRIORITY.index)
-        if not merged or merged[-1][1] != phase:
-            merged.append((changes[at][0], phase))
-    return merged
+def _chart(curves: Mapping[str, Curve], until: float) -> dict[str, Any]:
+    """Return the lines of one chart, whose ranges end at the same steps."""
+    drawn = {name: curve for name, curve in curves.items() if curve.steps}
+    steps = max((len(curve.steps) for curve in drawn.values()), default=0)
+    points = max(MIN_POINTS, min(CURVE_POINTS, CHART_POINTS // max(1, len(drawn))))
+    width = max([width_for(steps, points), *(curve.width for curve in drawn.values())])
+    return {"width": width, "lines": {name: curve.points(width, until) for name, curve in drawn.items()}}

@@ -27,11 +27,11 @@ from monarch_titan.runtime.rotation import OLDER, rotated_path
 POLL_SECONDS = 0.25
 
 
-def follow(run_dir: Path, console: Console, lives: Callable[[], bool]) -> None:
+def follow(run_dir: Path, console: Console, lives: Callable[[], bool | None]) -> None:
     """Show a run's live view until it ends, then its report. A finished run gets only the report.
 
     Args:
-        lives: returns whether the run is still running.
+        lives: returns whether the run is still running, or None if that is unknown.
     """
     view = TerminalView(console)
     with contextlib.closing(EventFile(RunFolder(run_dir).events)) as file:
@@ -49,6 +49,7 @@ def follow(run_dir: Path, console: Console, lives: Callable[[], bool]) -> None:
                     if not is_alive:
                         break  # its controller was killed
                     time.sleep(POLL_SECONDS)
+    view.summary.is_alive = is_alive
     print_report(console, view.summary, run_dir)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import math
+import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -44,11 +45,14 @@ SOURCE_LABELS = {
 
 MISSED = "missed an outer step, so its steps in that window are dropped; it"
 
+LOST_MEMBER = re.compile(f"{events.MEMBER_LOST}|Connection (closed|reset) by peer")
+"""The errors of a replica whose peer is gone. Gloo's go on for lines, and the peer's own failure gives the cause."""
+
 REPEAT_TO_STOP = "; repeat to stop without saving"
 
 MOST_RANKS_IDLE = (
-    f"most ranks have had no data for {LONG_IDLE_STEPS} steps, while the others finish theirs: each document is read "
-    "by one rank, so split the longest ones, or use fewer ranks"
+    f"most ranks have had no data for {LONG_IDLE_STEPS} steps, while the others finish theirs: the data is "
+    "too small to be divided evenly, so use fewer ranks"
 )
 
 DATA_LEFT = "and some is left: only local_text can pad a step that other ranks or batches cannot fill"
@@ -150,6 +154,8 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             action = "saving and stopping after the current step"
             if event.reason in (events.CODE_FAILS, events.DATA_FAILS):
                 action = "saving what is healthy, and stopping"
+            elif event.reason == events.SIZE_CHANGES:
+                return
             elif event.reason not in (events.TOO_FEW_REPLICAS, *(number.name for number in stop_signals.NOTICES)):
                 action += REPEAT_TO_STOP
             yield "warning", f"{event.reason}: {action}"
@@ -160,6 +166,17 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             reason = f": {first_line(event.reason)}" if event.reason else ""
             kinds: dict[str, Kind] = {"succeeded": "good", "interrupted": "warning"}
             yield kinds.get(event.status, "bad"), f"run {event.status} after {event.seconds:.1f} s{reason}"
+
+        # Smaller replicas during a repair
+        case events.HostsIdle():
+            option = f"monarch.min_hosts_per_replica = {event.hosts_per_replica}, if monarch-titan validate accepts it"
+            idle = f"{event.healthy_hosts - event.training_now} of {event.healthy_hosts} healthy hosts are idle"
+            yield "warning", f"{idle}; {event.training_hosts - event.training_now} more would train with {option}"
+        case events.SizeChanged():
+            gain = f"{plural(event.training_hosts - event.training_now, 'more host')} can train"
+            yield "warning", f"each replica changes from {event.from_hosts} to {event.hosts_per_replica} hosts: {gain}"
+        case events.SizeKept():
+            yield "warning", event.describe()
 
         # Replicas that come and go
         case events.ReplicaStarted():
@@ -208,6 +225,8 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
         case events.ExportRefused():
             text = f"replica {event.replica} saves its model in PyTorch's format and not for transformers"
             yield "bad", f"{text}: {event.reason}"
+        case events.ObserverFailed(continues=True):
+            yield "warning", event.error
         case events.ObserverFailed():
             yield "bad", f"{event.observer} is disabled: {event.error}; training continues"
 
@@ -261,7 +280,7 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             yield "bad", f"no replica can train: {first_line(event.reason)}; waiting for up to {limit}"
         case events.JobsKept():
             jobs = f"{plural(len(event.numbers), 'job')} for up to {duration(event.seconds)}"
-            yield "warning", f"keeping {jobs}, until the next controller starts: {' '.join(event.numbers)}"
+            yield "warning", f"keeping {jobs}, until the run starts again: {' '.join(event.numbers)}"
         case events.HostsLent():
             gpus = ", ".join(dict.fromkeys(filter(None, event.devices))) or "no GPU reported"
             hosts = event.hosts[0] if len(event.hosts) == 1 else plural(len(event.hosts), "host")
@@ -326,9 +345,7 @@ def _outer_step(event: events.OuterStep, run: RunState) -> Lines:
     if is_refused(event):  # the sum is repeated, and no work is lost
         return
     if not event.committed:
-        why = f": {first_line(event.error)}" if event.error else ""
-        subject = f"outer step {event.outer_step + 1} at step {event.step}"
-        yield "warning", f"replica {event.replica} did not commit {subject}{why}"
+        yield from _not_committed(event, run)
         return
     if event.steps_cut and (replica.last_cut is None or event.outer_step > replica.last_cut + QUIET_WINDOWS):
         early = plural(event.steps_cut, "step") + " early"
@@ -343,10 +360,25 @@ def _outer_step(event: events.OuterStep, run: RunState) -> Lines:
         yield from _make_up(event, run)
 
 
+def _not_committed(event: events.OuterStep, run: RunState) -> Lines:
+    if event.replica >= run.planned_replicas:  # it leaves, after a scale
+        return
+    why = first_line(event.error or "")
+    if LOST_MEMBER.search(why):
+        has_scaled_down = len(run.replicas) > run.planned_replicas
+        if has_scaled_down and not any(each.open_failures for each in run.replicas.values()):
+            why = "a replica has left the quorum"
+        elif why != events.MEMBER_LOST:
+            why = "the connection to another replica broke"
+    subject = f"outer step {event.outer_step + 1} at step {event.step}"
+    yield "warning", f"replica {event.replica} did not commit {subject}" + (f": {why}" if why else "")
+
+
 def _make_up(event: events.OuterStep, run: RunState) -> Lines:
-    """Yield a line for the first of a series. With a replica away, a synchronous run repeats every other step."""
+    """Yield a line for the first of a series. With fewer replicas or hosts, a synchronous run repeats steps often."""
     last = run.last_make_up
-    is_series = last is not None and last.participants == event.participants < run.planned_replicas
+    is_short = event.participants < run.planned_replicas or bool(run.started and run.started.planned_step_tokens)
+    is_series = last is not None and last.participants == event.participants and is_short
     if last is not None and event.outer_step <= last.outer_step + (QUIET_WINDOWS if is_series else 0):
         return
     after = copy.copy(run)
@@ -360,7 +392,7 @@ def _make_up(event: events.OuterStep, run: RunState) -> Lines:
         steps = f"steps {first} to {event.step + event.made_up} come" if event.made_up > 1 else f"step {first} comes"
         line = f"{steps} again with new data, to make up for missed steps"
     if (seconds := after.remaining_seconds(event.time)) is not None:
-        line += f"; about {duration(seconds)} to go"
+        line += f"; {run.remaining_qualifier} {duration(seconds)} to go"
     if event.participants < run.planned_replicas and run.started is not None:
         scale = f"monarch-titan scale {shlex.quote(run.started.dump_folder)} {event.participants}"
         line += f" with {event.participants} of {run.planned_replicas} replicas. To train fewer tokens instead: {scale}"
@@ -414,10 +446,8 @@ def _write_failed(event: events.WriteFailed) -> str:
 
 def _return(event: events.OuterStep | events.ReplicaRejoined, replica: ReplicaSummary, how: str) -> str:
     """Describe the return of a replica with this event. A known source replaces ``how``."""
-    after = ""
-    if failures := replica.open_failures:
-        subject = "the fault" if failures[0].injected else "its failure"
-        after = f", back {max(0.0, event.time - failures[0].since):.1f} s after {subject}"
+    failures = replica.open_failures
+    after = f", {failures[0].recovery_phrase(event.time)}" if failures else ""
     if replica.source is not None:
         return _source(replica.source, event.step, after)
     return f"replica {event.replica} {how} at step {event.step}{after}"
@@ -489,11 +519,11 @@ def paragraph(failure: Failure, summary: RunState, *, earlier: bool = False) -> 
     if failure.started is not None:
         sentences.append(f"Its processes were up again after {failure.started - event.time:.1f} s.")
     if failure.back is not None:
-        sentences.append(f"It rejoined after {failure.back - event.time:.1f} s.")
+        sentences.append(f"It was {failure.recovery_phrase(failure.back)}.")
     elif event.action == "give up":
         sentences.append("The controller gave up on it.")
-    elif summary.finished is None and not earlier:
+    elif summary.is_running and not earlier:
         sentences.append("It is not back yet.")
     else:
-        sentences.append("It was not back when the run ended.")
+        sentences.append(f"It was not back when {'that start' if earlier else 'the run'} ended.")
     return " ".join(sentences)

@@ -1,4 +1,4 @@
-"""Exports a run as an OpenTelemetry trace, using the official SDK."""
+"""Exports a run as OpenTelemetry traces, using the official SDK."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExport
 from opentelemetry.sdk.resources import SERVICE_NAME, OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
-from opentelemetry.trace import Span, Status, StatusCode, set_span_in_context
+from opentelemetry.trace import Span, Status, StatusCode
 from opentelemetry.util.types import AttributeValue
 
 from monarch_titan.control import events
@@ -53,7 +53,9 @@ _rate_limit = _RateLimit()
 
 
 class Spans:
-    """Sends a span for each outer step of each replica and for each recovery, all in the trace of the run.
+    """Sends a span for each outer step of each replica and for each recovery.
+
+    Each is a trace of its own, with the run's id. Collectors cut a trace off at a few megabytes.
 
     Args:
         exporter: destination of the spans; by default configured by the ``OTEL_EXPORTER_OTLP_*`` variables.
@@ -78,22 +80,23 @@ class Spans:
         self._tracer = self._provider.get_tracer("monarch_titan")
         self._summary = RunSummary()
         self._run: Span | None = None
-        self._context = Context()
+        self._run_id = ""
 
     def __call__(self, event: events.Event) -> None:
         """Handle one event. The last event of a run blocks for up to a few seconds to flush the spans."""
         self._summary(event)
+        for failure in self._summary.recovered:
+            self._add_recovery(failure, event.time)
         match event:
             case events.RunStarted():
                 self._start(event)
             case events.OuterStep():
                 self._add_outer_step(event)
-            case events.ReplicaRejoined():
-                self._add_recoveries(event)
             case events.RunFinished():
                 self._end(event)
 
     def _start(self, event: events.RunStarted) -> None:
+        self._run_id = event.run_id
         attributes = {
             "dump_folder": event.dump_folder,
             "replicas": event.num_replicas,
@@ -103,10 +106,7 @@ class Spans:
             "device": event.device,
             **{f"version.{package}": version for package, version in event.versions.items()},
         }
-        self._run = self._tracer.start_span(
-            "run", Context(), attributes=_prefixed(attributes), start_time=_nanoseconds(event.time)
-        )
-        self._context = set_span_in_context(self._run)
+        self._run = self._begin_span("run", event.time, attributes)
 
     def _add_outer_step(self, event: events.OuterStep) -> None:
         attributes = {
@@ -120,13 +120,6 @@ class Spans:
         }
         error = None if event.committed or is_refused(event) else event.error or "not committed"
         self._add("outer step", event.time - event.seconds, event.time, attributes, error)
-        if event.committed:
-            self._add_recoveries(event)
-
-    def _add_recoveries(self, event: events.OuterStep | events.ReplicaRejoined) -> None:
-        for failure in self._summary.replicas[event.replica].failures:
-            if failure.back == event.time:
-                self._add_recovery(failure, event.time)
 
     def _add_recovery(self, failure: Failure, end: float, error: str | None = None) -> None:
         event = failure.event
@@ -144,12 +137,14 @@ class Spans:
     def _add(
         self, name: str, begin: float, end: float, attributes: Mapping[str, AttributeValue], error: str | None
     ) -> None:
-        span = self._tracer.start_span(
-            name, self._context, attributes=_prefixed(attributes), start_time=_nanoseconds(begin)
-        )
+        span = self._begin_span(name, begin, attributes)
         if error is not None:
             span.set_status(Status(StatusCode.ERROR, first_line(error)))
         span.end(_nanoseconds(end))
+
+    def _begin_span(self, name: str, time: float, attributes: Mapping[str, AttributeValue]) -> Span:
+        prefixed = {f"monarch_titan.{key}": value for key, value in {"run_id": self._run_id, **attributes}.items()}
+        return self._tracer.start_span(name, Context(), attributes=prefixed, start_time=_nanoseconds(time))
 
     def _end(self, event: events.RunFinished) -> None:
         for failure in self._summary.failures:
@@ -166,10 +161,6 @@ class Spans:
         sending.join(LAST_SPANS_SECONDS)
         if sending.is_alive():
             logger.warning("OpenTelemetry's endpoint does not answer: the last spans of the run are not sent.")
-
-
-def _prefixed(attributes: Mapping[str, AttributeValue]) -> dict[str, AttributeValue]:
-    return {f"monarch_titan.{name}": value for name, value in attributes.items()}
 
 
 def _nanoseconds(time: float) -> int:

@@ -30,6 +30,8 @@ class Finding:
     first_step: int
     in_a_row: int
     """Number of consecutive windows with the same finding, including this one."""
+    repeated_steps: int
+    """``OuterStep.repeated_steps`` at that time."""
 
 
 class Outliers:
@@ -54,6 +56,7 @@ class Outliers:
         self._averages_gradients = False
         self._resumed = 0
         self._last_commit = 0
+        self._repeated_steps = 0
         self._began: dict[int, int] = {}
         """Replica -> the step after which its window began."""
         self._discarded: dict[int, int] = {}
@@ -67,8 +70,10 @@ class Outliers:
                 self._averages_gradients = event.method == "none"
             case events.Resumed():
                 self._resumed = self._last_commit = event.step
+                self._repeated_steps = event.repeated_steps
             case events.OuterStep(committed=True):
                 self._last_commit = event.step
+                self._repeated_steps = event.repeated_steps
                 self._begin_window(event.replica, event.step)
                 self.has_skipped = self.has_skipped or event.skipped_batches > 0
             case events.SourceUsed() | events.ReplicaRejoined():
@@ -116,7 +121,9 @@ class Outliers:
             self.alone[event.replica] += 1
         elif not before:
             self.spikes += 1
-        finding = Finding(event=event, first_step=self.first_step(event), in_a_row=before + 1)
+        finding = Finding(
+            event=event, first_step=self.first_step(event), in_a_row=before + 1, repeated_steps=self._repeated_steps
+        )
         self.findings[_key(event, event.step)] = finding
         if len(self.findings) > MAX_FINDINGS:
             del self.findings[next(iter(self.findings))]

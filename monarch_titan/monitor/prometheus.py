@@ -127,7 +127,9 @@ class RunMetrics:
         self._clear()
 
     def _clear(self) -> None:
-        self._wanted = self._needed = 0
+        self._needed = 0
+        self._most_tokens = 0
+        """A counter must not fall, although a return to a checkpoint takes tokens out of the weights."""
         self._ending = False
         self._last_commit: float | None = None
         self._last_upload: float | None = None
@@ -137,14 +139,14 @@ class RunMetrics:
         self._recoveries = _Histogram(RECOVERY_SECONDS)
 
     def __call__(self, event: events.Event) -> None:
+        wanted = self._run.planned_replicas
         self._run(event)
         match event:
             case events.RunStarted():
                 self._clear()
-                self._wanted = event.num_replicas
                 self._needed = event.min_replicas
-            case events.Scaled():
-                self._scale(event.to_replicas)
+            case events.Scaled() if self._needed == wanted // 2 + 1:  # events give only the first minimum
+                self._needed = event.to_replicas // 2 + 1
             case events.Step() if self._run.method == "none":
                 self._last_commit = event.time  # a single replica has no outer steps
             case events.OuterStep():
@@ -152,9 +154,6 @@ class RunMetrics:
                 if event.committed:
                     self._last_commit = event.time
                     self._outer_steps.add(event.seconds)
-                    self._count_recoveries(event)
-            case events.ReplicaRejoined():
-                self._count_recoveries(event)
             case events.ReplicaSlow():
                 self._slow[event.replica] += 1
             case events.CheckpointUploaded():
@@ -163,17 +162,9 @@ class RunMetrics:
                 self._last_upload = self._run.started.time
             case events.RunEnding():
                 self._ending = True
-
-    def _count_recoveries(self, event: events.OuterStep | events.ReplicaRejoined) -> None:
-        for failure in self._run.replicas[event.replica].failures:
-            if failure.back == event.time:
-                self._recoveries.add(failure.recovery_seconds or 0.0)
-
-    def _scale(self, replicas: int) -> None:
-        """Update the counts. Events give only the initial minimum; if it was a majority, assume it stays one."""
-        if self._needed == self._wanted // 2 + 1:
-            self._needed = replicas // 2 + 1
-        self._wanted = replicas
+        self._most_tokens = max(self._most_tokens, self._run.trained.total)
+        for failure in self._run.recovered:
+            self._recoveries.add(failure.recovery_seconds or 0.0)
 
     @property
     def _status(self) -> str:
@@ -191,7 +182,7 @@ class RunMetrics:
         run = self._run
         yield _gauge("start_timestamp_seconds", "Start time of the run", started.time)
         yield _gauge("run_status", "1 for the current status of the run", _one_hot(STATUSES, self._status), "status")
-        yield _gauge("replicas_wanted", "Target number of replicas", self._wanted)
+        yield _gauge("replicas_wanted", "Target number of replicas", run.planned_replicas)
         yield _gauge("replicas_needed", "monarch.min_replicas, or by default a majority of the replicas", self._needed)
         yield _gauge("replicas_in_quorum", "Replicas in the newest quorum", run.participants or 0)
         yield _gauge("spares_wanted", "Target number of hot spares", started.spares)
@@ -212,7 +203,8 @@ class RunMetrics:
         yield _gauge("step", "Furthest inner step of any replica", run.step)
         yield _gauge("target_steps", "Target number of inner steps per replica", run.steps)
         yield _gauge("loss", "Mean loss of the replicas that train, at their newest common step", run.loss)
-        yield _counter("committed_tokens", "Tokens that have reached the global parameters", run.committed_tokens)
+        yield _gauge("tokens", "Tokens in the weights, over all starts", run.tokens if run.trained.has_tokens else None)
+        yield _counter("committed_tokens", "Tokens that have reached the global parameters", self._most_tokens)
         yield _counter("skipped_batches", "Batches per rank that were skipped", run.outliers.skipped_batches)
         yield _gauge("last_commit_timestamp_seconds", "Time of the last committed outer step", self._last_commit)
         saved = run.checkpoints.newest

@@ -26,6 +26,10 @@ class State(Enum):
     LEFT = "left"
 
 
+QUIET_SECONDS = 60.0
+QUIET_INTERVALS = 3
+"""A replica has no present speed once it has logged no step for both these seconds and this many of its intervals."""
+
 SHARING = {State.TRAINING, State.WAITING, State.FINISHED, State.STOPPED}
 ALIVE = {State.STARTING, State.BEHIND, State.TRAINING, State.HEALING}
 AFTER_FAILURE = {"respawn": State.RESPAWNING, "reallocate": State.REALLOCATING, "give up": State.LOST}
@@ -53,7 +57,14 @@ class Failure:
     @property
     def recovery_seconds(self) -> float | None:
         """Seconds from the fault until the replica has rejoined its peers; None while it has not come back."""
-        return None if self.back is None else max(0.0, self.back - self.since)
+        return None if self.back is None else self.seconds_until(self.back)
+
+    def seconds_until(self, time: float) -> float:
+        return max(0.0, time - self.since)
+
+    def recovery_phrase(self, back: float) -> str:
+        """Describe a return at an epoch time, as in ``back 2.1 s after the fault``."""
+        return f"back {self.seconds_until(back):.1f} s after {'the fault' if self.injected else 'its failure'}"
 
 
 @dataclass(kw_only=True, slots=True)
@@ -122,5 +133,10 @@ class ReplicaSummary:
 
     @property
     def tokens_per_second(self) -> float | None:
-        """Throughput over the last few steps of this attempt; None before the first step."""
-        return self.recent_tokens / self.recent_seconds if self.recent_seconds > 0 else None
+        """Throughput over the last few steps of this attempt; None unless it trains."""
+        is_known = self.state is State.TRAINING and self.recent_seconds > 0
+        return self.recent_tokens / self.recent_seconds if is_known else None
+
+    def has_logged_recently(self, now: float) -> bool:
+        step = self.newest
+        return step is not None and now - step.time <= max(QUIET_SECONDS, QUIET_INTERVALS * step.seconds)

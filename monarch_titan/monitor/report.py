@@ -7,6 +7,8 @@ import copy
 import re
 import shlex
 import sys
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 from rich.console import Console
@@ -18,8 +20,11 @@ from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.choice import newest as newest_checkpoint
 from monarch_titan.checkpoints.folder.files import read_manifests
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.control.events import Event
 from monarch_titan.control.folder import requests
-from monarch_titan.monitor.formats import first_line, loss_text
+from monarch_titan.errors import ConfigError
+from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.formats import duration, loss_text
 from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, missed_on_end, paragraph, skip_option
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
 from monarch_titan.monitor.summary import RunSummary
@@ -28,9 +33,8 @@ from monarch_titan.monitor.trained_lines import (
     MAX_EARLIER_BYTES,
     data_line,
     source_lines,
-    tokens_line,
+    token_lines,
     trained_steps,
-    weights_line,
 )
 from monarch_titan.resume.look import find_run
 from monarch_titan.runtime import shared_files
@@ -52,9 +56,6 @@ FILES = {
 }
 VERDICT_STYLES = {"succeeded": "bold green", "failed": "bold red"}
 
-WITHOUT_END = {True: "", False: "its controller was killed", None: "it still runs, or its controller was killed"}
-"""Whether a run is alive, or None if that is unknown -> why it has recorded no end."""
-
 MAX_FAILURES_SHOWN = 5
 """The report shows this many failures of earlier starts of the run, the newest ones."""
 MAX_NOTES = 6
@@ -66,40 +67,45 @@ MAX_EARLIER_HOSTS = 20
 
 def report(run_dir: Path, console: Console) -> int:
     """Print the report of the last run in a dump folder. Returns the exit code: 2 when there is none, else 0."""
-    path = RunFolder(run_dir).events
+    summary = RunSummary()
     try:
-        # This comes first, or a run that ends in between would seem killed.
-        is_alive = shared_files.exists(path) and requests.liveness(run_dir)
-        summary = RunSummary.read(path)
-    except Unreadable:
-        raise
-    except OSError as error:
-        return _usage_error(f"RUN_DIR must be the dump folder of a run: {path}: {error.strerror}.")
-    if summary.started is None:
-        return _usage_error(f"{path} holds no run: it has no run_started event in UTF-8.")
-    print_report(console, summary, run_dir, whole=True, is_alive=is_alive)
+        read_run(run_dir, summary, summary)
+    except ConfigError as error:
+        print(f"monarch-titan: error: {error}", file=sys.stderr)
+        return 2
+    print_report(console, summary, run_dir, whole=True)
     return 0
 
 
-def _usage_error(message: str) -> int:
-    print(f"monarch-titan: error: {message}", file=sys.stderr)
-    return 2
+def read_run(run_dir: Path, fold: Callable[[Event], None], summary: RunSummary) -> None:
+    """Give all events of a folder to ``fold``, which keeps ``summary``. Raises ConfigError if there is no run."""
+    path = RunFolder(run_dir).events
+    try:
+        # This comes first, or a run that ends in between would seem killed.
+        summary.is_alive = shared_files.exists(path) and requests.liveness(run_dir)
+        with contextlib.closing(EventFile(path)) as file:
+            for event in file.rest():
+                fold(event)
+    except Unreadable:
+        raise
+    except OSError as error:
+        raise ConfigError(f"RUN_DIR must be the dump folder of a run: {path}: {error.strerror}.") from error
+    if summary.started is None:
+        raise ConfigError(f"{path} holds no run: it has no run_started event in UTF-8.")
 
 
-def print_report(
-    console: Console, summary: RunSummary, dump_folder: Path | str, *, whole: bool = False, is_alive: bool | None = None
-) -> None:
+def print_report(console: Console, summary: RunSummary, dump_folder: Path | str, *, whole: bool = False) -> None:
     """Print the report of a run, fitted to the width of the console. Unless ``whole``, it has only the newest notes."""
     all_starts = _with_earlier_starts(summary, Path(dump_folder))
     console.print()
     if summary.started is not None:
-        console.print(Text(headline(summary.started), style="bold"))
+        console.print(Text(headline(summary), style="bold"))
     console.print(_replicas(all_starts))
     for replica in (each for each in summary.replicas.values() if each.windows_cut):
         windows = plural(replica.windows_cut, "window")
         steps = plural(replica.steps_cut, "step")
         console.print(f"Replica {replica.replica} was slow and ended {windows} early, by {steps} in all.")
-    notes = [note for note in summary.notes if note.kind != "info"]
+    notes = [note for start in summary.command_starts for note in start.notes if note.kind != "info"]
     if summary.finished is not None:
         notes.pop()  # the last note is the verdict, which is printed separately
     news = [note for note in notes if whole or not note.text.endswith(REPEAT_TO_STOP)]  # the verdict names the stop
@@ -119,15 +125,17 @@ def print_report(
     if whole:
         _print_hosts(console, summary)
         _print_hours(console, summary)
-    console.print(_verdict(summary, is_alive=is_alive))
+    console.print(_verdict(all_starts))
+    if summary.is_running:
+        console.print(Text(_present(summary, time.time())))
     point = newest_checkpoint(find_run(Path(dump_folder)).all_checkpoints(), manifests_of=read_manifests)
-    for line in filter(None, (tokens_line(all_starts), weights_line(all_starts))):
+    for line in token_lines(all_starts):
         console.print(Text(line), soft_wrap=True)
     for line in source_lines(point.record, point.step) if whole else ():
         console.print(Text(line), soft_wrap=True)
-    if not whole and (hours := summary.all_hours().line):
+    if not whole and (hours := all_starts.all_hours().line):
         console.print(Text(hours))
-    _print_resume_command(console, all_starts, Path(dump_folder), point, is_alive=is_alive)
+    _print_resume_command(console, all_starts, Path(dump_folder), point)
     _print_way_back(console, summary, Path(dump_folder))
     if notes and not whole:  # so that what happened stays on the screen
         console.print(Text(f"Files in {dump_folder}; monarch-titan report lists them"), overflow="fold")
@@ -213,9 +221,10 @@ def _replicas(summary: RunSummary) -> Table:
 
 
 def _cells(replica: ReplicaSummary, summary: RunSummary) -> list[str | Text]:
+    state = summary.state_text(replica)
     return [
         str(replica.replica),
-        Text(replica.state.value, style=STATE_STYLES[replica.state]),
+        Text(state, style=STATE_STYLES[replica.state] if state == replica.state.value else ""),
         str(replica.attempts),
         str(trained_steps(summary, replica.replica)),
         str(replica.outer_steps),
@@ -227,21 +236,30 @@ def _recovery(failures: list[Failure], summary: RunSummary) -> str:
     """Seconds from fault to recovery, as a range for several failures."""
     seconds = [failure.recovery_seconds for failure in failures if failure.recovery_seconds is not None]
     if not seconds:
-        return "not yet" if summary.finished is None else "never"
+        return "not yet" if summary.is_running else "never"
     low = f"{min(seconds):.1f}"
     high = f"{max(seconds):.1f}"
     return f"{high} s" if low == high else f"{low}-{high} s"
 
 
-def _verdict(summary: RunSummary, *, is_alive: bool | None) -> Text:
-    if summary.finished is None:
-        status = "running" if is_alive else "no end recorded"
-        reason = WITHOUT_END[is_alive]
-    else:
-        status = summary.finished.status
-        reason = first_line(summary.finished.reason)
-        if summary.missed_on_end is not None:
-            reason = reason or missed_on_end(summary.missed_on_end)
+def _present(summary: RunSummary, now: float) -> str:
+    """Describe what a running run does now."""
+    training = f"{len(summary.speeds(now))} of {plural(summary.planned_replicas, 'replica')}"
+    if (speed := summary.speed(now)) is None:
+        return f"Now: no replica trains; the last event was {duration(now - summary.last_time)} ago"
+    parts = [f"{speed:,.0f} tokens/s with {training}"]
+    if (rate := summary.learning_rate) is not None:
+        parts.append(f"learning rate {rate:.3g}")
+    if (seconds := summary.remaining_seconds(now)) is not None:
+        parts.append(f"{summary.remaining_qualifier} {duration(seconds)} left")
+    return f"Now: {', '.join(parts)}"
+
+
+def _verdict(summary: RunSummary) -> Text:
+    status = summary.status
+    reason = summary.reason
+    if summary.finished and summary.missed_on_end is not None:
+        reason = reason or missed_on_end(summary.missed_on_end)
     seconds = f"{summary.elapsed:.1f} s" + (f" ({clock_text(summary.elapsed)})" if summary.elapsed >= 60 else "")
     since = f" since step {summary.resumed}" if summary.resumed else ""
     uncommitted = max((each.outer_failures - each.sums_refused for each in summary.replicas.values()), default=0)
@@ -278,9 +296,7 @@ def _failure_count(summary: RunSummary) -> str:
     return total + since + (f" ({before} before it resumed from step {summary.resumed})" if before else "")
 
 
-def _print_resume_command(
-    console: Console, summary: RunSummary, run_dir: Path, point: ResumePoint, *, is_alive: bool | None
-) -> None:
+def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path, point: ResumePoint) -> None:
     """Print the last saved step and the command that resumes from it, unwrapped so that it can be copied."""
     run = find_run(run_dir)
     saved = point.step
@@ -289,7 +305,7 @@ def _print_resume_command(
         console.print(Text(f"Newest complete checkpoint: step {newest.step}, {newest.cost}"))
     if summary.data_ended:
         console.print(f"{data_line(summary)}. {f'Saved at step {saved}' if saved else 'No checkpoint was saved'}")
-    elif saved and is_alive and summary.finished is None:
+    elif saved and summary.is_running:
         console.print(f"Saved at step {saved}")
     elif saved:
         unfinished = point.within_window  # the outer step of that window remains, even after the last step
@@ -297,7 +313,10 @@ def _print_resume_command(
         if point.record.ended_by == "callback" and not unfinished:
             console.print("A callback has ended the run.")
             completed = max(completed, summary.steps, target_step(read_config(run.config)) or 0)
-        if (command := resume_command(run, completed, steps=summary.steps)) is None:
+        if completed >= summary.steps and _has_cooled_down(summary, point):
+            console.print(f"Saved at step {saved}, after the cooldown of the learning rate")
+            _print_export_command(console, summary, run_dir)
+        elif (command := resume_command(run, completed, steps=summary.steps)) is None:
             more = ", with more training.steps" if completed >= summary.steps else ""
             console.print(f"Saved at step {saved}. To resume, start the same Python program again{more}")
         else:
@@ -307,8 +326,8 @@ def _print_resume_command(
             if (run_dir / "hosts").is_dir():
                 options = "put these options in your file and " if "=" in command else ""
                 console.print(f"If the controller ran in a job, {options}resubmit the job.")
-            if not unfinished and (summary.started is None or summary.started.exportable):
-                console.print(Text(f"To export it: monarch-titan export {shlex.quote(str(run_dir))}"), soft_wrap=True)
+            if not unfinished:
+                _print_export_command(console, summary, run_dir)
     elif newest is not None and newest.cost:
         console.print(Text(f"Its files are not in {run_dir}"), soft_wrap=True)
     elif summary.finished is None:
@@ -319,6 +338,18 @@ def _print_resume_command(
         console.print(
             "No checkpoint was saved, so the model is not kept (see checkpoint.enable and checkpoint.interval)"
         )
+
+
+def _has_cooled_down(summary: RunSummary, point: ResumePoint) -> bool:
+    """Return whether a later phase or a branch has lowered its learning rate, which more steps would undo."""
+    is_later = bool(point.record.earlier_phases or point.record.parent)
+    highest = max(start.highest_learning_rate for start in summary.parts)
+    return is_later and summary.learning_rate is not None and summary.learning_rate < highest / 2
+
+
+def _print_export_command(console: Console, summary: RunSummary, run_dir: Path) -> None:
+    if summary.started is None or summary.started.exportable:
+        console.print(Text(f"To export it: monarch-titan export {shlex.quote(str(run_dir))}"), soft_wrap=True)
 
 
 def _print_way_back(console: Console, summary: RunSummary, run_dir: Path) -> None:
@@ -347,7 +378,7 @@ def _files(run_dir: Path) -> Table:
 def print_failures(console: Console, summary: RunSummary) -> None:
     """Print what the notes lack: the newest failures of earlier starts, and the end of the newest failure's log."""
     failures = summary.all_failures
-    for failure, start in [each for each in failures if each[1] is not summary][-MAX_FAILURES_SHOWN:]:
+    for failure, start in [each for each in failures if each[1] not in summary.command_starts][-MAX_FAILURES_SHOWN:]:
         console.print(Text(paragraph(failure, start, earlier=True)), end="\n\n")
     # A process that is killed writes nothing about it.
     killed = failures and re.search("SIG(KILL|TERM|HUP)", failures[-1][0].cause)

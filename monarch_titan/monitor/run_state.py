@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from monarch_titan.control import events
-from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.event_file import EventFile
-from monarch_titan.monitor.formats import loss_at, loss_text
+from monarch_titan.monitor.formats import first_line, loss_at, loss_text
 from monarch_titan.monitor.gpu_hours import GpuHours
 from monarch_titan.monitor.host_states import HostStates
 from monarch_titan.monitor.hour_shares import Cause, HourShares
@@ -33,6 +32,9 @@ SMOOTHING = 0.5
 FAULT_WINDOW = 60.0
 """A failure within this many seconds of an injected fault is attributed to that fault."""
 
+WITHOUT_END = {True: "", False: "its controller was killed", None: "it still runs, or its controller was killed"}
+"""``RunState.is_alive`` -> why the run has recorded no end."""
+
 
 class RunState:
     """All of ``monitor.summary.RunSummary`` except its notes, which are worded from this state."""
@@ -40,6 +42,8 @@ class RunState:
     def __init__(self) -> None:
         self._previous: Self | None = None
         """The run before this one in the same folder, whether this one resumes it or not."""
+        self.is_alive: bool | None = True
+        """Whether the controller lives, or None if that is unknown. A reader outside the controller sets it."""
         self._clear(None)
 
     def _clear(self, started: events.RunStarted | None) -> None:
@@ -62,17 +66,24 @@ class RunState:
         self.skipped_validations: dict[int, str] = {}
         """Step -> error, for the validations that a replica had to skip. An empty share of the data does not count."""
         self._has_empty_share = False
-        self._trained_at_end: dict[int, int] | None = None
+        self.training = dict.fromkeys(self.replicas, 0)
+        """Replica that trains on the shared state, or did when the run ended -> first step whose loss counts."""
+        self._is_first_window = True
         self.resumed = 0
         """The step that the run resumed from; 0 if it started from scratch."""
         self._resumed_run: Self | None = None
         """The run that this one resumes, if its events are known."""
         self.trained = TrainedData(started)
-        self._committed = CommittedTokens()
-        self._committed_before = 0
-        """Tokens that the earlier starts had committed up to the checkpoint that this run resumed from."""
         self.tokens_before = 0
-        """The same by that checkpoint's own count, if it has one."""
+        """The tokens in the checkpoint that the run resumed from, over all phases; 0 if it has not counted them."""
+        self._counted_before = 0
+        """The same by the events of the earlier starts."""
+        self._with_checkpoint: list[int] | None = None
+        """The replicas that have a part of that checkpoint."""
+        self.follows_change = started is not None and started.follows_change
+        self.recovered: list[Failure] = []
+        """The failures that the newest event has ended."""
+        self.highest_learning_rate = 0.0
         self.parent: dict[str, Any] | None = None
         self.hosts = HostStates()
         self.hours = GpuHours(started, self.hosts)
@@ -151,8 +162,24 @@ class RunState:
 
     @property
     def status(self) -> str:
-        """``succeeded``, ``failed``, ``interrupted``, or ``running`` while no end has been recorded."""
-        return self.finished.status if self.finished else "running"
+        """``succeeded``, ``failed`` or ``interrupted``; before that ``running``, or else ``no end recorded``."""
+        if self.finished:
+            return self.finished.status
+        return "running" if self.is_alive else "no end recorded"
+
+    @property
+    def is_running(self) -> bool:
+        return self.finished is None and bool(self.is_alive)
+
+    @property
+    def reason(self) -> str:
+        """The reason for ``status``, in one line."""
+        return first_line(self.finished.reason) if self.finished else WITHOUT_END[self.is_alive]
+
+    def state_text(self, replica: ReplicaSummary) -> str:
+        """Return a replica's state. It is unknown once the controller is gone, since no further event is logged."""
+        is_known = self.finished or self.is_alive or replica.state in (State.LEFT, State.LOST)
+        return replica.state.value if is_known else "unknown"
 
     @property
     def elapsed(self) -> float:
@@ -179,18 +206,31 @@ class RunState:
         return [(failure, start) for start in self.parts for failure in start.failures]
 
     @property
-    def committed_tokens(self) -> int:
-        """Tokens that have reached the global parameters since the run started or resumed."""
-        return self._committed.total
+    def command_starts(self) -> list[Self]:
+        """The last ``parts``, which one command has started: there is one for each size of the replicas."""
+        parts = self.parts
+        return parts[max((index for index, each in enumerate(parts) if not each.follows_change), default=0) :]
 
     @property
-    def all_committed_tokens(self) -> int:
-        """Committed tokens of all ``parts``, without those that a return to a checkpoint between them has undone."""
-        return self._committed_before + self._committed.total
+    def last_time(self) -> float:
+        """The epoch time of the newest event."""
+        return self._last
 
-    def trained_tokens(self, up_to: int) -> int:
-        """Return the tokens that this start has trained up to a step. For older events, only logged steps count."""
-        return self.trained.tokens(up_to) if self.trained.is_known else self._committed.up_to(up_to)
+    @property
+    def tokens(self) -> int:
+        """The tokens in the weights, over all starts and phases."""
+        return self.tokens_at_start + self.trained.total
+
+    @property
+    def tokens_at_start(self) -> int:
+        return self.tokens_before or self._counted_before
+
+    def tokens_up_to(self, step: int) -> int:
+        """Return the tokens that a checkpoint of ``step`` holds."""
+        start = self
+        while step < start.resumed and start._resumed_run is not None:
+            start = start._resumed_run
+        return start.tokens_at_start + start.trained.tokens(step)
 
     @property
     def outer_steps(self) -> int:
@@ -198,18 +238,24 @@ class RunState:
         furthest = max((replica.outer_step for replica in self.replicas.values()), default=0)
         return max(0, furthest - self._outer_steps_before)
 
-    @property
-    def training(self) -> dict[int, int]:
-        """Replica that trains on the shared state, or did when the run ended -> first step whose loss counts."""
-        if self._trained_at_end is not None:
-            return self._trained_at_end
-        # Wait for the replicas of the initial launch, but not for replicas that start later.
-        first = self.outer_steps == 0
-        return {
-            number: replica.reports_from
-            for number, replica in self.replicas.items()
-            if replica.state in SHARING or (first and replica.state is State.STARTING and replica.attempts < 2)
-        }
+    def _update_training(self, event: events.Event) -> None:
+        """Update ``training``, for only the event's replica if it has one. A loop over all would dominate a read."""
+        own = self.replicas.get(getattr(event, "replica", -1))
+        changed = [own] if own else self.replicas.values()
+        if own is None or (self._is_first_window and isinstance(event, events.OuterStep | events.ReplicaRejoined)):
+            self._is_first_window = self.outer_steps == 0
+            changed = self.replicas.values()
+        for replica in changed:
+            if replica.state in SHARING or (self._is_first_window and self._begins_with_state(replica)):
+                self.training[replica.replica] = replica.reports_from
+            else:
+                self.training.pop(replica.replica, None)
+
+    def _begins_with_state(self, replica: ReplicaSummary) -> bool:
+        """Whether a mean waits for a replica's first step. One that starts later, or has to heal, would hold it up."""
+        has_checkpoint = self._with_checkpoint is None or replica.replica in self._with_checkpoint
+        is_added = self.started is not None and replica.replica >= self.started.num_replicas
+        return replica.state is State.STARTING and replica.attempts < 2 and has_checkpoint and not is_added
 
     @property
     def mean_loss(self) -> tuple[int, float] | None:
@@ -247,8 +293,29 @@ class RunState:
 
     @property
     def tokens_per_second(self) -> float:
-        """Throughput of all replicas over the whole run, including startup and recovery."""
-        return sum(replica.tokens for replica in self.replicas.values()) / self.elapsed if self.elapsed > 0 else 0.0
+        """The tokens that this start has added to the weights, per second, including startup and recovery."""
+        seconds = self._last - self.started.time if self.started else 0.0
+        tokens = self.trained.total if self.trained.has_tokens else sum(each.tokens for each in self.replicas.values())
+        return tokens / seconds if seconds > 0 else 0.0
+
+    def speeds(self, now: float) -> dict[int, float]:
+        """Return the present tokens per second of each replica that trains."""
+        return self.logged_speeds(now) if self.is_running else {}
+
+    def logged_speeds(self, time: float) -> dict[int, float]:
+        """Return each training replica's tokens per second at the newest event, also if the run has died since."""
+        rates = ((each, each.tokens_per_second) for each in self.replicas.values() if each.has_logged_recently(time))
+        idle = self.trained.idle_replicas
+        return {each.replica: rate for each, rate in rates if rate is not None and each.replica not in idle}
+
+    def speed(self, now: float) -> float | None:
+        """Return the present tokens per second of all replicas, or None if none trains."""
+        return sum(speeds.values()) if (speeds := self.speeds(now)) else None
+
+    @property
+    def learning_rate(self) -> float | None:
+        """The learning rate at the step of ``mean_loss``."""
+        return next((value for reading, value in self.readings.items() if reading.field == "lr"), None)
 
     @property
     def rows_left_out(self) -> int:
@@ -287,8 +354,8 @@ class RunState:
         return self._scaled_to or (self.started.num_replicas if self.started else 0)
 
     def remaining_seconds(self, now: float) -> float | None:
-        """Estimate the remaining time from the mean pace so far; None until the pace is known."""
-        if self._first_step is None:
+        """Estimate the remaining time from the mean pace so far; None until that is known, and after the end."""
+        if self._first_step is None or not self.is_running:
             return None
         since, first = self._first_step
         last = self.last_make_up
@@ -297,26 +364,39 @@ class RunState:
         slowdown = max(1.0, self.planned_replicas / (self.participants or math.inf)) if last else 1.0
         return max(0.0, now - since) / taken * max(0, self.steps - self.step) * slowdown
 
+    @property
+    def remaining_qualifier(self) -> str:
+        """The words before ``remaining_seconds``. Data that ends may do so before the last step."""
+        return "at most" if self.started and self.started.data_ends else "about"
+
     def __call__(self, event: events.Event) -> None:
         """Apply one event. Events that change nothing visible are ignored."""
+        self.recovered = []
         if isinstance(event, events.RunStarted):
-            if self.started is not None:
-                self.hours.end(self._last, next_start=event.time)
-                self._previous = copy.copy(self)
-            self._clear(event)
+            self._begin(event)
         if self._start is None:
             self._start = event.time
         self._last = max(self._last, event.time)
         self._update(event)
 
+    def _begin(self, event: events.RunStarted) -> None:
+        if self.started is not None:
+            self.hours.end(self._last, next_start=event.time)
+            self._previous = copy.copy(self)
+        self._clear(event)
+        if self.follows_change and self._previous is not None:
+            self._start = self._previous._start
+            self._find_resumed_run()
+
     def _update(self, event: events.Event) -> None:
         self.checkpoints(event)
         self.outliers(event)
-        self._committed(event)
         self.trained(event)
         self.hours(event)
         self.hosts(event)
         self._apply(event)
+        if self.finished is None:
+            self._update_training(event)
 
     def _apply(self, event: events.Event) -> None:
         match event:
@@ -343,7 +423,9 @@ class RunState:
                 self._replica(event.replica).state = State.BEHIND
             case events.ReplicaRejoined():
                 self._add_rejoined(event)
-            case events.SourceUsed() if not self.is_back_at_once(event):
+            case events.SourceUsed() if self.is_back_at_once(event):
+                self._mark_recovered(self._replica(event.replica), event.time)
+            case events.SourceUsed():
                 self._replica(event.replica).source = event
             case events.TransportLimited():
                 self.transport_limits.add(event.reason)
@@ -394,7 +476,8 @@ class RunState:
             case events.Resumed() if event.step:
                 self.step = self.resumed = event.step
                 self._outer_steps_before = event.outer_step
-                self._committed_before = self.tokens_before = event.tokens
+                self.tokens_before = event.tokens
+                self._with_checkpoint = event.replicas
                 self.parent = event.parent
                 self.added_steps = self.added_before = event.added_steps
                 self.repeated_steps = self.repeated_before = event.repeated_steps
@@ -405,7 +488,9 @@ class RunState:
                 self._end(event)
 
     def _replica(self, number: int) -> ReplicaSummary:
-        return self.replicas.setdefault(number, ReplicaSummary(replica=number))
+        if number not in self.replicas:
+            self.replicas[number] = ReplicaSummary(replica=number)
+        return self.replicas[number]
 
     def _add_start(self, event: events.ReplicaStarted) -> None:
         replica = self._replica(event.replica)
@@ -446,7 +531,7 @@ class RunState:
         possible = [each for each in runs if each.step >= self.resumed or each in cut_off]
         if runs:
             self._resumed_run = (saved or possible or runs)[0]
-            self._committed_before = self.tokens_before or self._resumed_run._committed_up_to(self.resumed)
+            self._counted_before = self._resumed_run.tokens_up_to(self.resumed)
             self._seconds_before = self._seconds_of(runs)
 
     def _seconds_of(self, earlier: list[Self]) -> dict[Cause, float]:
@@ -460,13 +545,6 @@ class RunState:
                     total[cause] += seconds
                 step = min(step, run.resumed)
         return total
-
-    def _committed_up_to(self, step: int) -> int:
-        """Return the tokens of all starts that a checkpoint of ``step`` holds."""
-        start = self
-        while step < start.resumed and start._resumed_run is not None:
-            start = start._resumed_run
-        return start._committed_before + start._committed.up_to(step)
 
     def _add_restarted(self, event: events.Restarted) -> None:
         self.step = event.step
@@ -485,6 +563,7 @@ class RunState:
         replica.loss_step = event.step
         replica.tokens = replica.tokens + event.tokens
         replica.newest = event
+        self.highest_learning_rate = max(self.highest_learning_rate, event.lr or 0.0)
         # Average tokens and seconds rather than their ratio, so that each step is weighted by its duration.
         replica.recent_tokens += SMOOTHING * (event.tokens - replica.recent_tokens)
         replica.recent_seconds += SMOOTHING * (event.seconds - replica.recent_seconds)
@@ -503,6 +582,8 @@ class RunState:
             replica.loss = None
         elif replica.state in SHARING and event.step >= replica.reports_from:
             self.losses.add(event.replica, event.step, event.loss, event.loss_tokens, event)
+            for idle in self.trained.idle_replicas:
+                self.losses.excuse(idle, event.step)
 
     def _skip_validation(self, event: events.ValidationSkipped) -> None:
         if not event.leaves_gap:
@@ -583,7 +664,10 @@ class RunState:
         self._mark_recovered(replica, event.time)
 
     def _mark_recovered(self, replica: ReplicaSummary, time: float) -> None:
-        for failure in replica.open_failures:
+        starts = self.command_starts if self.follows_change and replica.outer_steps <= 1 else [self]
+        for start in (each for each in starts if replica.replica in each.replicas):
+            self.recovered += start.replicas[replica.replica].open_failures
+        for failure in self.recovered:
             failure.back = time
         replica.healed = False
         replica.source = None
@@ -600,7 +684,6 @@ class RunState:
         replica.recent_tokens = replica.recent_seconds = 0.0
 
     def _end(self, event: events.RunFinished) -> None:
-        self._trained_at_end = self.training
         self.finished = event
         for replica in self.replicas.values():
             gone = replica.state in (State.LOST, State.LEFT)

@@ -22,6 +22,8 @@ class SavedCheckpoint:
     """Epoch seconds of the last replica's report or, without reports, of the run's return to this checkpoint."""
     cost: str = ""
     """Size, duration and pause as text; empty if the replicas' reports are unknown."""
+    repeated_steps: int = 0
+    """``OuterStep.repeated_steps`` at that time."""
 
     def __str__(self) -> str:
         return f"checkpoint of step {self.step} saved: {self.cost}"
@@ -35,12 +37,15 @@ class SavedCheckpoints:
         """In ascending order of the steps. A long run has the recent ones and a sample of the others."""
         self._reports: dict[int, dict[int, events.CheckpointSaved]] = {}
         """Incomplete step -> replica -> its report."""
+        self._repeated_steps = 0
 
     @property
     def newest(self) -> SavedCheckpoint | None:
         return self.complete[-1] if self.complete else None
 
     def __call__(self, event: events.Event) -> None:
+        if isinstance(event, events.OuterStep | events.Resumed):
+            self._repeated_steps = event.repeated_steps
         match event:
             case events.CheckpointSaved() if self.newest is None or event.step >= self.newest.step:
                 self._add_report(event)
@@ -48,7 +53,7 @@ class SavedCheckpoints:
                 self._reports.clear()
                 self.complete = [each for each in self.complete if each.step <= event.step]
                 if event.step > (self.newest.step if self.newest else 0):
-                    self.complete.append(SavedCheckpoint(step=event.step, time=event.time))
+                    self._add(event.step, event.time)
             case events.Restarted():  # reports of the steps that are now repeated do not fit the new ones
                 self._reports = {step: reports for step, reports in self._reports.items() if step <= event.step}
 
@@ -62,7 +67,10 @@ class SavedCheckpoints:
         del self._reports[event.step]
         if self.newest is not None and self.newest.step == event.step:
             self.complete.pop()
-        self.complete.append(SavedCheckpoint(step=event.step, time=event.time, cost=_cost(reports)))
+        self._add(event.step, event.time, _cost(reports))
+
+    def _add(self, step: int, time: float, cost: str = "") -> None:
+        self.complete.append(SavedCheckpoint(step=step, time=time, cost=cost, repeated_steps=self._repeated_steps))
         if len(self.complete) > MAX_CHECKPOINTS:
             half = MAX_CHECKPOINTS // 2
             older = {each.step: each for each in self.complete[:half]}

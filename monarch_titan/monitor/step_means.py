@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -107,9 +108,12 @@ class StepMeans:
         for step, values in reversed(self._reported.items()):
             if self._newest is not None and step < self._newest[0]:
                 break
-            excused = self._excused.get(step, set()) - values.keys()
-            awaited = [replica for replica, since in training.items() if since <= step and replica not in excused]
-            if awaited and all(replica in values for replica in awaited):
+            excused = self._excused.get(step, ())
+            is_incomplete = any(training[each] <= step and each not in excused for each in training.keys() - values)
+            if not is_incomplete and any(training.get(each, math.inf) <= step for each in values):
+                has_mean = self._newest is not None and self._newest[0] == step
+                if has_mean and self._means[-1].reports.keys() == training.keys() & values:  # of the same replicas
+                    break
                 counted = {replica: each for replica, each in values.items() if replica in training}
                 self._forget_means_from(step)
                 self._means.append(Mean(step=step, reports=counted))

@@ -16,10 +16,12 @@ class StepTotals:
     def __init__(self) -> None:
         self.start = 0
         """The step that the run resumed from."""
+        self.total = 0
         self._counts: Counter[int] = Counter()
         """Step -> the sum for all steps after the next lower key, up to and including this step."""
 
     def add(self, step: int, amount: int) -> None:
+        self.total += amount
         self._counts[step] += amount
         if len(self._counts) > MAX_COUNTS:
             self._merge_older_counts()
@@ -36,12 +38,12 @@ class StepTotals:
         return total
 
     def after(self, step: int) -> int:
-        return self._counts.total() - self.up_to(step)
+        return self.total - self.up_to(step)
 
     def forget_after(self, step: int) -> None:
-        kept = self.up_to(step)
+        self.total = self.up_to(step)
         self._counts = Counter({end: amount for end, amount in self._counts.items() if end < step})
-        self._counts[step] = kept - self._counts.total()
+        self._counts[step] = self.total - self._counts.total()
 
     def _merge_older_counts(self) -> None:
         older = sorted(self._counts)[: MAX_COUNTS // 2]

@@ -148,7 +148,7 @@ class TerminalView:
                 self._notes_shown = 0
                 self._windows.clear()
                 self._stepped = False
-                self._last_usage_seconds = 0.0
+                self._last_usage_seconds = self.summary.elapsed
             notes = self.summary.notes[self._notes_shown :]
             self._notes_shown += len(notes)
         if not self._plain:
@@ -178,7 +178,7 @@ class TerminalView:
         """Return the plain progress line for an event: one per replica and outer step, or after a silence."""
         match event:
             case events.RunStarted():
-                return f"{headline(event)}, {event.steps} steps, files in {event.dump_folder}"
+                return f"{headline(self.summary)}, {event.steps} steps, files in {event.dump_folder}"
             case events.ReplicaStarted():
                 again = f" again, attempt {event.attempt + 1}" if event.attempt else ""
                 return f"replica {event.replica} started{again}"
@@ -243,8 +243,8 @@ def frame(summary: RunSummary, *, now: float, height: int) -> RenderableType:
     hidden = Counter(replica.state.value for replica in replicas[rows:])
     more = [Text("and " + ", ".join(f"{count} more {state}" for state, count in hidden.items()))] if hidden else []
     return Group(
-        Text.assemble((headline(summary.started), "bold"), f", {summary.started.dump_folder}"),
-        _table(replicas[:rows], summary),
+        Text.assemble((headline(summary), "bold"), f", {summary.started.dump_folder}"),
+        _table(replicas[:rows], summary, now),
         *more,
         *validation,
         *saved,
@@ -270,39 +270,40 @@ def _usage(summary: RunSummary, now: float) -> list[Text]:
     return [Text(text, style=style, no_wrap=True, overflow="ellipsis") for text, style in lines if text]
 
 
-def _table(replicas: list[ReplicaSummary], summary: RunSummary) -> Table:
+def _table(replicas: list[ReplicaSummary], summary: RunSummary, now: float) -> Table:
     # Fixed widths: columns that move with every number are hard to read.
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="bold")
     table.add_column("replica", justify="right", no_wrap=True)
     table.add_column("state", min_width=len(State.WAITING.value), no_wrap=True)
     for name, width in {"step": 6, "loss": 8, "tokens/s": 9, "outer steps": 11, "attempts": 8}.items():
         table.add_column(name, justify="right", min_width=width, no_wrap=True)
+    speeds = summary.speeds(now)
     for replica in replicas:
-        rate = replica.tokens_per_second
         loss = replica.loss
         table.add_row(
             str(replica.replica),
             Text(replica.state.value, style=STATE_STYLES[replica.state]),
             str(replica.step),
             Text("-") if loss is None else Text(loss_text(loss), style="" if math.isfinite(loss) else "bold red"),
-            "-" if rate is None else f"{rate:,.0f}",
+            _rate(speeds.get(replica.replica)),
             str(replica.outer_steps),
             str(replica.attempts),
         )
     for number, state in sorted(summary.spares.items()):
         table.add_row(f"spare {number}", Text(state.value, style=STATE_STYLES[state]))
     if len(summary.replicas) > 1:
-        rates = [replica.tokens_per_second for replica in summary.replicas.values()]
-        known = [rate for rate in rates if rate is not None]
         # The loss is the mean at the newest step that all have reported. The tokens are a sum.
         step, loss = (mean[0], loss_text(mean[1])) if (mean := summary.mean_loss) else ("-", "-")
-        table.add_row("all", "", str(step), loss, f"{sum(known):,.0f}" if known else "-", str(summary.outer_steps))
+        table.add_row("all", "", str(step), loss, _rate(summary.speed(now)), str(summary.outer_steps))
     return table
+
+
+def _rate(tokens_per_second: float | None) -> str:
+    return "-" if tokens_per_second is None else f"{tokens_per_second:,.0f}"
 
 
 def _progress(summary: RunSummary, now: float) -> Table:
     remaining = summary.remaining_seconds(now)
-    wanted = sum(replica.state is not State.LEFT for replica in summary.replicas.values())
     total = max(1, summary.steps)
     bar = ProgressBar(total, summary.step, style="dim", complete_style="cyan", finished_style="green")
     line = Table.grid(padding=(0, 2, 0, 0), expand=True)
@@ -312,8 +313,10 @@ def _progress(summary: RunSummary, now: float) -> Table:
         f"step {summary.step:{len(str(summary.steps))}}/{summary.steps}",
         bar,
         clock_text(summary.seconds_at(now)),
-        "" if remaining is None else f"{clock_text(remaining)} left",
-        "" if summary.participants is None else f"last quorum {summary.participants} of {wanted}",
+        ""
+        if remaining is None
+        else f"{summary.remaining_qualifier} {clock_text(remaining)} left".removeprefix("about "),
+        "" if summary.participants is None else f"last quorum {summary.participants} of {summary.planned_replicas}",
     )
     return line
 
@@ -327,14 +330,16 @@ def note_line(note: Note) -> Table:
     return line
 
 
-def headline(started: events.RunStarted) -> str:
-    """Describe a run briefly: ``3 replicas x 2 ranks, diloco every 20 steps, cpu``."""
-    text = f"{plural(started.num_replicas, 'replica')} x {plural(started.ranks_per_replica, 'rank')}"
+def headline(run: RunSummary) -> str:
+    """Describe a run that has started: ``3 replicas x 2 ranks, diloco every 20 steps, cpu``."""
+    started = run.started
+    assert started is not None
+    text = f"{plural(run.planned_replicas, 'replica')} x {plural(started.ranks_per_replica, 'rank')}"
     if started.spares:
         text += f", {plural(started.spares, 'spare')}"
     if started.method != "none":
         text += f", {started.method} every {started.sync_steps} steps"
-    elif started.num_replicas > 1:
+    elif run.planned_replicas > 1:
         text += ", gradients averaged every step"
     return f"{text}, {started.device}"
 

@@ -1,18 +1,9 @@
-"""Logs the whole job as one TensorBoard or W&B run, across failures and restarts.
-
-W&B runs in a subprocess that executes this module. It takes seconds to import, waits for the network, prompts for
-passwords and blocks at exit, and none of that may stall the controller.
-"""
+"""Logs the whole job as one TensorBoard or W&B run, across failures and restarts."""
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
-import json
 import math
-import os
-import subprocess
-import sys
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -21,12 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control import events
+from monarch_titan.control.folder.event_log import ObserverWarning
+from monarch_titan.errors import reason_of
 from monarch_titan.monitor import repeats
 from monarch_titan.monitor.formats import first_line
 from monarch_titan.monitor.outliers import DISCARDING
-from monarch_titan.monitor.replica_summary import SHARING, State
+from monarch_titan.monitor.replica_summary import State
 from monarch_titan.monitor.step_means import Mean, StepMeans
 from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.monitor.wandb_process import WandB
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
@@ -49,13 +43,6 @@ TRAINED = "tokens/trained"
 REPEATED = "steps/repeated"
 """How far the trackers' axis is ahead of the step's number. It counts repeated steps again, and never turns."""
 
-WANDB = {"WANDB_CONSOLE": "off", "WANDB_INIT_TIMEOUT": "30", "WANDB_FINISH_TIMEOUT": "30"}
-"""Default environment for W&B. The timeouts, in seconds, limit starting a run and the final upload; after a timeout the
-run stays on disk."""
-
-FINISH_SECONDS = 4.0
-"""Wait for W&B's final upload. Must be shorter than the event log's wait for an observer."""
-
 
 class Tracker:
     """Writes the metrics of a single run to the trackers that the configuration enables."""
@@ -64,19 +51,23 @@ class Tracker:
         self._config = config
         self._folder = folder
         self._summary = RunSummary()
-        self._windows: dict[int, int] = {}
         self._metrics: dict[str, _Metric] = {}
-        self._writers: list[_TensorBoard | _WandB] | None = None
+        self._writers: list[_TensorBoard | WandB] | None = None
         self._now = 0.0
-        self._goodput: float | None = None
-        self._since = 0.0, 0
         self._job_values: dict[str, float] = {}
         self._update_norms: dict[str, float] = {}
         """Update norms that are written with the next loss. During an outer step, the axis ``TRAINED`` is unsteady."""
 
     def __call__(self, event: events.Event) -> None:
-        """Handle one event. Pending values are written with the run's last event at the latest."""
-        before = self._summary.committed_tokens
+        """Handle one event. Pending values are written with the run's last event at the latest.
+
+        Raises ObserverWarning if a tracker has failed.
+        """
+        self._handle(event)
+        if problems := [problem for writer in self._writers or () for problem in writer.new_problems()]:
+            raise ObserverWarning("; ".join(problems))
+
+    def _handle(self, event: events.Event) -> None:
         if isinstance(event, events.ReplicaFailed) and self._summary.is_first_repeat(event):
             self._alert(event)
         self._summary(event)
@@ -87,11 +78,8 @@ class Tracker:
             case events.Step() | events.Metrics() if self._summary.outliers.is_discarded(event):
                 pass
             case events.Step():
-                if self._summary.committed_tokens == before and not self._heals(event.replica):
-                    self._windows[event.replica] = self._windows.get(event.replica, 0) + event.tokens
                 self._add(LOSS, event, event.loss, event.loss_tokens)
             case events.OuterStep(committed=True):
-                self._windows.pop(event.replica, None)
                 if event.update_norm is not None:
                     self._update_norms[f"update_norm/replica_{event.replica}"] = event.update_norm
                 if event.steps_cut or event.made_up:
@@ -106,7 +94,6 @@ class Tracker:
                 for name, value in event.values.items():
                     self._add(name, event, value)
             case events.ReplicaFailed() | events.ReplicaLeft():
-                self._windows.pop(event.replica, None)
                 self._write_means()
             case events.RunFinished():
                 self._end(event)
@@ -116,14 +103,12 @@ class Tracker:
             self._writers = self._open()
         text = f"{repeats.warning(event, len(self._summary.replicas))}. The error: {first_line(event.cause)}"
         for writer in self._writers:
-            with contextlib.suppress(OSError):  # the next metric deals with a writer that has failed
-                writer.alert(f"{event.place} keeps failing", text, self._summary.step + self._summary.repeated_steps)
+            writer.alert(f"{event.place} keeps failing", text, self._summary.step + self._summary.repeated_steps)
 
     def _discard(self, event: events.OutlierFound) -> None:
         """Take an outlier's window out of the means. W&B cannot change the points that were already logged."""
         first = self._summary.outliers.first_step(event)
         repeated = self._summary.repeated_steps
-        self._windows.pop(event.replica, None)
         corrected: dict[int, dict[str, float]] = {}
         for name, metric in self._metrics.items():
             metric.means.discard(event, first)
@@ -149,6 +134,8 @@ class Tracker:
             return
         metric = self._metric(name)
         metric.means.add(event.replica, event.step, value, tokens, event if isinstance(event, events.Step) else None)
+        for idle in self._summary.trained.idle_replicas if isinstance(event, events.Step) else ():
+            metric.means.excuse(idle, event.step)
         metric.time = self._now
         metric.repeated_steps = self._summary.repeated_steps
         self._write_mean(name, metric)
@@ -178,22 +165,18 @@ class Tracker:
 
     def _job_metrics(self) -> dict[str, float]:
         """Return the job-wide metrics."""
-        sharing = (each for each in self._summary.replicas.values() if each.state in SHARING)
-        since, before = self._since
-        committed = self._summary.all_committed_tokens
-        failures = self._summary.all_failures
-        # Tokens are committed one window at a time, so update their rate only when the count grows.
-        if committed > before and self._now - since >= MIN_INTERVAL_SECONDS:
-            self._goodput = (committed - before) / (self._now - since)
-            self._since = (self._now, committed)
+        summary = self._summary
+        failures = summary.all_failures
         self._job_values = {
-            "tokens/committed": committed,
-            "tokens/trained_per_second": sum(each.tokens_per_second or 0.0 for each in sharing),
             "replicas/failures": len(failures),
             "replicas/recoveries": sum(failure.back is not None for failure, _ in failures),
         }
-        if self._goodput is not None:
-            self._job_values["tokens/committed_per_second"] = self._goodput
+        if summary.trained.has_tokens:
+            self._job_values["tokens/committed"] = summary.tokens
+        if summary.trained.total:
+            self._job_values["tokens/committed_per_second"] = summary.tokens_per_second
+        if (speed := summary.speed(self._now)) is not None:
+            self._job_values["tokens/trained_per_second"] = speed
         if self._summary.participants is not None:
             self._job_values["replicas/in_quorum"] = self._summary.participants
         if outliers := self._summary.outliers.windows.total():
@@ -203,33 +186,31 @@ class Tracker:
         return self._job_values | norms
 
     def _write(self, values: dict[str, float], step: int, time: float) -> None:
-        values = values | {TRAINED: self._summary.all_committed_tokens + sum(self._windows.values())}
-        for writer in list(self._writers or ()):
-            try:
-                writer.write(values, step, time)
-            except OSError:  # W&B's process has exited; the reason is in controller.log
-                self._writers = [other for other in self._writers or () if other is not writer]
-                if not self._writers:
-                    raise
+        summary = self._summary
+        if summary.trained.has_tokens:
+            values = values | {TRAINED: summary.tokens + summary.trained.uncommitted(summary.training)}
+        for writer in self._writers or ():
+            writer.write(values, step, time)
 
-    def _open(self) -> list[_TensorBoard | _WandB]:
+    def _open(self) -> list[_TensorBoard | WandB]:
         """Open the writers at the first value, so that a run that fails before its first step leaves no files."""
         summary = self._summary
         options = installed.titan_options(self._config)
-        writers: list[_TensorBoard | _WandB] = []
+        writers: list[_TensorBoard | WandB] = []
         summary.read_earlier_parts(RunFolder(self._folder).events)
-        committed_before = summary.all_committed_tokens - summary.committed_tokens
-        self._since = summary.started.time if summary.started else self._now, committed_before
         if options.tensorboard:
             first_step = summary.resumed + summary.repeated_before + 1
             writers.append(_TensorBoard(self._folder / options.tensorboard_folder, first_step))
         if options.wandb:
             first = summary.parts[0].started
             began = round(first.time, 3) if first else 0.0  # as in the file, where later starts read it
-            writers.append(_WandB(self._config, self._folder, began))
+            axis = TRAINED if summary.trained.has_tokens else "step"
+            writers.append(WandB(self._config, self._folder, began, axis, is_first_start=len(summary.parts) == 1))
         return writers
 
     def _end(self, event: events.RunFinished) -> None:
+        if self._writers is None and self._summary.trained.total:  # none of its few steps was logged
+            self._writers = self._open()
         self._write_means(last=True)
         previous = self._job_values
         if (values := self._job_metrics()) != previous:
@@ -264,6 +245,14 @@ class _TensorBoard:
         self._first_step: int | None = first_step
         self._file: Any = None
         self._written: deque[tuple[dict[str, float], int, float]] = deque(maxlen=MAX_WRITES)
+        self._error = ""
+        self._told = ""
+
+    def new_problems(self) -> list[str]:
+        """Return a sentence when writes begin to fail."""
+        is_new = self._error and self._error != self._told
+        self._told = self._error
+        return [f"TensorBoard gets no metrics while {self._folder} cannot be written: {self._error}"] if is_new else []
 
     def write(self, values: dict[str, float], step: int, time: float) -> None:
         self._written.append((values, step, time))
@@ -281,7 +270,9 @@ class _TensorBoard:
                 self._first_step = None
             add(self._file)
             self._file.flush()
-        except OSError:  # a full disk breaks this writer for good; the next write opens a new file
+            self._error = ""
+        except OSError as error:  # a full disk breaks this writer for good; the next write opens a new file
+            self._error = reason_of(error)
             self._file = None
 
     def correct(self, first_step: int, names: set[str], corrected: dict[int, dict[str, float]]) -> None:
@@ -308,78 +299,3 @@ class _TensorBoard:
         if self._file is not None:
             with contextlib.suppress(OSError):
                 self._file.close()
-
-
-class _WandB:
-    """Client of the W&B subprocess. Sends one JSON line per method call on the run."""
-
-    def __init__(self, config: MonarchTrainer.Config, folder: Path, began: float) -> None:
-        with (folder / "controller.log").open("ab") as log:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", "monarch_titan.monitor.trackers"],
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
-                env=WANDB | os.environ,
-                start_new_session=True,  # Ctrl-C must reach only the controller, which then sends the last metrics
-            )
-        self._send(_wandb_run(folder, began, config.monarch.tracker.replicas) | {"config": config.to_dict()})
-
-    def _send(self, message: Any) -> None:
-        assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps(message, default=str).encode() + b"\n")
-        self._process.stdin.flush()
-
-    def write(self, values: dict[str, float], step: int, time: float) -> None:
-        self._send(["log", {"data": values | {"step": step, "_timestamp": time}}])
-
-    def alert(self, title: str, text: str, step: int) -> None:
-        self._send(["alert", {"title": title, "text": text, "level": "ERROR"}])
-
-    def close(self, status: str) -> None:
-        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-            self._send(["finish", {"exit_code": int(status == "failed")}])
-            self._process.communicate(timeout=FINISH_SECONDS)
-
-
-def _wandb_run(folder: Path, began: float, grouped: bool) -> dict[str, Any]:
-    """Return the arguments of ``wandb.init`` from TorchTitan's environment variables. For None, W&B reads its own."""
-    getenv = os.environ.get
-    name = getenv("WANDB_RUN_NAME") or getenv("WANDB_NAME") or folder.name
-    tags = getenv("WANDB_RUN_TAGS")
-    training = f"{folder}{folder.stat().st_ino}{began}"
-    return {
-        "id": getenv("WANDB_RUN_ID") or hashlib.sha256(training.encode()).hexdigest()[:12],
-        "resume": "allow",
-        "name": name,
-        "project": getenv("WANDB_PROJECT") or "torchtitan",
-        "entity": getenv("WANDB_TEAM"),
-        "notes": getenv("WANDB_RUN_NOTES"),
-        "tags": tags.split(",") if tags else None,
-        "group": getenv("WANDB_RUN_GROUP") or (name if grouped else None),
-        "job_type": getenv("WANDB_RUN_JOB_TYPE"),
-        "dir": getenv("WANDB_DIR") or str(folder),
-    }
-
-
-def _serve_wandb() -> None:
-    """Run the W&B subprocess. Without a network or a login, log offline for a later sync."""
-    lines = map(json.loads, sys.stdin)
-    init_arguments = next(lines)
-    import wandb
-
-    try:
-        run = wandb.init(**init_arguments)
-    except wandb.Error as error:
-        print(f"W&B: {error} To upload the run later: wandb sync {init_arguments['dir']}/wandb", flush=True)
-        wandb.teardown()  # else the run's id is still in use
-        run = wandb.init(**init_arguments, mode="offline")
-    run.define_metric(TRAINED)
-    run.define_metric("*", step_metric=TRAINED)
-    for method, arguments in lines:
-        getattr(run, method)(**arguments)
-    run.finish(exit_code=1)  # does nothing unless the controller was killed
-
-
-if __name__ == "__main__":
-    _serve_wandb()

@@ -1,13 +1,14 @@
 """Counts the tokens and the steps that are in a run's weights, from the committed positions in its data.
 
-Unlike ``committed_tokens``, which follows the logged steps for the curves, it also has the steps that were not logged,
-and those of a replica that failed before it could report them.
+It is the only such count. It includes the steps that were not logged, and those of a replica that failed before it
+could report them.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from monarch_titan.control import events
@@ -19,9 +20,10 @@ LONG_IDLE_STEPS = 20
 class _Gap(NamedTuple):
     """A part of a shard that is read, but not trained."""
 
-    tokens: int
-    batches: int = 0
-    """Those that are skipped."""
+    padding: int = 0
+    """In tokens."""
+    skipped: int = 0
+    """In batches."""
 
 
 @dataclass(slots=True)
@@ -33,24 +35,43 @@ class _Shard:
     """Uncommitted gaps by their first batch, so that one which is read again counts once."""
 
 
+class _Window(NamedTuple):
+    """A replica's training since its last outer step."""
+
+    began: int
+    tokens: int = 0
+
+
 class TrainedData:
-    """The count of one start of a run."""
+    """The count of one start of a run.
+
+    Its totals are kept by the *commit*: the outer step, or the step if the run has none. Step numbers may repeat.
+    """
 
     def __init__(self, started: events.RunStarted | None) -> None:
         self._step_batches = started.step_batches if started else 0
         self._has_outer_steps = started.has_outer_steps if started else True
+        self._has_windows = started is not None and started.method != "none"
         self._step_tokens = started.step_tokens if started else 0
         self._ranks = started.num_replicas * started.ranks_per_replica if started else 0
+        self._ranks_per_replica = started.ranks_per_replica if started else 0
         self._first_step = 0
         """The step of the state that was loaded last."""
-        self._resumed = 0
-        self._saved_step = 0
+        self._resumed: events.Resumed | None = None
+        self._newest_commit = 0
+        self._uncounted: int | None = None
+        """The tokens of the batches before this start, once an event has told them."""
         self._shards: dict[int, _Shard] = defaultdict(_Shard)
+        self._commits = StepTotals()
+        """The number of commits by their step."""
         self._tokens = StepTotals()
+        """With their padding."""
+        self._padding = StepTotals()
         self._batches: dict[int, StepTotals] = {}
         """Replica -> the batches that each of its ranks has trained."""
         self._last_batches: dict[int, int] = {}
         """Replica -> the batches of each of its ranks in its last outer step."""
+        self._windows: dict[int, _Window] = {}
         self._idle_ranks: dict[int, int] = {}
         self._idle_since: int | None = None
         self.has_idled_long = False
@@ -63,13 +84,33 @@ class TrainedData:
         """Whether the events have these counts. Before monarch-titan 0.7.0, they did not."""
         return bool(self._step_batches)
 
-    def tokens(self, up_to: int) -> int:
-        """Return the tokens that this start has trained up to a step."""
-        return self._tokens.up_to(up_to)
+    @property
+    def has_tokens(self) -> bool:
+        """Whether the counts are known, and the model takes tokens."""
+        return self.is_known and bool(self._step_tokens)
 
-    def steps(self, replica: int, up_to: int) -> int:
-        """Return the steps that a replica has trained in this start up to a step."""
-        batches = self._batches[replica].up_to(up_to) if replica in self._batches else 0
+    @property
+    def total(self) -> int:
+        """The tokens that this start has added to the weights."""
+        return self._tokens.total - self._padding.total
+
+    def uncommitted(self, replicas: Iterable[int]) -> int:
+        """Return the tokens that some replicas have logged since their last outer steps."""
+        return sum(self._windows[each].tokens for each in replicas if each in self._windows)
+
+    @property
+    def first_commit(self) -> int:
+        """The commit of the checkpoint that this start has resumed from."""
+        return self._commit_of(self._resumed) if self._resumed else 0
+
+    def tokens(self, up_to_step: int) -> int:
+        """Return the tokens that this start has trained up to a step."""
+        commit = self.first_commit + self._commits.up_to(up_to_step)
+        return self._tokens.up_to(commit) - self._padding.up_to(commit)
+
+    def steps(self, replica: int, up_to_commit: int) -> int:
+        """Return the steps that a replica has trained in this start."""
+        batches = self._batches[replica].up_to(up_to_commit) if replica in self._batches else 0
         return -(-batches // self._step_batches)
 
     def idles_long_at(self, step: int) -> bool:
@@ -80,41 +121,67 @@ class TrainedData:
     def __call__(self, event: events.Event) -> None:
         if not self.is_known:
             return
+        if self._has_windows:
+            self._follow_window(event)
         match event:
             case events.Resumed():
-                self._first_step = self._resumed = self._saved_step = self._tokens.start = event.step
-            case events.CheckpointSaved():
-                self._saved_step = event.step
+                self._resumed = event
+                self._uncounted = None
+                self._return_to(event)
+                self._commits.start = event.step
+                self._tokens.start = self._padding.start = self.first_commit
             case events.Restarted():
-                self._return_to(event.step)
+                self._return_to(event)
             case events.StepPadded():
                 self._add_padding(event)
             case events.BatchesSkipped() if self._has_outer_steps:
                 self._add_skip(event)
             case events.DataLeft():
                 self.has_left_data = True
-            case events.OuterStep(committed=True) if event.made_up and event.step == self._saved_step:
-                self._add_outer_step(replace(event, step=event.step + 1))  # that checkpoint lacks this window
             case events.OuterStep(committed=True):
                 self._add_outer_step(event)
         if isinstance(event, events.Step | events.StepPadded):
             self.has_idled_long |= self.idles_long_at(event.step)
         if isinstance(event, events.Step | events.StepPadded | events.ReplicaFinished) and not self._has_outer_steps:
             first = self._first_step * self._step_batches
+            self._advance(event.step, event.step, (event.step - self.first_commit) * self._step_tokens)
             self._commit(event.replica, event.step, self._shards[0], first, event.step * self._step_batches)
 
-    def _return_to(self, step: int) -> None:
-        self._first_step = step
-        for totals in (self._tokens, *self._batches.values()):
-            totals.forget_after(step)
+    def _follow_window(self, event: events.Event) -> None:
+        match event:
+            case events.Step():  # its tokens may include steps before the outer step
+                began, tokens = self._windows.get(event.replica) or _Window(self._first_step)
+                most = max(0, event.step - began) * self._step_tokens
+                self._windows[event.replica] = _Window(began, min(tokens + event.tokens, most))
+            case events.OuterStep(committed=True) if event.outer_step > self._newest_commit:  # it counts all windows
+                self._windows = dict.fromkeys([*self._windows, event.replica], _Window(event.step))
+            case events.OuterStep(committed=True) | events.SourceUsed() | events.ReplicaRejoined():
+                self._windows[event.replica] = _Window(event.step)
+            case events.ReplicaStarted():
+                self._windows.pop(event.replica, None)
+
+    def _commit_of(self, event: events.Resumed | events.Restarted) -> int:
+        return event.outer_step if self._has_outer_steps else event.step
+
+    def _return_to(self, event: events.Resumed | events.Restarted) -> None:
+        self._first_step = event.step
+        self._newest_commit = self._commit_of(event)
+        self._commits.forget_after(event.step)
+        for totals in (self._tokens, self._padding, *self._batches.values()):
+            totals.forget_after(self._newest_commit)
         for shard in self._shards.values():
             shard.batches = None
+
+    @property
+    def idle_replicas(self) -> list[int]:
+        """The replicas whose data has ended. They report no loss."""
+        return [replica for replica, idle in self._idle_ranks.items() if idle == self._ranks_per_replica]
 
     def _add_padding(self, event: events.StepPadded) -> None:
         self.has_padding = True
         if event.tokens:
             first = event.first_batch if self._has_outer_steps else (event.step - 1) * self._step_batches
-            self._shards[event.shard].gaps[first] = _Gap(event.tokens)
+            self._shards[event.shard].gaps[first] = _Gap(padding=event.tokens)
         self._idle_ranks[event.replica] = event.idle_ranks
         if 2 * sum(self._idle_ranks.values()) <= self._ranks:
             self._idle_since = None
@@ -125,12 +192,33 @@ class TrainedData:
         shard = self._shards[event.shard]
         skipped = range(event.first_batch, event.first_batch + event.batches)
         shard.gaps = {first: gap for first, gap in shard.gaps.items() if first not in skipped}
-        shard.gaps[event.first_batch] = _Gap(self._tokens_in(event.batches), event.batches)
+        shard.gaps[event.first_batch] = _Gap(skipped=event.batches)
+
+    def _advance(self, commit: int, step: int, tokens: int) -> None:
+        """Set the tokens of this start. A report that arrives after a later one changes nothing."""
+        if commit >= self._newest_commit:
+            self._commits.add(step, commit - self.first_commit - self._commits.total)
+            self._tokens.add(commit, tokens - self._tokens.total)
+            self._newest_commit = commit
+
+    def _tokens_before(self, first: events.OuterStep, seen: int) -> int:
+        """Return the part of the ``seen`` tokens that earlier starts have trained, given this start's first commit."""
+        if first.tokens:
+            return seen - (first.tokens - (self._resumed.tokens if self._resumed else 0))
+        if not (self._resumed and self._resumed.step) or first.shard is None:
+            return 0
+        # The events of monarch-titan 0.7.0 have only the replica's own window.
+        return seen - first.participants * self._tokens_in(first.seen_batches[first.shard] - first.first_batch)
 
     def _add_outer_step(self, event: events.OuterStep) -> None:
+        if event.seen_batches and self._has_outer_steps:
+            seen = self._tokens_in(sum(event.seen_batches) - event.skipped_batches)
+            if self._uncounted is None:
+                self._uncounted = self._tokens_before(event, seen)
+            self._advance(event.outer_step, event.step, seen - self._uncounted)
         if event.shard is not None and event.seen_batches and event.contributed:
             self._last_batches[event.replica] = event.seen_batches[event.shard] - event.first_batch
-        if event.merged:
+        if event.merged and not self._has_windows:
             self._add_merged_steps(event)
             return
         if event.shard is None or not event.seen_batches:
@@ -138,16 +226,16 @@ class TrainedData:
         shard = self._shards[event.shard]
         # A replica that returns names its own shard, although a peer may have trained that window.
         if event.contributed or shard.reader == event.replica:
-            self._commit(event.replica, event.step, shard, event.first_batch, event.seen_batches[event.shard])
+            self._commit(event.replica, event.outer_step, shard, event.first_batch, event.seen_batches[event.shard])
 
     def _add_merged_steps(self, event: events.OuterStep) -> None:
         """Count equal synchronous steps. They may have read several shards, of which the event names only the last."""
         batches = (1 + event.merged) * self._last_batches.get(event.replica, self._step_batches)
-        self._add(event.replica, event.step, self._tokens_in(batches), batches)
+        self._add_batches(event.replica, event.outer_step, batches)
         for shard in self._shards.values():
             shard.batches = shard.reader = None
 
-    def _commit(self, replica: int, step: int, shard: _Shard, first: int, end: int) -> None:
+    def _commit(self, replica: int, commit: int, shard: _Shard, first: int, end: int) -> None:
         """Count a shard up to the batch ``end``: from its last counted position or, without one, from ``first``."""
         first = first if shard.batches is None else shard.batches
         if end <= first:
@@ -156,14 +244,13 @@ class TrainedData:
         shard.gaps = {batch: gap for batch, gap in shard.gaps.items() if batch >= end}
         shard.batches = end
         shard.reader = replica
-        tokens = self._tokens_in(end - first) - sum(gap.tokens for gap in gaps)
-        self._add(replica, step, tokens, end - first - sum(gap.batches for gap in gaps))
+        self._padding.add(commit, sum(gap.padding for gap in gaps))
+        self._add_batches(replica, commit, end - first - sum(gap.skipped for gap in gaps))
 
-    def _add(self, replica: int, step: int, tokens: int, batches: int) -> None:
-        self._tokens.add(step, tokens)
+    def _add_batches(self, replica: int, commit: int, batches: int) -> None:
         totals = self._batches.setdefault(replica, StepTotals())
-        totals.start = self._resumed
-        totals.add(step, batches)
+        totals.start = self.first_commit
+        totals.add(commit, batches)
 
     def _tokens_in(self, batches: int) -> int:
         return batches * self._step_tokens // self._step_batches

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -30,36 +32,37 @@ def trained_steps(run: RunState, replica: int) -> int:
     if not run.trained.is_known:
         return reached
     steps = run.parts[0].resumed
-    for start, end in _spans(run):
-        steps += start.trained.steps(replica, end) if start.trained.is_known else end - start.resumed
-    return min(steps, max(reached, run.resumed))  # with a fixed global batch, a step may have a peer's batches too
+    last_commit = sys.maxsize
+    for start, end in reversed(_spans(run)):
+        steps += start.trained.steps(replica, last_commit) if start.trained.is_known else end - start.resumed
+        last_commit = min(last_commit, start.trained.first_commit)
+    taken = max(reached + run.replicas[replica].repeated_steps, run.resumed + run.repeated_before)
+    return min(steps, taken)  # with a fixed global batch, a step may have a peer's batches too
 
 
-def tokens_line(run: RunState) -> str:
-    """Return the line with the trained tokens and any shortfall, or "" if the run's model takes no tokens."""
-    if not _step_tokens(run):
-        return ""
-    spans = _spans(run)
-    trained = sum(start.trained_tokens(end) for start, end in spans)
-    first_step = run.parts[0].resumed
-    line = f"{trained:,} tokens trained" + (f" since step {first_step}" if first_step else "")
+def _counted_spans(run: RunState) -> list[tuple[RunState, int]]:
+    """Return the last spans, whose events count their tokens. Before monarch-titan 0.7.0, they did not."""
+    return [*itertools.takewhile(lambda span: span[0].trained.has_tokens, _spans(run)[::-1])][::-1]
+
+
+def token_lines(run: RunState) -> list[str]:
+    """Return a line with the trained tokens and any shortfall, and one with those of all phases if they are more."""
+    if not (spans := _counted_spans(run)):
+        return []
+    first = spans[0][0]
+    trained = run.tokens - first.tokens_at_start
+    line = f"{trained:,} tokens trained" + (f" since step {first.resumed}" if first.resumed else "")
     planned = sum(_step_tokens(start) * max(0, end - start.resumed - _added(start)) for start, end in spans)
     planned += _step_tokens(run) * max(0, run.steps - run.step)
-    is_exact = all(start.trained.is_known for start in run.parts)
-    if run.finished is None or not is_exact or trained >= planned:
-        return line
-    causes = ", ".join(_causes(run))
-    return f"{line}, {planned - trained:,} fewer than the planned {planned:,}" + (f": {causes}" if causes else "")
-
-
-def weights_line(run: RunState) -> str:
-    """Return the line with the tokens of all phases, or "" if ``tokens_line`` has them all."""
-    if not (run.tokens_before and run.parts[0].resumed):
-        return ""
-    line = f"{run.tokens_before + run.trained_tokens(run.step):,} tokens are in the weights"
-    if (parent := run.parent) is None:
-        return line
-    return f"{line}, with {parent['tokens'] or 0:,} of {parent['run']} up to step {parent['step']}"
+    if run.finished is not None and trained < planned:
+        causes = ", ".join(_causes(run))
+        line += f", {planned - trained:,} fewer than the planned {planned:,}" + (f": {causes}" if causes else "")
+    if not first.tokens_before:
+        return [line]
+    weights = f"{run.tokens:,} tokens are in the weights"
+    if (parent := run.parent) is not None:
+        weights += f", with {parent['tokens'] or 0:,} of {parent['run']} up to step {parent['step']}"
+    return [line, weights]
 
 
 def tokens_up_to(events: Path, step: int) -> int | None:
@@ -70,10 +73,10 @@ def tokens_up_to(events: Path, step: int) -> int | None:
         run = RunState.read(events)
     except OSError:
         return None
-    first = run.parts[0]
-    if run.step < step or (first.resumed and not first.tokens_before):
+    spans = _counted_spans(run)
+    if run.step < step or not spans or (spans[0][0].resumed and not spans[0][0].tokens_before):
         return None
-    return first.tokens_before + sum(start.trained_tokens(min(end, step)) for start, end in _spans(run))
+    return run.tokens_up_to(step)
 
 
 def source_lines(record: RunRecord, step: int) -> list[str]:
@@ -93,7 +96,7 @@ def _added(start: RunState) -> int:
 def _step_tokens(start: RunState) -> int:
     if (started := start.started) is None:
         return 0
-    return (started.step_tokens or started.rank_tokens * started.ranks_per_replica) * started.num_replicas
+    return (started.planned_step_tokens or started.step_tokens) * started.num_replicas
 
 
 def _causes(run: RunState) -> Iterator[str]:

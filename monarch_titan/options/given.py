@@ -13,6 +13,9 @@ from typing import Any, Literal
 
 from monarch_titan.errors import ConfigError
 
+REPLACES = "replaces its value"
+"""Ends the reason of a key that a later source overrides under another name. A run does not print it."""
+
 NO_EFFECT = "it has no effect"
 """Reason for not applying a value that would change nothing."""
 

@@ -55,3 +55,6 @@ class StartFacts:
 
     A run keeps its value, because that token ends each document, and decides where token files are cut.
     """
+
+    step_share: float = 1.0
+    """A step's share of its planned tokens. It is below 1 while the replicas have fewer hosts."""

@@ -11,7 +11,7 @@ from collections import defaultdict
 from typing import Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, is_within, merge, nested, with_source
+from monarch_titan.options.given import REPLACES, SourcedValue, is_within, merge, nested, with_source
 from monarch_titan.options.overlay import SCALARS
 
 DEFAULT_LAYER = -2
@@ -44,9 +44,9 @@ class Settings:
                     f"{key} and {self.keys[path]} set the same option; keep one of them.", where=item.where
                 )
             if other.layer > item.layer:
-                self.reasons[key] = f"{self.keys[path]} overrides it"
+                self.reasons[key] = f"{self.keys[path]} {REPLACES}"
                 return
-            self.drop(path, f"{key} overrides it")
+            self.drop(path, f"{key} {REPLACES}" if other.layer < item.layer else f"{key} overrides it")
         self.items[path] = dataclasses.replace(item, legacy_name=item.legacy_name or (key if key != path else ""))
         self.keys[path] = key
         self.paths[key].append(path)

@@ -1,13 +1,14 @@
 """A run that resumes with other replicas, ranks, readers or dataloader workers reshards its data.
 
-The position of each process that has read goes into the data manifest, for ``data.reading.earlier_readers``.
+So does one with another length of sequences, on which the parts of long documents depend. What the readers have left
+goes into the data manifest, with about 100 bytes for each source and reading process.
 
-The new readers pack other samples than the old ones would have, and ``seen_batches`` counts from 0 again. Each
-resharding adds about 40 bytes to the manifest for each source and reading process.
+The new readers pack other samples than the old ones would have, and ``seen_batches`` counts from 0 again.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import pickle
 from collections.abc import Iterable
@@ -20,7 +21,7 @@ from monarch_titan.checkpoints.folder.files import read_manifest
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.reader_keys import RANK, named_part, readers_in, world_size_in
 from monarch_titan.errors import ConfigError, reason_of
-from monarch_titan.resume.data import local_sources
+from monarch_titan.resume.data import has_other_parts, local_sources
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.stored.step import rank_degrees
 from monarch_titan.titan import installed
@@ -88,9 +89,13 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
         workers=now.workers if workers is None else workers,
         stages=saved_layout.pp if by_rank and saved_layout.dp > 1 else 1,
     )
+    is_local = any(dataset.section == options.data.section for dataset, _ in local_sources(config))
     if before == now:
+        if is_local and has_other_parts(config, point):
+            with contextlib.suppress(KeyError):  # the parts then keep their size until a later start
+                return dataclasses.replace(point, readers=_readers(saved, point))
         return point
-    if not any(dataset.section == options.data.section for dataset, _ in local_sources(config)):
+    if not is_local:
         reason = f"only the dataset local_text can reshard its data, not {options.data.name or 'this dataloader'}"
         raise _refusal(point, before, now, reason, "set them as they were")
     try:

@@ -66,13 +66,19 @@ def continue_sources(config: MonarchTrainer.Config, point: ResumePoint, data: Ru
     set_record(config, dataclasses.replace(record, sources=[*sources, *left]))
 
 
-def epoch_lines(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
+def planned_sources(config: MonarchTrainer.Config) -> list[tuple[Configured, ListedSource]]:
+    """Return the sources that a job reads, or none if they cannot be listed: a plan is often made far from the data."""
+    try:
+        return [(source, listed) for source, listed in training_sources(config, list_data(config)) if source]
+    except ConfigError:
+        return []
+
+
+def epoch_lines(
+    config: MonarchTrainer.Config, point: ResumePoint, sources: list[tuple[Configured, ListedSource]]
+) -> list[str]:
     """Return a line for each source, with how often the run will have read it after the steps that are left."""
     options = installed.titan_options(config)
-    try:
-        sources = [(source, listed) for source, listed in training_sources(config, list_data(config)) if source]
-    except ConfigError:  # a plan is often made far from the data
-        return []
     steps = max(0, options.steps - point.planned_step)
     before = {each.path: each.tokens for each in point.record.sources}
     tokens = steps * options.step_batch * options.seq_len * config.monarch.num_replicas

@@ -102,6 +102,15 @@ LASTING_FAULT_SECONDS = 60.0
 ALLOCATION_WAIT_SECONDS = 600.0
 """Replaces the default of ``monarch.recovery.max_host_wait_seconds`` in one allocation, and covers a reboot."""
 
+RESIZE_SECONDS = 9000.0
+"""Shortest time for which another size of the replicas must have been better, unless nothing trains.
+
+A host that is replaced within two hours still has to be scheduled and checked.
+"""
+
+ASSUMED_START_SECONDS = 600.0
+"""The cost of a change of that size, until a start has shown it."""
+
 NODE_RETRY_SECONDS = 60.0
 """Longest wait before an allocation starts a node's agent again. SLURM allows a job only 40,000 steps by default."""
 

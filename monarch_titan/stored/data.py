@@ -11,7 +11,6 @@ from dataclasses import replace
 
 from monarch_titan.data.documents import TO_CHANGE_DATA
 from monarch_titan.data.files import File, fingerprint
-from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
 from monarch_titan.data.selection.changes import listed_source
 from monarch_titan.data.selection.listing import list_files
 from monarch_titan.data.selection.manifest import ListedSource
@@ -19,6 +18,7 @@ from monarch_titan.data.selection.search import absolute
 from monarch_titan.data.sources import Configured, readable, require_sources
 from monarch_titan.errors import ConfigError
 from monarch_titan.stored.data_files import indexed_files, released_files
+from monarch_titan.stored.indexed_corpus import IndexedCorpus
 
 
 def upgraded_manifest(

@@ -6,21 +6,32 @@ from collections.abc import Mapping
 from typing import Any
 
 from monarch_titan.data.files import fingerprint
-from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
+from monarch_titan.data.reading.dealers import Dealer, Pieces, has_pieces
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.stored.data_files import indexed_files, released_files
+from monarch_titan.stored.indexed_corpus import IndexedCorpus
+from monarch_titan.stored.numbered_documents import NumberedDocuments
 
 
 class UpgradingTextDataset(LocalTextDataset):
-    """Selects the files of a source by its position, because torchrun has no controller that writes a manifest."""
+    """Selects the order and the files of a source by its position, because no manifest is written under torchrun."""
 
-    def corpus_of_position(self, corpus: Corpus | IndexedCorpus, position: Mapping[str, Any]) -> Corpus | IndexedCorpus:
-        if isinstance(corpus, IndexedCorpus):
-            return corpus
-        if "documents" in position:
-            return IndexedCorpus(corpus.path, corpus.options.encoding, indexed_files(corpus.path))
-        if corpus.is_listed or position.get("files") == corpus.fingerprint:
-            return corpus
-        files = released_files(corpus.path, corpus.options.dtype)
-        return corpus.with_files(files) if position.get("files") == fingerprint(files) else corpus
+    def dealer_of_position(self, dealer: Dealer, position: Mapping[str, Any]) -> Dealer:
+        if not isinstance(corpus := dealer.corpus, Corpus):
+            return dealer
+        if has_pieces(position):
+            return dealer if isinstance(dealer, Pieces) else Pieces(corpus, self._seq_len)
+        files = _files_of_position(corpus, position)
+        if files is corpus and isinstance(dealer, NumberedDocuments):
+            return dealer
+        return NumberedDocuments(files, dealer.layouts if isinstance(dealer, NumberedDocuments) else ())
+
+
+def _files_of_position(corpus: Corpus, position: Mapping[str, Any]) -> Corpus | IndexedCorpus:
+    if "documents" in position:
+        return IndexedCorpus(corpus.path, corpus.options.encoding, indexed_files(corpus.path))
+    if corpus.is_listed or position.get("files") == corpus.fingerprint:
+        return corpus
+    files = released_files(corpus.path, corpus.options.dtype)
+    return corpus.with_files(files) if position.get("files") == fingerprint(files) else corpus

@@ -67,8 +67,8 @@ class Components:
     device: torch.device
     has_user_code: bool
     may_edit_weights: bool
-    has_own_step: bool
-    """Whether the inner step is a user's ``train_step``."""
+    runs_empty_steps: bool
+    """Whether a user's ``train_step`` or ``on_step`` needs the passes of a step that has no data."""
 
 
 def build_loop(
@@ -128,6 +128,7 @@ def build_loop(
         optimizers=built.optimizers,
         device=built.device,
         has_user_code=built.has_user_code,
+        count_tokens=recorder.tokens,
         step_batches=built.step_batches,
     )
 
@@ -153,7 +154,7 @@ def _shared_data(config: TrainerConfig, context: ReplicaContext, clock: Clock, b
         one_pass=built.one_pass,
         sources=dataset.sources,
         loading_times=built.loading_times,
-        runs_empty_steps=section.semi_sync_method == "none" or built.has_own_step,
+        runs_empty_steps=section.semi_sync_method == "none" or built.runs_empty_steps,
     )
 
 

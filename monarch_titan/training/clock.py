@@ -62,7 +62,7 @@ class Clock:
         self.schedule_start = 0
         """The step after which it began."""
         self._has_finished = False
-        self._ends_here = False
+        self.ends_here = False
         """Whether anything but ``training.steps`` has set the last step."""
         self._makes_up = False
         self._may_repeat_numbers = False
@@ -125,12 +125,12 @@ class Clock:
         self._add_steps(added - self.added_steps)
 
     def _save_end(self) -> tuple[int, bool, bool, bool]:
-        return self.last_step, self.interrupted, self._has_finished, self._ends_here
+        return self.last_step, self.interrupted, self._has_finished, self.ends_here
 
     def _load_end(self, end: tuple[int, bool, bool, bool]) -> None:
         step, interrupted, self._has_finished, ends_here = end
         self.end_at(step, interrupted=interrupted)
-        self._ends_here = ends_here
+        self.ends_here = ends_here
 
     def _load_request(self, request: GlobalRequest) -> None:
         self._pending = request
@@ -207,6 +207,11 @@ class Clock:
         return not self.at_end and self.step == self.last_step - self.added_steps
 
     @property
+    def is_in_added_steps(self) -> bool:
+        """Whether the only steps left are those that make up for missed ones."""
+        return self._makes_up and not self.ends_here and 0 < self.last_step - self.step <= self.added_steps
+
+    @property
     def is_stuck(self) -> bool:
         """Whether the run stops because no replica trains its last window."""
         return self._missed.empty_ends >= MAX_EMPTY_ENDS
@@ -222,7 +227,7 @@ class Clock:
 
     def end_at(self, step: int, *, interrupted: bool) -> None:
         """Set the last step of this start, and ``interrupted``."""
-        self._ends_here = True
+        self.ends_here = True
         self._hidden_end = step if interrupted and self.hides_stop else None
         if self._hidden_end is None:
             self._options.steps = step
@@ -298,13 +303,14 @@ class Clock:
     def _make_up(self, agreed: GlobalRequest, interval: int) -> GlobalRequest:
         """Repeat the steps that are due, and return the request to apply."""
         # A stop leaves the missed steps to the next start. But at the last step, the run would look finished.
-        if self._ends_here or (agreed.ends and not (agreed.interrupts and self.at_end)):
+        if self.ends_here or (agreed.ends and not (agreed.interrupts and self.at_end)):
             return agreed
         if self.is_stuck:
             agreed = replace(agreed, ends=True, interrupts=True)
         if not (due := self._missed.due(interval, self.last_step - self.step)):
             return agreed
-        room = self.position - self._missed.floor
+        # Added steps have new numbers, so they may take the schedule behind a checkpoint.
+        room = self.position - (self._missed.floor if self._may_repeat_numbers else max(1, self.schedule_start))
         if room <= 0 and self.at_end:  # the run has resumed at its last step, whose checkpoint it may not go behind
             self._repeat(min(due, self.position), keeps_number=True)
         elif not (agreed.saves or agreed.ends):

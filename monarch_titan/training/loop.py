@@ -63,6 +63,7 @@ class Loop:
     device: torch.device
     has_user_code: bool
     """Whether a user's code may read or change the state between two steps."""
+    count_tokens: Callable[[], int]
     step_batches: int
     """The batches that a rank draws for a step."""
 
@@ -279,6 +280,7 @@ class Loop:
                 training_seconds=round(self.context.progress.trained - self._trained, 4),
                 seen_batches=self.data.committed_batches,
                 skipped_batches=self.data.skipped_batches,
+                tokens=self.count_tokens(),
                 shard=result.position.shard,
                 steps_cut=self.pace.steps_cut,
                 waiting_seconds=round(result.waiting_seconds, 4),

@@ -63,7 +63,7 @@ class MissedSteps:
     counted: int = 0
     """The position up to which ``owed`` is known."""
     floor: int = 1
-    """The run never goes behind this position, which may have a checkpoint. Step 0 would pass for a new run."""
+    """The numbers never go behind this position, which may have a checkpoint. Step 0 would pass for a new run."""
     rate: float = 1.0
     """The share of the planned tokens that the members of the last window can train in a step."""
     empty_ends: int = 0

@@ -40,7 +40,7 @@ from monarch_titan.upstream.distributed import (
     stored_at,
     sums_in_rank_order,
 )
-from monarch_titan.upstream.environment import make_setenv_safe
+from monarch_titan.upstream.environment import make_setenv_safe, variables_set
 from monarch_titan.upstream.forks import can_be_forked, fork_computes_on_gpu, gpu_described_as, gpus_counted_in_a_fork
 from monarch_titan.upstream.interpreter import forget_thread_pools, signal_handlers_skipped, variables_read_through
 from monarch_titan.upstream.iteration import MakeIterator, iterating_with, sampling_shard
@@ -61,7 +61,13 @@ from monarch_titan.upstream.monarch import (
     socket_folder,
     worker_address,
 )
-from monarch_titan.upstream.monarch_sockets import guard_client, guard_worker, listen_privately, listen_with_tls
+from monarch_titan.upstream.monarch_sockets import (
+    guard_client,
+    guard_worker,
+    listen_privately,
+    listen_with_tls,
+    refuse_messages,
+)
 from monarch_titan.upstream.nccl import (
     NcclHandle,
     connect_nccl,
@@ -153,6 +159,7 @@ __all__ = [
     "quiet_libraries",
     "reach_managers",
     "read_process_report",
+    "refuse_messages",
     "replica_store",
     "rocm_faults",
     "rocm_version",
@@ -168,6 +175,7 @@ __all__ = [
     "unpin_memory",
     "use_huge_pages",
     "variables_read_through",
+    "variables_set",
     "wait_on_stream",
     "worker_address",
     "zero_all",

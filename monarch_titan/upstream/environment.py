@@ -8,11 +8,13 @@ and ``setenv`` only ever replaces a value, which is safe.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import itertools
 import os
 import threading
+from collections.abc import Generator
 from typing import Any
 
 _SPARE_PLACES = 1024
@@ -66,3 +68,16 @@ def make_setenv_safe() -> None:
         replace_value(self, key, value)
 
     kind.__setitem__ = set_item
+
+
+@contextlib.contextmanager
+def variables_set(variables: dict[str, str]) -> Generator[None]:
+    """Set environment variables for a block."""
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(before)

@@ -3,6 +3,7 @@
 A process of Monarch 0.7 listens at two addresses. Its transport chooses the first. The second, for the processes that
 it starts, is always an abstract Unix socket, which has no file mode, and Monarch checks no peer there. Both lead to the
 same router. So a relay takes over the name of the second, and passes this user's connections on to the first.
+Until then, the process refuses every message.
 """
 
 from __future__ import annotations
@@ -20,12 +21,16 @@ import threading
 import time
 from collections.abc import Iterator
 
+from monarch_titan.upstream.environment import variables_set
 from monarch_titan.upstream.linux import LISTEN_BACKLOG
 from monarch_titan.upstream.monarch import TLS, socket_folder
 
 _ABSTRACT_NAME = re.compile(r"@\w{24}")
 _CREDENTIALS = struct.Struct("iII")
 """The process, the user and the group of a socket's peer."""
+
+_LONGEST_MESSAGE = "HYPERACTOR_CODEC_MAX_FRAME_LENGTH"
+"""The variable outranks the same option of ``monarch.config``. A connection keeps the value that it began with."""
 
 _POLL_SECONDS = 0.01
 _RELEASE_SECONDS = 10.0
@@ -41,24 +46,35 @@ def listen_privately() -> None:
     from monarch.actor import enable_transport
     from monarch.config import get_global_config
 
-    if str(get_global_config()["default_transport"]) == "unix":
+    path = f"{socket_folder()}/monarch"
+    transport = str(get_global_config()["default_transport"])
+    if transport == "unix":
         with contextlib.suppress(RuntimeError):  # the user's program has started Monarch itself
-            enable_transport(f"ipc://{socket_folder()}/monarch")
+            enable_transport(f"ipc://{path}")
+            refuse_messages()
+    if transport in ("unix", f"unix:{path}"):  # Ctrl-C in a notebook may have interrupted an earlier call
         guard_client()
 
 
 def listen_with_tls(address: str, variables: dict[str, str]) -> None:
-    """Start Monarch in this process with the certificate that the variables of ``TLS`` name.
-
-    Monarch 0.7 has read the environment on import, and has no public call to read it again.
-    """
-    from monarch._rust_bindings.monarch_hyperactor.config import reload_config_from_env
+    """Start Monarch in this process with the certificate that the variables of ``TLS`` name."""
     from monarch.actor import enable_transport
 
     os.environ.update(variables)
-    reload_config_from_env()
+    _read_environment()
     enable_transport(f"tls://{address}")
+    if not _relayed:  # a second run of a program finds Monarch running
+        refuse_messages()
     guard_client()
+
+
+def refuse_messages() -> None:
+    """Let Monarch drop every connection that brings a message, until ``guard_client`` or ``guard_worker`` returns.
+
+    Call it before Monarch starts: it could not send either.
+    """
+    with variables_set({_LONGEST_MESSAGE: "0"}):
+        _read_environment()
 
 
 def guard_client() -> None:
@@ -66,9 +82,8 @@ def guard_client() -> None:
     from monarch.actor import context
 
     address = context().actor_instance.actor_id.addr
-    if address.startswith(("unix:/", "tcp:", "tls:")):  # not an abstract one, or a transport that only Monarch speaks
-        for name in _abstract_names() - _relayed:
-            _take_over(name, address)
+    relayable = address.startswith(("unix:/", "tcp:", "tls:"))  # not abstract, and no transport of Monarch's own
+    _guard(_abstract_names() - _relayed if relayable else set(), address)
 
 
 def guard_worker(url: str) -> None:
@@ -78,8 +93,20 @@ def guard_worker(url: str) -> None:
     """
     while not (names := _abstract_names()):
         time.sleep(_POLL_SECONDS)
+    _guard(names, url.replace("://", ":"))
+
+
+def _guard(names: set[str], address: str) -> None:
     for name in names:
-        _take_over(name, url.replace("://", ":"))
+        _take_over(name, address)
+    _read_environment()  # ends refuse_messages()
+
+
+def _read_environment() -> None:
+    """Monarch 0.7 reads its variables on import, and has no public call to read them again."""
+    from monarch._rust_bindings.monarch_hyperactor.config import reload_config_from_env
+
+    reload_config_from_env()
 
 
 def _abstract_sockets() -> Iterator[tuple[str, int]]:
@@ -111,9 +138,7 @@ def _sockets_named(name: str) -> Iterator[tuple[socket.socket, int]]:
 def _take_over(name: str, address: str) -> None:
     """Replace Monarch's listener by a relay to an address such as ``unix:/tmp/a`` or ``tls:10.0.0.7:41439``."""
     listener = _replace_listener(name)
-    for accepted, _ in _sockets_named(name):  # in the moment before
-        if not _is_own_user(accepted):
-            accepted.shutdown(socket.SHUT_RDWR)
+    _drop_other_users(name)
     _relayed.add(name)
     threading.Thread(target=asyncio.run, args=[_relay(listener, address)], name="monarch-relay", daemon=True).start()
 
@@ -132,6 +157,25 @@ def _replace_listener(name: str) -> socket.socket:
             # The old one stays open while a thread is in a call on it, or a forked child has not reached its exec.
             if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
                 raise
+        time.sleep(_POLL_SECONDS)
+
+
+def _drop_other_users(name: str) -> None:
+    """End the connections that Monarch has accepted from other users, and wait until it has closed them.
+
+    What has arrived stays readable after a shutdown.
+    """
+    deadline = time.monotonic() + _RELEASE_SECONDS
+    while True:
+        found = False
+        for accepted, _ in _sockets_named(name):
+            if not _is_own_user(accepted):
+                found = True
+                accepted.shutdown(socket.SHUT_RDWR)
+        if not found:
+            return
+        if time.monotonic() > deadline:
+            raise TimeoutError("Monarch holds a connection of another user")
         time.sleep(_POLL_SECONDS)
 
 

@@ -16,6 +16,7 @@ BENCHES = [
     "data",
     "planning",
     "month",
+    "repairs",
     "frequent_faults",
     "lines",
     "overlap",

@@ -48,7 +48,7 @@ def train(cluster, name, steps, *options):
 
 def trained_tokens(folder):
     summary = RunSummary.read(folder / "events.jsonl")
-    return summary.trained_tokens(summary.step)
+    return summary.tokens
 
 
 def held_out_loss(folder):

@@ -37,7 +37,7 @@ def main():
     pairs = [(seconds(search), seconds(optimizer.step)) for _ in range(TURNS)]
     tables = Tables(__spec__.name)
     tables.begin("tensors", "GB of weights", "MB of sums", "search, s", "search / AdamW's update")
-    sizes = round(sum(each.nbytes for each in shards) / 1e9, 2), round(edits._row_sums().nbytes / 1e6, 2)
+    sizes = round(sum(each.nbytes for each in shards) / 1e9, 2), round(edits._segment_sums().nbytes / 1e6, 2)
     tables.row(len(shards), *sizes, spread([own for own, _ in pairs], 2), spread([a / b for a, b in pairs], 2))
 
 

@@ -20,5 +20,5 @@ def test_failure_is_on_the_page_of_a_run_that_goes_on(tmp_path, page, serve, vio
         page.get_by_role("status").get_by_text("running").wait_for()
         run.wait_for(ReplicaFailed)
         page.get_by_text("Replica 1 after").wait_for(timeout=60_000)
-        page.get_by_text(re.compile("; back after")).wait_for(timeout=60_000)
+        page.get_by_text(re.compile("; back .* after the fault")).wait_for(timeout=60_000)
         assert violations(page) == {}

@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from collections import Counter
+from itertools import islice
 from pathlib import Path
 
 import numpy
@@ -24,6 +25,7 @@ from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.support.runs.harness import TrainingRun, kill
 from tests.support.runs.scaling import scale
 from tests.support.runs.warm import warmed
+from tests.support.text_loaders import loader
 
 pytestmark = pytest.mark.integration
 
@@ -78,9 +80,10 @@ def test_mixture_keeps_its_shares_through_a_kill_a_scale_and_a_resume(tmp_path: 
     counts: Counter[str] = Counter()
     for shard in range(3):
         samples = trained(run, shard)
-        for name, source in texts.items():
+        for name, file in zip(texts, ("a.jsonl", "b.jsonl.gz", "c.npy"), strict=True):
             own = [sample for sample in samples if sample[0] == name]
-            assert own == source[shard::3][: len(own)]
+            alone = loader(str(tmp_path / file), seq_len=SEQ_LEN, dp_rank=shard, dp_world_size=3)
+            assert own == [ByteTokenizer().decode(labels[0].tolist()) for _, labels in islice(alone, len(own))]
             counts[name] += len(own)
     print(f"samples by source: {dict(counts)}")
     assert [counts[name] / counts.total() for name in "abc"] == pytest.approx([0.7, 0.2, 0.1], abs=0.01)
@@ -89,19 +92,20 @@ def test_mixture_keeps_its_shares_through_a_kill_a_scale_and_a_resume(tmp_path: 
 def write_uneven(file: Path, lengths: list[int]) -> None:
     """Write a file that gives each shard a number of documents, padded with empty ones."""
     shards = [documents(f"{file.stem}{shard}", range(length)) for shard, length in enumerate(lengths)]
-    file.write_bytes(jsonl(["".join(texts[row : row + 1]) for row in range(max(lengths)) for texts in shards]))
+    blank = [" " * (SEQ_LEN - 1)] * max(lengths)
+    file.write_bytes(jsonl([text for texts in shards for text in (texts + blank)[: len(blank)]]))
 
 
 def test_replica_without_data_keeps_applying_the_gradients_of_its_peer(tmp_path: Path) -> None:
-    """Each replica has two ranks and accumulates two batches. Its shard ends with the last step that both can fill."""
+    """Each replica has two ranks and accumulates two batches. Its shard ends with its longer rank."""
     write_uneven(tmp_path / "a.jsonl", [9, 5, 12, 14])
     options = [*PAIR, "monarch.procs_per_host=2", "training.global_batch_size=4", "dataloader.dataset_path=a.jsonl"]
     with TrainingRun(tmp_path, *options, "fault_tolerance.semi_sync_method=none", "dataloader.infinite=false") as run:
         assert run.finish() == 0, run.terminal()
-    assert run.events(OuterStep)[-1].seen_batches == [4, 12] and run.verdict().healthy
+    assert run.events(OuterStep)[-1].seen_batches == [10, 14] and run.verdict().healthy
     assert run.events(ReplicaFailed) == []
-    assert Counter(event.replica for event in run.events(Step)) == {0: 2, 1: 6}
-    assert len({event.global_parameters for event in run.events(ReplicaState) if event.rank == 0}) == 6
+    assert Counter(event.replica for event in run.events(Step)) == {0: 5, 1: 7}
+    assert len({event.global_parameters for event in run.events(ReplicaState) if event.rank == 0}) == 7
 
 
 def test_corpus_that_grows_during_a_run_is_trained_once_through_a_kill_and_a_stop(tmp_path: Path) -> None:
@@ -144,7 +148,7 @@ def test_replicas_train_until_the_longer_shard_ends(tmp_path, method):
     assert run.events(ReplicaFailed) == []
     last = run.events(OuterStep)[-1]
     assert (last.seen_batches, last.step) == ([1, 6], {"diloco": 8, "none": 7}[method])
-    assert sum(event.tokens for event in run.events(Step)) == 7 * 32
+    assert sum(event.tokens for event in run.events(Step)) == 7 * 32 - 2 * 4  # without the padding
     assert f"All data is trained. Saved at step {last.step}" in run.terminal()
 
 

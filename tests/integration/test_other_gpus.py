@@ -42,17 +42,16 @@ def train(folder, replicas, ranks, steps, *more):
     return run
 
 
-def assert_each_sample_once(folder, readers):
-    """No sample twice, and none missing before the last one of each of today's readers. Returns their number."""
+def assert_each_sample_once(folder, pieces):
+    """No sample twice, and no gap but between the pieces that readers have begun. Returns the number of samples."""
     lines = [line for path in folder.glob("committed_*") for line in path.read_text().splitlines()]
     names = [re.search(r"([ab])(\d{4})-(\d)", line) for line in lines]
     samples = [(name[1], int(name[2]), int(name[3])) for name in names]
     assert [sample for sample, times in Counter(samples).items() if times > 1] == []
     for source in "ab":
-        for reader in range(readers):
-            read = sorted(each[1:] for each in samples if each[0] == source and each[1] % readers == reader)
-            expected = [(document, unit) for document in range(reader, 400, readers) for unit in range(UNITS)]
-            assert read and read == expected[: len(read)], (source, reader)
+        read = {UNITS * document + unit for name, document, unit in samples if name == source}
+        starts = [each for each in read if each - 1 not in read]
+        assert 0 in starts and len(starts) <= pieces and not any(each % UNITS for each in starts), (source, starts)
     return len(samples)
 
 
@@ -67,7 +66,7 @@ def test_run_moves_from_2x1_to_3x2_to_1x4_ranks_with_a_kill_in_each_part(tmp_pat
         [f"the data was divided among {before}, and now is among {now}; reading resumes where it was"]
         for before, now in (("2 x 1 ranks (2 workers each)", "3 x 2 ranks"), ("3 x 2 ranks", "1 x 4 ranks"))
     ]
-    assert assert_each_sample_once(tmp_path, 4) >= 1 * 20 + 4 * 20 + 4 * 20
+    assert assert_each_sample_once(tmp_path, 4 + 5 + 3) >= 1 * 20 + 4 * 20 + 4 * 20
 
 
 @pytest.mark.ci

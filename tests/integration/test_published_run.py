@@ -48,7 +48,7 @@ def test_sharded_experts_return_unchanged_without_a_learning_rate(tmp_path):
 
 @pytest.mark.ci
 def test_chats_with_lora_from_one_command(tmp_path):
-    chats = [{"messages": turns(f"{n}?", f"It is {n}.", "Sure?", "Yes.", system="Hi")} for n in range(400)]
+    chats = [{"messages": turns(f"{n:03}?", f"It is {n:03}.", "Sure?", "Yes.", system="Hi")} for n in range(400)]
     chats[7] = {"messages": turns("No answer?")}
     (tmp_path / "chats.jsonl").write_text("".join(json.dumps(chat) + "\n" for chat in chats))
     options = ("dataloader.dataset_path=chats.jsonl", "torchtitan.lora.rank=4", "training.seq_len=96", PEER_WAITS)
@@ -58,8 +58,9 @@ def test_chats_with_lora_from_one_command(tmp_path):
         assert run.finish() == 0, run.terminal()
     assert [event.replica for event in run.events(ReplicaFailed)] == [1] and run.verdict().healthy
     assert "1 of the first 400 rows are skipped" in run.terminal()
-    assert [event.rows for event in run.events(RowsLeftOut)] == [[7]]
-    assert run.events(Step)[0].loss_tokens == 2 * len("\u00bbIt is 0.\n\u00bbYes.\n".encode())
+    assert [["line 8 " in why for why in event.why] for event in run.events(RowsLeftOut)] == [[True]]
+    first_steps = {event.replica: event.loss_tokens for event in run.events(Step) if event.step == 1}
+    assert first_steps == dict.fromkeys((0, 1), 2 * len("\u00bbIt is 000.\n\u00bbYes.\n".encode()))
     trained = titan_logits(titan_model(load(run.folder / "config.toml"), run.folder / "replica_1/checkpoint/step-30"))
     assert main(["export", str(run.folder), "-o", str(tmp_path / "again")]) == 0
     for folder in (run.folder / "replica_0/model/step-30", tmp_path / "again"):

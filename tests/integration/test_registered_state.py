@@ -73,8 +73,8 @@ def test_peer_in_a_quorum(tmp_path):
     saved = load_checkpoint(run.folder / "replica_0/checkpoint/step-30")
     trained = sum(each.nbytes for name, each in saved.items() if name.startswith("replica.sync.globals."))
     (sent,) = {event.bytes for event in run.events(OuterStep)}
-    # Counts, statistics and the check of the sum add 1,808 bytes. The frozen embeddings would add 67,584.
-    assert 0 < sent - trained < 2000
+    # Counts, statistics and the check of the sum add 2,144 bytes. The frozen embeddings would add 67,584.
+    assert 0 < sent - trained < 2500
 
 
 def test_trainer_with_torchtitans_constructor_has_peers(tmp_path):

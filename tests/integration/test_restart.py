@@ -92,9 +92,10 @@ def test_checkpoint_goes_on_with_other_replicas_and_ranks(
     killed: TrainingRun, again: Callable[..., TrainingRun]
 ) -> None:
     with again("monarch.num_replicas=3", "monarch.procs_per_host=1", "training.steps=35") as run:
-        run.assert_ended_well(survivors=(0, 1), delay=2)
+        assert run.finish() == 0 and run.left_over() == [], run.terminal()
+        assert {event.replica for event in run.events(Step) if event.step == 21} == {0, 1, 2}
         (resumed,) = run.events(Resumed)
-        assert (resumed.step, resumed.replicas) == (20, [0, 1])
+        assert (resumed.step, resumed.replicas) == (20, [0, 1, 2]), "the added replica loads the checkpoint of a peer"
         assert any("now is among 3 x 1 ranks; reading resumes where it was" in note for note in resumed.notes)
         first = {event.replica: event.loss for event in killed.events(Step) if event.step == 1}
         losses = {event.replica: event.loss for event in run.events(Step) if event.step == 21}

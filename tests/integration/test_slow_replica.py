@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted, Step
 from monarch_titan.control.slow.replacement import SLOW_WINDOWS
-from monarch_titan.monitor.history import PageData
+from monarch_titan.monitor.history import MEAN, PageData
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
 from tests.support.runs.harness import TrainingRun
@@ -48,7 +48,7 @@ def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
     history = PageData()
     for event in run.events():
         history(event)
-    curve = dict(history.page(run.folder)["curves"]["run_loss"])
+    curve = dict(history.page(run.folder)["charts"]["loss"]["lines"][MEAN])
     assert {step.step for step in cut} <= curve.keys(), "the run's loss does not wait for the skipped steps"
     first, second = run.samples(1)
     committed = cut[-1].seen_batches[1]

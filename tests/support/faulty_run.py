@@ -32,6 +32,9 @@ def run_with_a_fault(replicas: int = 3, method: str = "diloco") -> Iterator[Even
         sync_steps=20,
         device="cpu",
         versions={},
+        step_tokens=1000,
+        step_batches=1,
+        has_outer_steps=method != "none",
     )
     for replica in range(replicas):
         yield ReplicaStarted(time=START + 1, replica=replica, attempt=0, pids={0: 41, 1: 42}, actor_pid=9)
@@ -71,6 +74,9 @@ def run_with_a_fault(replicas: int = 3, method: str = "diloco") -> Iterator[Even
                 training_seconds=9.0,
                 waiting_seconds=4.0 * (replica == 0),
                 update_norm=0.5 + replica,
+                shard=replica,
+                first_batch=step - 20,
+                seen_batches=[20 if shard == 1 else step for shard in range(replicas)],
             )
     for replica in range(replicas):
         yield ReplicaFinished(time=START + 23, replica=replica, step=40, outer_step=2)

@@ -82,6 +82,9 @@ class Manager:
     def load_state_dict(self, state):
         self.step = state["step"]
 
+    def announce_position(self, shard, batches, data):
+        pass
+
     def publish_step(self, step):
         pass
 

@@ -3,9 +3,11 @@
 from dataclasses import replace
 
 from monarch_titan.control.events import HAS_OUTLIER, Metrics, OutlierFound, Quorum, Step, Validation
-from tests.support.made_events import START, STARTED, outer
+from tests.support import made_events
+from tests.support.made_events import START, outer
 
 ALL = (0, 1, 2)
+STARTED = replace(made_events.STARTED, step_tokens=100, step_batches=1)
 
 
 def steps(first, last, wrong=()):
@@ -19,8 +21,10 @@ def steps(first, last, wrong=()):
                 yield Validation(loss=value, **where)
 
 
-def commits(step, without=()):
-    return [replace(outer(step, each, step // 20), step=step, contributed=each not in without) for each in ALL]
+def commits(step, without=(), window=20):
+    seen = [step - window * (each in without) for each in ALL]
+    where = {"step": step, "seen_batches": seen}
+    return [replace(outer(step, each, step // window), contributed=each not in without, **where) for each in ALL]
 
 
 def found(replica, step, action, in_all=False, checkpoint=None):
@@ -51,7 +55,7 @@ def undone():
 
 
 def with_averaged_gradients():
-    run = [replace(STARTED, method="none", rank_tokens=50)]
+    run = [replace(STARTED, method="none")]
     for step in range(1, 40):
-        run += [*steps(step, step), *commits(step)]
-    return [*run, *_refusal(), *steps(40, 40, wrong=[1]), *commits(40, without=[1])]
+        run += [*steps(step, step), *commits(step, window=1)]
+    return [*run, *_refusal(), *steps(40, 40, wrong=[1]), *commits(40, without=[1], window=1)]

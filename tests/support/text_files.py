@@ -7,7 +7,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from monarch_titan.data.documents import Unusable
-from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.data.reading.dealers import Pieces
+from monarch_titan.data.reading.text_files import Corpus
 from tests.support.data_files import check_files
 
 
@@ -15,11 +16,22 @@ def check_dataset_path(path, encoding="utf-8"):
     check_files(path, encoding, [])
 
 
-def read(path, encoding="utf-8", *, epoch=0, start=0, **shard):
-    """Position -> document."""
-    cursor = Cursor(epoch=epoch, document=start)
-    documents = Corpus(str(path), encoding).read(cursor, **shard)
-    return {cursor.document: document for _, document in documents}  # noqa: B035 (the cursor moves)
+def read(path, encoding="utf-8", *, epoch=0, reader=0, readers=1, **options):
+    """Return the documents and chunks that a reader gets in an epoch, by their number."""
+    dealer = Pieces(Corpus(str(path), encoding, **options), seq_len=1)
+    dealer.begin(reader, readers)
+    dealer.cursor.epoch = epoch
+    return dict(enumerate(chunk.content for _, chunk in dealer.chunks()))
+
+
+def resumes_everywhere(path, **options):
+    """Return the chunks of a source, after asserting that a reader continues with the same ones from each of them."""
+    dealer = Pieces(Corpus(str(path), **options), seq_len=1)
+    states, chunks = zip(*((dealer.state_dict(), chunk.content) for _, chunk in dealer.chunks()), strict=True)
+    for number in range(max(0, len(states) - 20), len(states)):
+        dealer.load_state_dict(states[number])
+        assert tuple(chunk.content for _, chunk in dealer.chunks()) == chunks[number:]
+    return list(chunks)
 
 
 def texts(path, **where):

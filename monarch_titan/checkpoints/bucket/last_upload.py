@@ -26,12 +26,14 @@ async def train_and_upload(
     events: EventLog,
     *,
     release_hosts: Callable[[], Awaitable[None]],
+    continues: Callable[[], bool] = lambda: False,
 ) -> None:
     """Train while checkpoints are uploaded, and wait for the last one. Raises RunFailed or Interrupted.
 
     Args:
         train: trains to the end, and calls its argument if a signal stops the run at once.
         release_hosts: called early if the hosts do not help the last upload.
+        continues: returns whether another start follows at once. It then uploads that step while it trains.
     """
     uploader = Uploader(remote, transfers, events)
     events.react(uploader)
@@ -56,7 +58,7 @@ async def train_and_upload(
             end.args = (f"{str(end).rstrip('.')}; {missing}",)
         raise
     else:
-        if missing := await upload_last():
+        if not continues() and (missing := await upload_last()):
             raise RunFailed(f"training has ended, but {missing}")
     finally:
         await uploader.close()

@@ -73,8 +73,6 @@ class RunRecord:
     """The step after which the learning-rate schedule has begun, without any added steps."""
     earlier_phases: list[str] = field(default_factory=list)
     """The last ``config.toml`` of each phase before that."""
-    saved_at: int = 0
-    """When the step was saved, in seconds since the epoch; 0 if unknown."""
     ended_by: EndCause = ""
     """What has finished the run at this step, other than ``training.steps``."""
     tokens: int | None = 0

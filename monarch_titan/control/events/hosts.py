@@ -62,8 +62,48 @@ class OutageBegan(Event):
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class HostsIdle(Event):
+    """Healthy hosts have been idle for long, and ``monarch.min_hosts_per_replica`` is not set. Logged once."""
+
+    hosts_per_replica: int
+    """The size that would train most."""
+    training_hosts: int
+    """The hosts that would train with it."""
+    training_now: int
+    healthy_hosts: int
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SizeChanged(Event):
+    """The start ends, and the next has replicas of another size. No ``run_finished`` lies between them."""
+
+    from_hosts: int
+    hosts_per_replica: int
+    training_hosts: int
+    training_now: int
+    healthy_hosts: int
+    """These four are as in ``HostsIdle``."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SizeKept(Event):
+    """The replicas keep their size or return to it, because a change to the ``other`` has failed."""
+
+    hosts_per_replica: int
+    other: int
+    reason: str
+
+    def describe(self) -> str:
+        cause = self.reason.partition("\n")[0]
+        return f"the replicas keep {self.hosts_per_replica} hosts, since the change to {self.other} has failed: {cause}"
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class JobsKept(Event):
-    """The controller ends at its time limit. The jobs with these ids wait ``seconds`` for the next controller."""
+    """A start ends at its time limit, or for another size. The jobs with these ids wait ``seconds`` for the next."""
 
     numbers: list[str]
     seconds: float

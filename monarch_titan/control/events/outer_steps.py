@@ -9,6 +9,9 @@ from monarch_titan.control.events.base import OPTIONAL, Event, event_kind
 WRONG_SUM = "the sum does not match what the members have sent"
 """The beginning of ``OuterStep.error`` if the check of the sum has failed."""
 
+MEMBER_LOST = "a replica of the quorum failed"
+"""``OuterStep.error`` if the controller has announced that a member is gone."""
+
 HAS_OUTLIER = "a member is an outlier"
 """``OuterStep.error`` if a replica is an outlier. The outer step is repeated without that replica's update."""
 
@@ -74,6 +77,8 @@ class OuterStep(Event):
     gradients."""
     skipped_batches: int = 0
     """Number of the batches in ``seen_batches``, over all shards, that were skipped instead of trained."""
+    tokens: int = field(default=0, metadata={OPTIONAL: True})
+    """The tokens in the global parameters as a checkpoint counts them, but with the padding of ``step_padded``."""
     made_up: int = field(default=0, metadata={OPTIONAL: True})
     """The steps that the run now repeats or adds, to make up for missed ones. ``step`` is that after going back."""
     repeated_steps: int = field(default=0, metadata={OPTIONAL: True})

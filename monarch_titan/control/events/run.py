@@ -10,7 +10,8 @@ from monarch_titan.control.events.base import OPTIONAL, Event, event_kind
 TOO_FEW_REPLICAS = "too few replicas"
 CODE_FAILS = "the code is to blame"
 DATA_FAILS = "the data is to blame"
-"""The three reasons of a ``RunEnding`` that no user has asked for."""
+SIZE_CHANGES = "the replicas change their size"
+"""The reasons of a ``RunEnding`` that no user has asked for."""
 
 
 @event_kind
@@ -51,6 +52,12 @@ class RunStarted(Event):
     """Batches per step and rank, as ``outer_step`` counts them; 0 in older files."""
     has_outer_steps: bool = True
     """False without fault tolerance; true in older files."""
+    data_ends: bool = field(default=False, metadata={OPTIONAL: True})
+    """Whether the run ends with its data, if that comes before ``steps``."""
+    follows_change: bool = field(default=False, metadata={OPTIONAL: True})
+    """Whether the command of the start before continues with this one, after a change of size."""
+    planned_step_tokens: int = field(default=0, metadata={OPTIONAL: True})
+    """``step_tokens`` at the full size, if the replicas have fewer hosts."""
 
 
 @event_kind
@@ -154,6 +161,8 @@ class ObserverFailed(Event):
 
     observer: str
     error: str
+    continues: bool = field(default=False, metadata={OPTIONAL: True})
+    """Whether only a part of it has failed, such as one tracker. It then receives further events."""
 
 
 @event_kind

@@ -86,7 +86,7 @@ class RowsLeftOut(Event):
 
     replica: int
     rows: list[int]
-    """Indices of the documents, in file order."""
+    """A number for each document, which is the same in every report of it."""
     more: int
     """Number of documents skipped since the previous such event but not listed in ``rows``."""
     why: list[str]

@@ -7,11 +7,12 @@ import queue
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.control.events import Event, ObserverFailed, OuterStep, Step, WriteFailed, to_json
+from monarch_titan.control.events import Event, ObserverFailed, OuterStep, RunFinished, Step, WriteFailed, to_json
 from monarch_titan.control.folder.healthy_steps import HealthySteps
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import shared_files
@@ -27,6 +28,10 @@ QUOTING = ("cause", "reason", "error", "last_lines")
 
 MAX_REPEATS = 32
 """If an outer step has more participants than this, its lines omit repeated ``seen_batches``."""
+
+
+class ObserverWarning(Exception):
+    """An observer has handled an event, but has something to tell the user. It receives further events."""
 
 
 def ends_within_a_line(path: Path) -> bool:
@@ -110,10 +115,11 @@ class EventLog:
     def __call__(self, event: Event) -> None:
         event = _without_secrets(event)
         write_error = self._write(self._healthy_steps.lines_for(event))
-        for watcher in list(self._watching):
+        for watcher in self._watching:
             watcher.events.put(event)
-            if watcher.error:
-                self._detach(watcher, watcher.error)
+        if not isinstance(event, RunFinished):  # nothing may follow it in the file
+            for watcher in list(self._watching):
+                self._log_problems(watcher, watcher.error)
         for react in self._reacting:
             react(event)
         if write_error is not None and not self._write_failed:
@@ -144,19 +150,30 @@ class EventLog:
     def detach_failed_observers(self) -> None:
         """Detach observers that have failed or fallen behind. Called before the last event of a run."""
         for watcher in list(self._watching):
-            if error := watcher.wait():
-                self._detach(watcher, error)
+            self._log_problems(watcher, watcher.wait())
 
-    def _detach(self, watcher: _Watcher, error: str) -> None:
-        self._watching.remove(watcher)
-        watcher.events.put(None)
-        self(ObserverFailed(observer=watcher.name, error=error))
+    def _log_problems(self, watcher: _Watcher, error: str) -> None:
+        """Log an observer's warnings, and detach it if there is an error."""
+        while watcher.warnings:
+            self(ObserverFailed(observer=watcher.name, error=watcher.warnings.popleft(), continues=True))
+        if error and watcher in self._watching:
+            self._watching.remove(watcher)
+            watcher.events.put(None)
+            self(ObserverFailed(observer=watcher.name, error=error))
+
+    def tell_only(self, observers: Collection[Callable[[Event], None]], event: Event) -> None:
+        """Give an event to some observers of ``watch``, and not to the file."""
+        for watcher in self._watching:
+            if watcher.observer in observers:
+                watcher.events.put(event)
 
     def close(self) -> None:
         """Wait until each observer has handled the last event or timed out, then close the file."""
         for watcher in self._watching:
             watcher.wait()
             watcher.events.put(None)
+            for warning in watcher.warnings:  # about the last event
+                print(f"monarch-titan: {fully_redacted(warning)}", file=sys.stderr)
         self._write(self._healthy_steps.release())
         self._file.close()
 
@@ -170,14 +187,17 @@ class _Watcher:
         self.name = getattr(observer, "__qualname__", type(observer).__qualname__)
         self.error = ""
         """The observer's exception, in one line."""
-        self._observer = observer
+        self.warnings: deque[str] = deque()
+        self.observer = observer
         threading.Thread(target=self._watch, name=f"observer {self.name}", daemon=True).start()
 
     def _watch(self) -> None:
         while (event := self.events.get()) is not None:
             if not self.error:
                 try:
-                    self._observer(event)
+                    self.observer(event)
+                except ObserverWarning as warning:
+                    self.warnings.append(str(warning))
                 except Exception as error:  # noqa: BLE001 (an observer may raise anything)
                     print(fully_redacted(traceback.format_exc()), end="", file=sys.stderr)
                     self.error = one_line(error)

@@ -52,9 +52,6 @@ class HealthySteps:
         self._steps: dict[int, OuterStep] = {}
         """Replica -> its last outer step, if nothing has disturbed the run since."""
         self._held: dict[int, list[Quorum | OuterStep]] = {}
-        self._highest = 0
-        self._repeated = 0
-        """The last step that a restart of all replicas has undone. Readers must not merge it with later ones."""
 
     def lines_for(self, event: Event) -> list[Event]:
         """Return the events to write now."""
@@ -64,15 +61,11 @@ class HealthySteps:
             return [event]
         if isinstance(event, events.CheckpointSaved):  # a later start counts the hours up to that step
             return [*self._merge(event.replica), event]
-        if isinstance(event, events.Restarted):
-            self._repeated = self._highest
         if isinstance(event, Quorum) and self._is_unchanged(event):
             self._held.setdefault(event.replica, []).append(event)
             return []
-        if isinstance(event, OuterStep):
-            self._highest = max(self._highest, event.step)
-            if self._is_next(event):
-                return self._hold(event)
+        if isinstance(event, OuterStep) and self._is_next(event):
+            return self._hold(event)
         return self._after_change(event)
 
     def _hold(self, step: OuterStep) -> list[Event]:
@@ -111,11 +104,7 @@ class HealthySteps:
 
     def _is_next(self, step: OuterStep) -> bool:
         last = self._steps.get(step.replica)
-        if (
-            last is None
-            or step.step <= self._repeated
-            or not (step.committed and step.contributed and last.contributed)
-        ):
+        if last is None or not (step.committed and step.contributed and last.contributed):
             return False
         taken, before = (each.step + each.repeated_steps for each in (step, last))
         follows = (taken, step.outer_step) == (before + 1, last.outer_step + 1)

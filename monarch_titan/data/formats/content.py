@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from monarch_titan.data.files import File, suffixes
+from monarch_titan.data.formats.open_files import OpenFile
 
 UTF_8 = "utf-8"
 
@@ -33,25 +34,24 @@ def bom_encoding(start: bytes) -> str | None:
     return encoding if encoding in ("utf-8-sig", "utf-16", "utf-32") else None  # its other answers are guesses
 
 
-def read_range(file: File, offset: int, size: int) -> bytes:
+def read_range(file: File, offset: int, size: int, opened: OpenFile | None = None) -> bytes:
     """Return ``size`` of a file's stored bytes from ``offset`` on, or fewer at the end of its listed bytes."""
-    with open(file.path, "rb") as opened:
-        opened.seek(file.start + offset)
-        return opened.read(max(0, min(size, file.size - offset)))
+    return (opened or OpenFile(file.path)).read(file.start + offset, min(size, file.size - offset))
 
 
 class _Stored(io.RawIOBase):
-    """The stored bytes of a file. It is open only during a read, so that a reader can have thousands of sources."""
+    """The stored bytes of a file."""
 
-    def __init__(self, file: File) -> None:
+    def __init__(self, file: File, opened: OpenFile) -> None:
         self._file = file
+        self._opened = opened
         self.offset = 0
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        content = read_range(self._file, self.offset, len(buffer))
+        content = read_range(self._file, self.offset, len(buffer), self._opened)
         buffer[: len(content)] = content
         self.offset += len(content)
         return len(content)
@@ -109,7 +109,10 @@ class Content:
         """The reason why the stream ended early, once a read has reached that point."""
         self.lost = 0
         """The stored bytes after that point."""
-        plain = not file.compressed and _decoder(read_range(file, 0, 4), encoding) is None
+        self.used = 0
+        """The stored bytes that a stream has passed."""
+        self._opened = OpenFile(file.path)
+        plain = not file.compressed and _decoder(read_range(file, 0, 4, self._opened), encoding) is None
         self.size = file.size if plain else None
         """Length in bytes; None for a stream."""
         self._chunks: Iterator[bytes] | None = None
@@ -119,7 +122,18 @@ class Content:
     def read(self, offset: int, size: int) -> bytes:
         """Return ``size`` bytes from ``offset`` on, or fewer at the end."""
         if self.size is not None:
-            return read_range(self._file, offset, size)
+            return read_range(self._file, offset, size, self._opened)
+        self._fill(offset, size)
+        return bytes(self._buffer[:size])
+
+    def length(self, offset: int, limit: int) -> int:
+        """Return the length in bytes, up to a limit. A stream keeps what it has from ``offset`` on."""
+        if self.size is not None:
+            return min(self.size, limit)
+        self._fill(offset, limit - offset)
+        return min(self._start + len(self._buffer), limit)
+
+    def _fill(self, offset: int, size: int) -> None:
         if self._chunks is None or offset < self._start:
             self._chunks = self._stream()
             self._start = 0
@@ -129,14 +143,14 @@ class Content:
             del self._buffer[:passed]
             self._start += passed
             if len(self._buffer) >= size or (chunk := next(self._chunks, None)) is None:
-                return bytes(self._buffer[:size])
+                return
             self._buffer += chunk
 
     def _stream(self) -> Iterator[bytes]:
         """Yield the text in chunks, up to the first damage."""
-        stored = _Stored(self._file)
+        stored = _Stored(self._file, self._opened)
         encoding = self._encoding
-        used = 0
+        self.used = 0
         try:
             stream = _decompressed(io.BufferedReader(stored, PART), suffixes(self._file.path)[1])
             chunk = stream.read(PART)
@@ -146,7 +160,7 @@ class Content:
                 decoder.errors = "replace"
             while chunk:
                 yield decoder.decode(chunk).encode() if decoder else chunk
-                used = stored.offset
+                self.used = stored.offset
                 chunk = stream.read(PART)
             if decoder:
                 yield decoder.decode(b"", final=True).encode()
@@ -159,7 +173,7 @@ class Content:
             self.damage = f"cannot be decompressed to its end: {str(error).rstrip('.')}"
             if "too much memory" in str(error):
                 self.damage = "has a window above 128 MiB: recompress it with zstd -dc --long=31 FILE | zstd -o NEW"
-        self.lost = self._file.size - used
+        self.lost = self._file.size - self.used
 
 
 def _decoder(start: bytes, encoding: str) -> codecs.IncrementalDecoder | None:

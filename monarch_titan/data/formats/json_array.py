@@ -6,7 +6,15 @@ import json
 import re
 from collections.abc import Iterator
 
-from monarch_titan.data.documents import LONGEST_DOCUMENT, Block, Document, ReadOptions, Unusable, parse_json_line
+from monarch_titan.data.documents import (
+    LONGEST_DOCUMENT,
+    Block,
+    DataFile,
+    Document,
+    ReadOptions,
+    Unusable,
+    parse_json_line,
+)
 from monarch_titan.data.files import File, suffixes
 from monarch_titan.data.formats.content import PART, Content
 from monarch_titan.data.formats.text_formats import JSON_BLOCK, require_usable_row
@@ -21,7 +29,7 @@ def is_json_array(file: File) -> bool:
     return OPENING.match(Content(file, "utf-8").read(0, PART)) is not None
 
 
-class JsonArray:
+class JsonArray(DataFile):
     """A file whose blocks each have the rows in about ``JSON_BLOCK`` bytes."""
 
     blocks: int | None = None
@@ -31,7 +39,11 @@ class JsonArray:
         self._options = options
         self._content = Content(file, options.encoding)
         self._blocks = enumerate(self._read())
-        self.lost = 0
+        self._lost = 0
+
+    @property
+    def lost(self) -> int:
+        return self._lost
 
     def block(self, index: int, line: int | None = None) -> Block | None:
         return next((block for number, block in self._blocks if number == index), None)
@@ -48,7 +60,7 @@ class JsonArray:
             content = self._content.read(offset, size)
             rows, length = _whole_rows(content)
             if rows:
-                yield self._block(rows, count)
+                yield self._block(rows, count, (self._content.used or offset) / self._file.size)
                 count += len(rows)
                 offset += length
                 size = JSON_BLOCK
@@ -57,15 +69,18 @@ class JsonArray:
             else:
                 break
         if content.strip(b" \t\r\n,") != b"]":
-            self.lost = self._content.lost if self._content.size is None else self._content.size - offset
+            self._lost = self._content.lost if self._content.size is None else self._content.size - offset
             why = self._content.damage or f"is not JSON after its row {count}, so the rest of it is not read"
             yield Block(1, lambda _: Unusable(repr(self._file.path), why))
 
-    def _block(self, rows: list[bytes], earlier: int) -> Block:
-        def read(row: int) -> Document:
-            return parse_json_line(rows[row], f"{self._file.path!r} row {earlier + row + 1}", self._options)
+    def _block(self, rows: list[bytes], earlier: int, share: float) -> Block:
+        def where(row: int) -> str:
+            return f"row {earlier + row + 1}"
 
-        return Block(len(rows), read)
+        def read(row: int) -> Document:
+            return parse_json_line(rows[row], f"{self._file.path!r} {where(row)}", self._options)
+
+        return Block(len(rows), read, place=(share, share), sizes=lambda: list(map(len, rows)), where=where)
 
 
 def _whole_rows(content: bytes) -> tuple[list[bytes], int]:

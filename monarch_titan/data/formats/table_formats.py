@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import datetime
 import functools
@@ -14,6 +15,7 @@ from monarch_titan.data.chat.messages import parsed
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
     Block,
+    DataFile,
     Document,
     ReadOptions,
     Unusable,
@@ -102,17 +104,28 @@ def _document(table: Any, row: int, all_names: list[str], where: str, options: R
     return document
 
 
-class Parquet:
-    """A file with one block per row group. Raises ConfigError for another schema."""
+def _sizes(table: Any, options: ReadOptions) -> list[int]:
+    """Return the bytes of each row's text, or zeros if it has no plain one."""
+    from pyarrow import compute, types
 
-    lost = 0
+    if options.text_field in table.column_names:
+        column = table.column(options.text_field)
+        tests = types.is_string, types.is_large_string, types.is_binary, types.is_large_binary
+        if any(test(column.type) for test in tests):
+            return compute.call_function("binary_length", [column]).fill_null(0).to_pylist()
+    return [0] * len(table)
+
+
+class Parquet(DataFile):
+    """A file with one block per row group. Raises ConfigError for another schema."""
 
     def __init__(self, file: File, options: ReadOptions) -> None:
         self._path = file.path
         self._options = options
+        self._metadata = None
         with self._open() as parquet:
             schema = parquet.schema_arrow
-            metadata = parquet.metadata
+            metadata = self._metadata = parquet.metadata
         # pandas writes an empty table without the types of its columns.
         self._names = _columns(schema, file.path, options, ".parquet") if metadata.num_rows else []
         self.columns = schema.names
@@ -125,17 +138,31 @@ class Parquet:
         self._first = list(itertools.accumulate(self.rows, initial=1))
         self.blocks: int | None = len(self.rows)
 
+    @functools.cached_property
+    def _ends(self) -> list[float]:
+        """The share of the file before each row group, and 1."""
+        metadata: Any = self._metadata
+        sizes = (max(1, metadata.row_group(index).total_byte_size) for index in range(len(self.rows)))
+        ends = list(itertools.accumulate(sizes, initial=0))
+        return [each / max(1, ends[-1]) for each in ends]
+
+    def blocks_between(self, low: float, high: float) -> range:
+        first = max(0, bisect.bisect_left(self._ends, low) - 1)
+        return range(len(self.rows))[first : bisect.bisect_right(self._ends, high)]
+
     @contextlib.contextmanager
     def _open(self) -> Generator[Any]:
         from pyarrow.parquet import ParquetFile
 
         with (
             _as_config_error(self._path, self._options, "Parquet"),
-            ParquetFile(self._path, page_checksum_verification=True) as parquet,
+            ParquetFile(self._path, metadata=self._metadata, page_checksum_verification=True) as parquet,
         ):
             yield parquet
 
     def block(self, index: int, line: int | None = None) -> Block:
+        first = self._first[index]
+
         @functools.cache
         def column() -> Any:
             """Return the texts of the row group, or the reason why it is damaged."""
@@ -146,25 +173,29 @@ class Parquet:
                 return reason_of(error.__cause__ or error).rstrip(".")
 
         def read(row: int) -> Document:
-            where = f"{self._path!r} row {self._first[index] + row}"
+            where = f"{self._path!r} row {first + row}"
             if isinstance(texts := column(), str):
                 return Unusable(where, f"is in a damaged row group: {texts}")
             return _document(texts, row, self.columns, where, self._options)
 
-        return Block(self.rows[index], read)
+        def sizes() -> list[int]:
+            has_texts = self.rows[index] and not isinstance(column(), str)
+            return _sizes(column(), self._options) if has_texts else [0] * self.rows[index]
+
+        place = self._ends[index], self._ends[index + 1]
+        return Block(self.rows[index], read, place=place, sizes=sizes, where=lambda row: f"row {first + row}")
 
     def check(self) -> None:
         """Do nothing: opening the file has checked its schema."""
 
 
-class Arrow:
+class Arrow(DataFile):
     """A stream or a file of Arrow, as ``datasets`` saves it, with one block per record batch.
 
     Raises ConfigError for another schema.
     """
 
     blocks: int | None = None
-    lost = 0
 
     def __init__(self, file: File, options: ReadOptions) -> None:
         self._file = file
@@ -172,6 +203,8 @@ class Arrow:
         self._batches = self._read()
         self._index = 0
         self._first = 1
+        self._passed = 0
+        """The bytes of the batches before the present one."""
         self._batch = next(self._batches, None)
 
     def _read(self) -> Iterator[Any]:
@@ -190,6 +223,7 @@ class Arrow:
         while self._batch is not None and self._index < index:
             self._index = self._index + 1
             self._first = self._first + self._batch.num_rows
+            self._passed += self._batch.nbytes
             try:
                 self._batch = next(self._batches, None)
             except ValueError as error:  # a truncated file
@@ -201,8 +235,13 @@ class Arrow:
         texts = self._batch.select(self._names)
         first = self._first
         path = self._file.path
+        share = min(1.0, self._passed / self._file.size)
         return Block(
-            len(texts), lambda row: _document(texts, row, self.columns, f"{path!r} row {first + row}", self._options)
+            len(texts),
+            lambda row: _document(texts, row, self.columns, f"{path!r} row {first + row}", self._options),
+            place=(share, share),
+            sizes=lambda: _sizes(texts, self._options),
+            where=lambda row: f"row {first + row}",
         )
 
     def check(self) -> None:

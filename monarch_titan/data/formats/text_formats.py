@@ -40,11 +40,10 @@ def _where(file: File) -> str:
     return f"{file.path!r} (from byte {file.start})" if file.start else repr(file.path)
 
 
-class WholeText:
+class WholeText(DataFile):
     """An uncompressed file that is one document. Only the shard that owns the document opens it."""
 
     blocks: int | None = 1
-    lost = 0
 
     def __init__(self, file: File, options: ReadOptions) -> None:
         self._file = file
@@ -63,8 +62,8 @@ class WholeText:
             raise self._options.error("hold text", text)
 
 
-class CutText:
-    """A long or compressed plain text, with one document per block."""
+class CutText(DataFile):
+    """A long or compressed plain text with one document per block, for samples of it and for earlier runs."""
 
     def __init__(self, file: File, options: ReadOptions) -> None:
         self._where = _where(file)
@@ -118,11 +117,12 @@ def _first_cut(content: bytes) -> int:
     return next((match.end() for match in found if match and match.end() < len(content)), len(content))
 
 
-class JsonLines:
+class JsonLines(DataFile):
     """A file with one document per line. A block has the lines that begin in its byte range, except blank ones."""
 
     def __init__(self, file: File, options: ReadOptions) -> None:
         self.where = _where(file)
+        self._file = file
         self._options = options
         self._content = Content(file, options.encoding)
         self.blocks = None if self._content.size is None else -(-self._content.size // JSON_BLOCK)
@@ -149,8 +149,23 @@ class JsonLines:
         content = self._content.read(offset, size)
         return content.replace(b"\r", b"\n") if self._returns else content
 
+    def blocks_between(self, low: float, high: float) -> range:
+        offset = max(0, int(low * self._file.size) - 1)
+        earliest = max(0, offset - LONGEST_DOCUMENT - JSON_BLOCK)
+        while offset > earliest:  # to the beginning of its line
+            start = max(earliest, offset - PART)
+            if found := self.read(start, offset - start).rfind(b"\n") + 1:
+                offset = start + found
+                break
+            offset = start
+        return range(self.blocks or 0)[offset // JSON_BLOCK : int(high * self._file.size + 1) // JSON_BLOCK + 1]
+
     def lines(self, index: int) -> list[bytes] | None:
         """Return the lines that begin in a block's range, or None if the range is beyond the end."""
+        return None if (found := self._lines_at(index)) is None else found[1]
+
+    def _lines_at(self, index: int) -> tuple[int, list[bytes]] | None:
+        """Return those lines, after the offset of the first."""
         before = min(index, 1)  # the byte before the range tells whether a line begins with it
         offset = index * JSON_BLOCK - before
         length = JSON_BLOCK + before
@@ -160,15 +175,16 @@ class JsonLines:
             return None
         start = content.find(b"\n", 0, length - 1) + 1 if index else 0
         if index and not start:
-            return []
+            return offset, []
         while not (end := content.find(b"\n", length - 1) + 1) and len(content) == size < LONGEST_DOCUMENT + length:
             size = min(2 * size, LONGEST_DOCUMENT + length)
             content = self.read(offset, size)
-        return io.BytesIO(content[start : end or None]).readlines()
+        return offset + start, io.BytesIO(content[start : end or None]).readlines()
 
     def block(self, index: int, line: int | None = None) -> Block | None:
-        if (lines := self.lines(index)) is None:
+        if (found := self._lines_at(index)) is None:
             return None
+        offset, lines = found
         rows = [number for number, content in enumerate(lines) if not content.isspace()]
         origin = f" after byte {index * JSON_BLOCK}" if line is None and index else ""
         damage = self._content.damage
@@ -178,10 +194,17 @@ class JsonLines:
         def read(row: int) -> Document:
             if row == len(rows):
                 return Unusable(self.where, damage)
-            where = f"{self.where} line {(line or 0) + rows[row] + 1}{origin}"
-            return parse_json_line(lines[rows[row]], where, self._options)
+            return parse_json_line(lines[rows[row]], f"{self.where} {where(row)}", self._options)
 
-        return Block(len(rows) + 1 if damage else len(rows), read, len(lines))
+        def where(row: int) -> str:
+            return "end" if row == len(rows) else f"line {(line or 0) + rows[row] + 1}{origin}"
+
+        def sizes() -> list[int]:
+            return [len(lines[row]) for row in rows] + [0] * bool(damage)
+
+        stored = (offset, offset + sum(map(len, lines))) if self.blocks else (self._content.used,) * 2
+        place = stored[0] / self._file.size, stored[1] / self._file.size
+        return Block(len(rows) + bool(damage), read, len(lines), place, sizes, where)
 
     def check(self) -> None:
         require_usable_row(self, self._options, self._content)

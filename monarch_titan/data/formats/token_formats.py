@@ -6,15 +6,18 @@ Positions in checkpoints depend on the sizes in this module.
 
 from __future__ import annotations
 
+import bisect
 import functools
 import math
 import os
 import struct
+from itertools import pairwise
 
 import numpy
 
-from monarch_titan.data.documents import Block, DataFile, Document, ReadOptions, Unusable
+from monarch_titan.data.documents import TOKEN_BYTES, Block, DataFile, Document, ReadOptions, Unusable
 from monarch_titan.data.files import LLM_C_HEADER, LLM_C_TYPES, File, first_bytes
+from monarch_titan.data.formats.open_files import OpenFile
 from monarch_titan.errors import ConfigError
 
 BLOCK_DOCUMENTS = 1024
@@ -37,11 +40,9 @@ MEGATRON_MAGIC = b"MMIDIDX\0\0"
 MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 
 
-def _read(path: str, dtype: numpy.dtype | str, offset: int, count: int) -> numpy.ndarray:
+def _read(file: OpenFile, dtype: numpy.dtype | str, offset: int, count: int) -> numpy.ndarray:
     """Return ``count`` integers from a byte offset as int64."""
-    with open(path, "rb") as file:
-        file.seek(offset)
-        return numpy.frombuffer(file.read(count * numpy.dtype(dtype).itemsize), dtype).astype(numpy.int64)
+    return numpy.frombuffer(file.read(offset, count * numpy.dtype(dtype).itemsize), dtype).astype(numpy.int64)
 
 
 def _defect(ids: numpy.ndarray, options: ReadOptions, where: str) -> Unusable | None:
@@ -66,7 +67,7 @@ def _check_start(file: DataFile, options: ReadOptions) -> None:
                 raise options.error("hold ids of the tokenizer in hf_assets_path", document)
 
 
-class Megatron:
+class Megatron(DataFile):
     """A ``.bin`` file with its index, as ``megatron.core.datasets.indexed_dataset`` writes them.
 
     After its header, the index has the length of each sequence (int32), the byte offset of each sequence (int64), and
@@ -75,14 +76,12 @@ class Megatron:
     Raises ConfigError if the files are incomplete or do not belong together.
     """
 
-    lost = 0
-
     def __init__(self, path: str, index: str, options: ReadOptions) -> None:
         self._path = path
-        self._index = index
+        self._ids = OpenFile(path)
+        self._index = OpenFile(index)
         self._options = options
-        with open(index, "rb") as file:
-            header = file.read(MEGATRON_HEADER.size).ljust(MEGATRON_HEADER.size, b"\xff")
+        header = self._index.read(0, MEGATRON_HEADER.size).ljust(MEGATRON_HEADER.size, b"\xff")
         magic, version, code, self._sequences, bounds = MEGATRON_HEADER.unpack(header)
         self._offsets_at = MEGATRON_HEADER.size + 4 * self._sequences
         self._bounds_at = self._offsets_at + 8 * self._sequences
@@ -92,7 +91,7 @@ class Megatron:
         self._dtype = numpy.dtype(MEGATRON_TYPES[code])
         self._size = 0
         if self._sequences:
-            (length,) = _read(index, "<i4", self._offsets_at - 4, 1).tolist()
+            (length,) = _read(self._index, "<i4", self._offsets_at - 4, 1).tolist()
             self._size = self._offset(self._sequences - 1) + length * self._dtype.itemsize
         if (size := os.path.getsize(path)) != self._size:
             raise options.error(
@@ -110,7 +109,32 @@ class Megatron:
 
     def block(self, index: int, line: int | None = None) -> Block:
         first = index * BLOCK_DOCUMENTS
-        return Block(min(BLOCK_DOCUMENTS, self._documents - first), lambda row: self._document(first + row))
+        count = min(BLOCK_DOCUMENTS, self._documents - first)
+
+        def sizes() -> list[int]:
+            offsets = map(self._start_of, range(first, first + count + 1))
+            return [max(0, end - start) // self._dtype.itemsize * TOKEN_BYTES for start, end in pairwise(offsets)]
+
+        return Block(
+            count,
+            lambda row: self._document(first + row),
+            place=(self._share_before(index), self._share_before(index + 1)),
+            sizes=sizes,
+            where=lambda row: f"document {first + row}",
+        )
+
+    def blocks_between(self, low: float, high: float) -> range:
+        blocks = range(self.blocks or 0)
+        first = max(0, bisect.bisect_left(blocks, low, key=self._share_before) - 1)
+        return blocks[first : bisect.bisect_right(blocks, high, key=self._share_before)]
+
+    def _share_before(self, block: int) -> float:
+        return self._start_of(min(block * BLOCK_DOCUMENTS, self._documents)) / max(1, self._size)
+
+    def _start_of(self, document: int) -> int:
+        """Return the byte offset of a document, which is within the file even if the index is damaged."""
+        sequence = int(_read(self._index, "<i8", self._bounds_at + 8 * document, 1)[0]) if self._grouped else document
+        return min(max(0, self._offset(min(max(0, sequence), self._sequences))), self._size)
 
     def _document(self, number: int) -> Document:
         where = f"{self._path!r} document {number}"
@@ -121,24 +145,23 @@ class Megatron:
         start, end = map(self._offset, (first, last)) if 0 <= first <= last <= self._sequences else (-1, -1)
         if not 0 <= start <= end <= self._size:
             return Unusable(where, "has a damaged entry in the index")
-        ids = _read(self._path, self._dtype, start, (end - start) // self._dtype.itemsize)
+        ids = _read(self._ids, self._dtype, start, (end - start) // self._dtype.itemsize)
         return _defect(ids, self._options, where) or [ids]
 
     def check(self) -> None:
         _check_start(self, self._options)
 
 
-class TokenArray:
+class TokenArray(DataFile):
     """A ``.npy`` file, a file of llm.c, or bare little-endian ids. A document ends at an EOS token or with a row.
 
     Raises ConfigError for other content.
     """
 
-    lost = 0
-
     def __init__(self, file: File, options: ReadOptions) -> None:
         self._file = file
         self._path = file.path
+        self._opened = OpenFile(file.path)
         self._options = options
         self._dtype, self._start, self._shape = self._layout()
         length = self._shape[0]
@@ -181,14 +204,29 @@ class TokenArray:
 
     def block(self, index: int, line: int | None = None) -> Block:
         first = index * BLOCK_DOCUMENTS
-        return Block(min(BLOCK_DOCUMENTS, self._pieces - first), functools.partial(self._piece, first))
+        count = min(BLOCK_DOCUMENTS, self._pieces - first)
+        return Block(
+            count,
+            lambda row: self.piece(first + row, is_whole=not self.is_flat or self._pieces == 1),
+            place=(first / self._pieces, (first + count) / self._pieces),
+            sizes=lambda: [self._shape[-1] * TOKEN_BYTES] * count,
+            where=lambda row: f"row {first + row + 1}",
+        )
+
+    def blocks_between(self, low: float, high: float) -> range:
+        first, last = (int(each * self._pieces) for each in (low, high))
+        return range(self.blocks or 0)[max(0, first - 1) // BLOCK_DOCUMENTS : (last + 1) // BLOCK_DOCUMENTS + 1]
+
+    @property
+    def length(self) -> int:
+        return math.prod(self._shape)
 
     def _ids(self, first: int, count: int) -> numpy.ndarray:
-        return _read(self._path, self._dtype, self._start + first * self._dtype.itemsize, count)
+        return _read(self._opened, self._dtype, self._start + first * self._dtype.itemsize, count)
 
-    def _piece(self, first: int, row: int) -> Document:
-        number = first + row
-        if len(self._shape) == 2 or self._pieces == 1:
+    def piece(self, number: int, *, is_whole: bool) -> Document:
+        """Return the documents in a whole row or array, or else in a piece of a flat array."""
+        if is_whole:
             offset = number * self._shape[-1]
             ids = self._ids(offset, self._shape[-1])
         else:
@@ -221,7 +259,7 @@ class TokenArray:
 
     def first_ids(self) -> numpy.ndarray:
         """Return the ids that the checks before a run look at."""
-        return self._ids(0, min(CHECKED_IDS, math.prod(self._shape)))
+        return self._ids(0, min(CHECKED_IDS, self.length))
 
     def check_type(self) -> None:
         """Raise ConfigError if the ids look like parts of wider ones, or like a mask."""
@@ -234,3 +272,21 @@ class TokenArray:
             raise ConfigError.must(options.beside("dtype"), f"be the type of the ids, probably {wider}", value)
         if len(ids) >= MIN_CHECKED_IDS and ids.max() <= 1 and ids.min() >= 0:
             raise options.error("hold token ids", f"{path!r} with only zeros and ones, like a mask")
+
+
+class FlatChunks:
+    """A flat array as one document, whose chunks are its pieces."""
+
+    chunk_size = PIECE * TOKEN_BYTES
+
+    def __init__(self, array: TokenArray) -> None:
+        self._array = array
+
+    def count(self, present: int, limit: int) -> int:
+        return min(limit, -(-self._array.length // PIECE))
+
+    def read(self, index: int) -> Document:
+        return self._array.piece(index, is_whole=False)
+
+    def where(self, index: int) -> str:
+        return f"token {index * PIECE}"

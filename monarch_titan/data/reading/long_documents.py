@@ -9,17 +9,34 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import numpy
+
+from monarch_titan.data.documents import (
+    CHUNK,
+    CONTEXT,
+    LONGEST_RUN,
+    TOKEN_BYTES,
+    WORD_END,
+    Chunks,
+    Document,
+    Mended,
+    TextChunk,
+)
 
 PIECE = 2**18
 """Characters of a piece."""
 
-CONTEXT = 2**10
-"""Characters on each side of a cut that decide whether a token crosses it."""
+PIECE_SEARCH = 2**14
+CHUNK_SEARCH = 2**9
+"""Characters after the end of a piece or of a chunk among which the cut is made."""
 
-TRIES = 32
-"""Cuts to try after each piece. If a token crosses all of them, the last one is taken."""
+LAST_WORD_END = re.compile(r".*(?<=\w)(?=\W)", re.DOTALL)
+
+TRIED_WORDS = 16
+TRIED_CHARACTERS = 128
+"""Cuts to try, in this order. If a token crosses all of them, the last one is taken."""
 
 Encode = Callable[[str], list[int]]
 """Returns the ids of a text, with the tokens that begin and end a document."""
@@ -29,6 +46,53 @@ def tokenize(encode: Encode, text: str) -> numpy.ndarray:
     """Return the ids of a document as int64."""
     if len(text) <= 2 * PIECE:
         return numpy.array(encode(text), dtype=numpy.int64)
+    unclosed = _without_end(encode)
+    pieces = []
+    before = start = 0
+    while start < len(text):
+        context = end = len(text)
+        if len(text) - start >= 2 * PIECE:
+            context = _context_start(unclosed, text, start + PIECE)
+            end, _ = _cut(unclosed, text, context, start + PIECE, PIECE_SEARCH)
+        ids = (encode if end == len(text) else unclosed)(text[before:end])
+        pieces.append(numpy.array(ids[len(unclosed(text[before:start])) if start else 0 :], dtype=numpy.int64))
+        before = context
+        start = end
+    return numpy.concatenate(pieces)
+
+
+def tokenize_chunk(encode: Encode, chunk: TextChunk) -> numpy.ndarray:
+    """Return the ids of a chunk, after the last id of the chunk before it, which predicts its first."""
+    unclosed = _without_end(encode)
+    text = chunk.before + chunk.text + chunk.after[: CHUNK_SEARCH + CONTEXT]
+    first = len(chunk.before)
+    last = first + len(chunk.text)
+    own = unclosed if chunk.after else encode
+    end = len(text)
+    if chunk.after:
+        end, _ = _cut(unclosed, text, _context_start(unclosed, text, last), last, CHUNK_SEARCH)
+    if not first:
+        return numpy.array(own(text[:end]), dtype=numpy.int64)
+    before = _context_start(unclosed, text, first)
+    start, is_clean = _cut(unclosed, text, before, first, CHUNK_SEARCH)
+    left = unclosed(text[before:start])
+    ids = own(text[before:end])[len(left) :] if is_clean else _apart(unclosed, own, text[start:end])
+    return numpy.array(left[-1:] + ids, dtype=numpy.int64)
+
+
+def _apart(unclosed: Encode, encode: Encode, text: str) -> list[int]:
+    """Return the ids of the text after a cut that tokens cross, so that no character is lost.
+
+    SentencePiece puts a space before a text. So this one follows a character that stays a token of its own.
+    """
+    for mark in "0|#":
+        if (ids := encode(mark + text))[: len(first := unclosed(mark))] == first:
+            return ids[len(first) :]
+    return encode(text)[len(unclosed("")) :]
+
+
+def _without_end(encode: Encode) -> Encode:
+    """Return a function that leaves out the tokens that end a document."""
     empty = encode("")
     closing = len(empty) - sum(itertools.takewhile(bool, (a == b for a, b in zip(empty, encode("a"), strict=False))))
 
@@ -36,22 +100,64 @@ def tokenize(encode: Encode, text: str) -> numpy.ndarray:
         ids = encode(piece)
         return ids[: len(ids) - closing]
 
-    pieces = []
-    start = 0
-    while start < len(text):
-        end = len(text) if len(text) - start < 2 * PIECE else _cut(unclosed, text, start + PIECE)
-        before = max(0, start - CONTEXT)
-        ids = (encode if end == len(text) else unclosed)(text[before:end])
-        pieces.append(numpy.array(ids[len(unclosed(text[before:start])) if start else 0 :], dtype=numpy.int64))
-        start = end
-    return numpy.concatenate(pieces)
+    return unclosed
 
 
-def _cut(encode: Encode, text: str, first: int) -> int:
-    """Return a place at or after ``first`` that no token crosses. The ends of words are tried first."""
-    words = (first + match.start() for match in re.finditer(r"(?<=\w)\W", text[first : first + 16 * CONTEXT]))
-    for cut in [*itertools.islice(words, TRIES // 2), *range(first, first + TRIES // 2)]:
-        left = encode(text[cut - CONTEXT : cut])
-        if encode(text[cut - CONTEXT : cut + CONTEXT])[: len(left)] == left:
-            break
-    return cut
+def _context_start(encode: Encode, text: str, place: int) -> int:
+    """Return where to begin, so that the tokens around a place are those of the whole text.
+
+    A tokenizer may group digits, or a repeated character, from the start of their run.
+    """
+    start = max(0, place - CONTEXT)
+    if WORD_END.search(text, max(0, place - CONTEXT // 2), place):
+        return start
+    endings = {tuple(encode(text[start + shift : place])[-2:]) for shift in range(3)}
+    if len(endings) == 1 and endings != {tuple(encode("")[-2:])}:  # white space may have no token
+        return start
+    earliest = max(0, place - LONGEST_RUN)
+    word = LAST_WORD_END.match(text, earliest, place)
+    return earliest if word is None else max(0, word.end() - CONTEXT // 2)
+
+
+def _cut(encode: Encode, text: str, start: int, first: int, search: int) -> tuple[int, bool]:
+    """Return a place at or after ``first``, and whether no token of the text from ``start`` on crosses it."""
+    words = (match.start() for match in WORD_END.finditer(text, first + 1, first + search))
+    for cut in [*itertools.islice(words, TRIED_WORDS), *range(first, first + TRIED_CHARACTERS)]:
+        left = encode(text[start:cut])
+        if encode(text[start : cut + CONTEXT])[: len(left)] == left:
+            return cut, True
+    return cut, False
+
+
+@dataclass(frozen=True, slots=True)
+class _InMemory:
+    """The chunks of a row. The last one also has the rest."""
+
+    document: Document
+    chunks: int
+    chunk_size = CHUNK
+
+    def count(self, present: int, limit: int) -> int:
+        return min(limit, self.chunks)
+
+    def read(self, index: int) -> Document | TextChunk:
+        document = self.document
+        is_last = index == self.chunks - 1
+        if isinstance(document, str) and self.chunks > 1:
+            start = index * CHUNK
+            end = len(document) if is_last else start + CHUNK
+            before = document[max(0, start - LONGEST_RUN) : start]
+            after = document[end : end + CHUNK_SEARCH + CONTEXT]
+            return TextChunk(before, document[start:end], after, document.where if isinstance(document, Mended) else "")
+        if isinstance(document, list) and self.chunks > 1:  # neighbors share one token
+            tokens = CHUNK // TOKEN_BYTES
+            return [document[0][index * tokens : None if is_last else (index + 1) * tokens + 1]]
+        return document
+
+
+def chunks_of(document: Document) -> Chunks:
+    """Return the chunks of a row. A chat stays whole, and so does a row of tokens with several documents."""
+    size = len(document) if isinstance(document, str) else 0
+    if isinstance(document, list) and not any(len(ids) for ids in document[1:]):
+        size = sum(map(len, document)) * TOKEN_BYTES
+    return _InMemory(document, max(1, size // CHUNK))

@@ -14,21 +14,17 @@ the length of TorchTitan's RoPE cache, and attention masks find every document b
 A chat's sequence is not cut. If it does not fit, the sample ends with padding: a document of its own without labels.
 
 Nothing is buffered between samples, so the whole state is a cursor. Its size does not depend on the data, and resuming
-tokenizes only one document again.
+tokenizes only one chunk again.
 
 An unusable document, such as a null value, is skipped and reported once. So is a document that has crashed its process
 twice during tokenization. If more than a tenth of the documents are broken, training fails.
-
-Each document is tokenized by one shard only. Fewer documents than shards would leave shards without data, so then every
-shard tokenizes all documents and takes sample ``k`` if ``k % num_shards`` is its number.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -36,17 +32,23 @@ import numpy
 import torch
 
 from monarch_titan.data.chat.chats import IGNORED, LabelledChat, chat_tokenizer, label_chat
-from monarch_titan.data.documents import MAX_BROKEN_SHARE, MIN_DOCUMENTS, Chat, Mended, Tokens, Unusable
-from monarch_titan.data.reading.earlier_readers import EarlierReaders
-from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
-from monarch_titan.data.reading.long_documents import tokenize
+from monarch_titan.data.documents import (
+    MAX_BROKEN_SHARE,
+    MIN_DOCUMENTS,
+    Chat,
+    Mended,
+    ReadOptions,
+    TextChunk,
+    Tokens,
+    Unusable,
+)
+from monarch_titan.data.reading.dealers import Dealer
+from monarch_titan.data.reading.long_documents import tokenize, tokenize_chunk
 from monarch_titan.data.reading.skipped_rows import CrashMarker
-from monarch_titan.data.reading.text_files import Corpus, Cursor
-from monarch_titan.data.selection.manifest import Layout
 from monarch_titan.errors import ConfigError, one_line
 
-MAX_EMPTY_EPOCHS = 100
-"""Consecutive epochs in which a shard may get only unusable documents. In a small source, that happens by chance."""
+MAX_EMPTY_EPOCHS = 1000
+"""Consecutive epochs in which a shard may get no usable document. In a small source, that happens by chance."""
 
 BAD_BYTES = "bytes that are no characters in dataloader.encoding are read as U+FFFD"
 
@@ -71,9 +73,15 @@ class Reader:
     num_shards: int
     crash_marker: CrashMarker | None
     on_skip: Callable[[int, str], None]
-    """Called with the position of an unusable document in epoch 0, and the reason."""
+    """Called with a number that identifies an unusable document, and the reason."""
     on_warning: Callable[[str, str], None]
     """Called with a warning about a row that is trained, and the place of that row."""
+    is_ahead: Callable[[], bool]
+    """Returns whether the trainer may be running, and so may end the process by itself."""
+
+
+class SuspectAhead(Exception):
+    """A process has ended during the next document before. To be blamed again, it must be all that the process does."""
 
 
 class Piece(NamedTuple):
@@ -115,18 +123,8 @@ def padding_at_end(positions: torch.Tensor, labels: torch.Tensor, seq_len: int) 
 class PackedSource:
     """One source and the position of its next sample. The arguments are those of ``LocalTextDataset``."""
 
-    def __init__(
-        self,
-        corpus: Corpus | IndexedCorpus,
-        tokenizer: Tokenizer,
-        seq_len: int,
-        *,
-        infinite: bool,
-        layouts: Sequence[Layout] = (),
-    ) -> None:
-        self.corpus = corpus
-        self.cursor = Cursor()
-        self._layouts = layouts
+    def __init__(self, dealer: Dealer, tokenizer: Tokenizer, seq_len: int, *, infinite: bool) -> None:
+        self.dealer = dealer
         self._tokenizer = tokenizer
         self._seq_len = seq_len
         self.infinite = infinite
@@ -138,50 +136,35 @@ class PackedSource:
         """That of the newest sample."""
         self._usable = self._broken = 0
         self._has_chats = False
+        self._number = 0
+        """That of the present document."""
         self.pads_last_piece = False
         self.max_documents: int | None = None
         """The pieces of documents after which the rest of a sample is padding."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next sample."""
-        key = "documents" if isinstance(self.corpus, IndexedCorpus) else "files"
-        return dataclasses.asdict(self.cursor) | {
-            "samples": self._samples,
-            "tokens": self._tokens,
-            key: self.corpus.fingerprint,
-        }
+        return self.dealer.state_dict() | {"samples": self._samples, "tokens": self._tokens}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume at a position, or at the beginning if it is empty. Raises ConfigError if the data has changed."""
+        self.dealer.load_state_dict(state)
         self._tokens = state.get("tokens", 0)
-        if not state:
-            self.cursor = Cursor()
-            self._samples = 0
-            return
-        self.corpus.resume_from(state.get("documents", state.get("files")))
-        self.cursor = Cursor.of(state)
-        self._samples = state["samples"]
-
-    def next_epoch(self) -> None:
-        """Move to the start of the next epoch."""
-        self.cursor = Cursor(epoch=self.cursor.epoch + 1)
+        self._samples = state.get("samples", 0)
 
     def samples(self, reader: Reader) -> Iterator[Sample]:
         """Yield a reader's samples, advancing the cursor past each sample first."""
-        if self.corpus.ambiguity is not None:
-            raise self.corpus.ambiguity
-        earlier = EarlierReaders(self._layouts, self.corpus.count)
-        takes_turns = bool(earlier.by_sample) or self.corpus.count(reader.num_shards) < reader.num_shards
-        shard, num_shards = (0, 1) if takes_turns else (reader.shard, reader.num_shards)
-        if self.cursor == Cursor():
-            self.cursor, self._samples = earlier.start(shard, num_shards)
-        for sample in self._pack_documents(self._unread_ids(reader, earlier, shard, num_shards)):
+        if (ambiguity := self.dealer.corpus.ambiguity) is not None:
+            raise ambiguity
+        turns, skipped = self.dealer.begin(reader.shard, reader.num_shards)
+        self._samples += skipped
+        for sample in self._pack_documents(self._unread_ids(reader)):
             number = self._samples - 1
-            if not takes_turns or (number % reader.num_shards == reader.shard and not earlier.has_read(number)):
+            if turns is None or (number % reader.num_shards == reader.shard and not turns.was_read(number)):
                 self._tokens += self._seq_len - self._padding
                 yield sample
 
-    def _pack_documents(self, documents: Iterator[numpy.ndarray | LabelledChat]) -> Iterator[Sample]:
+    def _pack_documents(self, documents: Iterator[tuple[numpy.ndarray | LabelledChat, bool]]) -> Iterator[Sample]:
         pieces: list[Piece] = []
         missing = self._seq_len
         is_chat = False
@@ -196,9 +179,10 @@ class PackedSource:
             return packed
 
         addition = 0
-        for document in documents:
+        for document, continues in documents:
             # The data may have ended here before files were added. Readers that take turns must all pad that sample.
-            if pieces and self._addition() != addition:
+            has_all_documents = len(pieces) == self.max_documents and not continues
+            if has_all_documents or (pieces and self._addition() != addition):
                 yield sample()
             addition = self._addition()
             is_chat = isinstance(document, LabelledChat)
@@ -206,67 +190,76 @@ class PackedSource:
                 if len(document.inputs) > missing:
                     yield sample()
                 pieces.append(Piece(document.inputs, document.labels))
-                self.cursor.token = document.done
+                self.dealer.cursor.token = document.done
                 missing -= len(document.inputs)
                 if not missing or len(pieces) == self.max_documents:
                     yield sample()
                 continue
             start = 0
             while take := min(len(document) - 1 - start, missing):
-                pieces.append(Piece(document[start : start + take], document[start + 1 : start + 1 + take]))
-                self.cursor.token += take
+                piece = Piece(document[start : start + take], document[start + 1 : start + 1 + take])
+                if continues and pieces:
+                    piece = Piece(*map(numpy.concatenate, zip(pieces.pop(), piece, strict=True)))
+                pieces.append(piece)
+                self.dealer.cursor.token += take
                 start += take
                 missing -= take
-                if not missing or len(pieces) == self.max_documents:
+                if not missing:
                     yield sample()
-        if pieces and (is_chat or self.pads_last_piece):
+        if pieces and (is_chat or self.pads_last_piece or len(pieces) == self.max_documents):
             yield sample()
 
     def _addition(self) -> int:
         is_one_pass = self.pads_last_piece and not self.infinite
-        return self.corpus.addition_at(self.cursor) if is_one_pass and isinstance(self.corpus, Corpus) else 0
+        return self.dealer.addition if is_one_pass else 0
 
-    def _unread_ids(
-        self, reader: Reader, earlier: EarlierReaders, shard: int, num_shards: int
-    ) -> Iterator[numpy.ndarray | LabelledChat]:
-        """Yield the ids of each document from the cursor on, if there are at least two."""
-        option = self.corpus.options.option
+    def _unread_ids(self, reader: Reader) -> Iterator[tuple[numpy.ndarray | LabelledChat, bool]]:
+        """Yield the ids of each chunk from the cursor on, if there are at least two, and whether they continue."""
+        dealer = self.dealer
         empty_epochs = 0
         while empty_epochs <= MAX_EMPTY_EPOCHS:
-            for key, document in self.corpus.read(self.cursor, shard, num_shards):
-                if (used := earlier.tokens_used(self.cursor)) is None:
-                    empty_epochs = 0
-                    continue
-                used = self.cursor.token = max(used, self.cursor.token)
+            is_open = False  # the last ids are those of the chunk before
+            for self._number, (key, document, continues) in dealer.chunks():
+                is_open &= continues
                 if isinstance(document, Chat):
                     for sequence in self._sequences(reader, key, document):
                         empty_epochs = 0
-                        yield sequence
+                        yield sequence, False
                     continue
-                for ids in self._ids(reader, key, document):
+                used = dealer.cursor.token
+                stretches = self._ids(reader, key, document)
+                for number, ids in enumerate(stretches):
                     positions = max(0, len(ids) - 1)
                     if used < positions:
                         empty_epochs = 0
-                        yield ids[used:]
+                        yield ids[used:], is_open and not number
                     used = max(0, used - positions)
+                is_open = bool(stretches) and len(stretches[-1]) > 1
             if not self.infinite:
                 return
-            empty_epochs += 1
-            self.next_epoch()
-            if self.cursor.epoch == 1 and reader.shard == 0:
-                logger.info(f"All of {option} has been read; it is read again in random order.")
-        raise self.corpus.options.error(
-            "hold documents of two tokens or more", f"none in shard {shard} of {num_shards}"
+            empty_epochs += not dealer.is_rest_of_epoch
+            dealer.next_epoch()
+            if dealer.cursor.epoch == 1 and reader.shard == 0:
+                logger.info(f"All of {self._options.option} has been read; it is read again in random order.")
+        raise self._options.error(
+            "hold documents of two tokens or more", f"none in shard {reader.shard} of {reader.num_shards}"
         )
 
-    def _ids(self, reader: Reader, key: int, document: str | Tokens | Unusable) -> Tokens:
-        """Return the ids of a document, or skip it."""
+    @property
+    def _options(self) -> ReadOptions:
+        return self.dealer.corpus.options
+
+    def _ids(self, reader: Reader, key: int, document: str | TextChunk | Tokens | Unusable) -> Tokens:
+        """Return the ids of a chunk, or skip it."""
+        is_of_file = isinstance(document, Unusable)
         if isinstance(document, Mended):
             reader.on_warning(BAD_BYTES, document.where)
-        if isinstance(document, str):
+        elif isinstance(document, TextChunk) and document.mended:
+            reader.on_warning(BAD_BYTES, document.mended)
+        if isinstance(document, str | TextChunk):
             document = self._unless_fatal(reader, key, functools.partial(self._tokenize, document))
         if isinstance(document, Unusable):
-            self._skip(reader, document)
+            self._skip(reader, document, is_of_file=is_of_file)
             return []
         self._usable += 1
         return document
@@ -274,7 +267,7 @@ class PackedSource:
     def _sequences(self, reader: Reader, key: int, chat: Chat) -> Iterator[LabelledChat]:
         """Yield the remaining sequences of a chat, each once the one before is packed."""
         self._has_chats = True
-        while self.cursor.token < len(chat.messages):
+        while self.dealer.cursor.token < len(chat.messages):
             sequence = self._unless_fatal(reader, key, functools.partial(self._label, chat))
             if isinstance(sequence, Unusable):
                 self._skip(reader, sequence)
@@ -284,10 +277,10 @@ class PackedSource:
             yield sequence
         self._usable += 1
 
-    def _skip(self, reader: Reader, document: Unusable) -> None:
-        """Report a document. Raises ConfigError if too many are broken."""
-        if self.cursor.epoch == 0:
-            reader.on_skip(self.cursor.document, str(document))
+    def _skip(self, reader: Reader, document: Unusable, *, is_of_file: bool = False) -> None:
+        """Report a document. Raises ConfigError if too many are broken. ``is_of_file``: no tokenizer has seen it."""
+        if self.dealer.cursor.epoch == 0:
+            reader.on_skip(self._number, str(document))
             logger.warning(f"Skipped: {document}")
         elif self._has_chats:  # the check before the start has accepted them, and a small source has many epochs
             return
@@ -295,12 +288,15 @@ class PackedSource:
             self._broken += 1
         read = self._usable + self._broken
         if self._broken > MAX_BROKEN_SHARE * max(read, MIN_DOCUMENTS):
+            if is_of_file and self.dealer.has_little_damage:
+                self._broken = 0
+                return
             rule = "hold documents of which at most a tenth are broken"
-            raise self.corpus.options.error(rule, f"{self._broken} of {read} read: {document}")
+            raise self._options.error(rule, f"{self._broken} of {read} read: {document}")
 
     @property
     def _where(self) -> str:
-        return f"document {self.cursor.document} of {self.corpus.options.option}"
+        return self.dealer.where
 
     def _unless_fatal(self, reader: Reader, key: int, work: Callable[[], T]) -> T | Unusable:
         """Tokenize a document by calling ``work``, unless the document has crashed its process twice.
@@ -311,21 +307,26 @@ class PackedSource:
             return work()
         if key in marker.fatal_rows:
             return Unusable(self._where, "has crashed its process twice")
+        if key in marker.suspects and reader.is_ahead():
+            raise SuspectAhead
         marker.note(key)
         result = work()
         marker.note(-1)
         return result
 
-    def _tokenize(self, text: str) -> Tokens | Unusable:
+    def _tokenize(self, text: str | TextChunk) -> Tokens | Unusable:
+        encode = functools.partial(self._tokenizer.encode, add_bos=True, add_eos=True)
         try:
-            return [tokenize(functools.partial(self._tokenizer.encode, add_bos=True, add_eos=True), text)]
+            return [tokenize(encode, text) if isinstance(text, str) else tokenize_chunk(encode, text)]
         except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
             return Unusable(self._where, f"cannot be tokenized: {one_line(error)}")
 
     def _label(self, chat: Chat) -> LabelledChat | Unusable:
-        options = self.corpus.options
+        options = self._options
         try:
             tokenizer = chat_tokenizer(self._tokenizer, options)
         except ConfigError:  # a stray chat among texts must not end the run
             return Unusable(chat.where, "is a chat, and the tokenizer has no chat template")
-        return label_chat(chat, tokenizer, self._seq_len, self.cursor.token, skips_incomplete=options.skips_incomplete)
+        return label_chat(
+            chat, tokenizer, self._seq_len, self.dealer.cursor.token, skips_incomplete=options.skips_incomplete
+        )

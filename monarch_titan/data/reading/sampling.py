@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from monarch_titan.data.chat.chats import IGNORED, chat_tokenizer, label_chat
-from monarch_titan.data.documents import Block, Chat, Document, Unusable
+from monarch_titan.data.documents import Block, Chat, Document, Unusable, blocks_of
 from monarch_titan.data.files import File
 from monarch_titan.data.reading.long_documents import tokenize
 from monarch_titan.data.reading.packing import Tokenizer
@@ -78,7 +78,7 @@ def _parts(corpus: Corpus) -> Iterator[tuple[float, float, Iterable[Block]]]:
     ends = list(itertools.accumulate(file.size for file in corpus.files))
     has_texts = any(file.format == "text" for file in corpus.files)  # a few of them may be most of the source
     if ends[-1] <= (TOKENIZED_BYTES if has_texts else READ_BYTES):
-        yield 1, ends[-1], itertools.chain.from_iterable(_blocks(corpus, file) for file in corpus.files)
+        yield 1, ends[-1], (block for file in corpus.files for block in blocks_of(corpus.open(file)))
         return
     spacing = ends[-1] / PLACES
     places = Counter[tuple[File, int | None, float]]()
@@ -88,21 +88,15 @@ def _parts(corpus: Corpus) -> Iterator[tuple[float, float, Iterable[Block]]]:
         if file.is_whole_text:
             size = min(file.size, TOKENIZED_BYTES // PLACES)
             places[File(file.path, size, file.format, file.start), None, size] += 1
-        elif blocks := corpus.open(file).blocks:
-            places[file, int(blocks * (1 - (ends[index] - offset) / file.size)), file.size / blocks] += 1
+        elif total := corpus.open(file).blocks:
+            places[file, int(total * (1 - (ends[index] - offset) / file.size)), file.size / total] += 1
         else:  # a stream is read from its start, and an Arrow file cannot be cut
             size = file.size if file.format == "arrow" else min(file.size, READ_BYTES // PLACES)
             places[File(file.path, size, file.format, file.start), None, size] += 1
-    for (file, block, size), count in places.items():
-        yield count * spacing / size, size, _blocks(corpus, file, None if block is None else [block])
-
-
-def _blocks(corpus: Corpus, file: File, numbers: Iterable[int] | None = None) -> Iterator[Block]:
-    opened = corpus.open(file)
-    for number in numbers or (itertools.count() if opened.blocks is None else range(opened.blocks)):
-        if (block := opened.block(number)) is None:
-            return
-        yield block
+    for (file, number, size), count in places.items():
+        opened = corpus.open(file)
+        blocks = blocks_of(opened) if number is None else filter(None, map(opened.block, [number]))
+        yield count * spacing / size, size, blocks
 
 
 def _lengths(document: Document, corpus: Corpus, tokenizer: Tokenizer) -> tuple[list[int], int]:

@@ -103,6 +103,7 @@ class CrashMarker:
         content = os.pread(self._file, os.fstat(self._file).st_size, 0)
         ended_in = [int.from_bytes(content[i : i + 8], signed=True) for i in range(0, len(content), 8)]
         ended_in = [row for row in ended_in if row >= 0]
+        self.suspects = set(ended_in)
         self.fatal_rows = {row for row, times in Counter(ended_in).items() if times > 1}
         os.pwrite(self._file, b"".join(row.to_bytes(8, signed=True) for row in ended_in), 0)
         self._offset = 8 * len(ended_in)

@@ -14,28 +14,44 @@ import bisect
 import functools
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
-from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
-from monarch_titan.data.reading.packing import PackedSource, Reader, Sample, Tokenizer, padding_at_end, padding_samples
+from monarch_titan.data.reading.dealers import Dealer, Files, Pieces
+from monarch_titan.data.reading.packing import (
+    PackedSource,
+    Reader,
+    Sample,
+    SuspectAhead,
+    Tokenizer,
+    padding_at_end,
+    padding_samples,
+)
+from monarch_titan.data.reading.read_ahead import read_ahead
 from monarch_titan.data.reading.skipped_rows import CrashMarker, RowWarnings, SkippedRows
-from monarch_titan.data.reading.text_files import Corpus, Cursor
-from monarch_titan.data.selection.manifest import Layout
+from monarch_titan.data.reading.span_reader import evenly_spread
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.sources import require_sources
 
-# The fractional parts of the two constants, in units of 2 ** -64.
-GOLDEN_RATIO = 0x9E3779B97F4A7C15
-SQRT_2 = 0x6A09E667F3BCC909
+MOST_TOKENS_AHEAD = 2**19
 
 PADDING_IDS = 256
 """Padding has the lowest ids, which every model has."""
 
 ROWS_PER_SOURCE = 10**12
 """Offset between the numbers under which the skipped rows of two sources are reported."""
+
+
+class _Drawn(NamedTuple):
+    """A sample, or None at the end of the data, and what has changed in the position since the sample before."""
+
+    sample: Sample | None
+    draws: int
+    sources: dict[int, dict[str, Any]]
 
 
 class LocalTextDataset(IterableDataset):
@@ -51,12 +67,13 @@ class LocalTextDataset(IterableDataset):
         infinite: start a source's next epoch after its last document. Otherwise an iteration is one epoch of every
             source, without the trailing tokens that do not fill a sample.
         workers: number of dataloader workers, which split the shard further. With 0, this process reads the data.
-        layouts: for each source, what was read before the data was divided among these shards and workers.
+        reads_ahead: whether a thread of this process reads the next samples. The position stays that of the last
+            sample that was handed out.
     """
 
     def __init__(
         self,
-        corpus: Corpus | IndexedCorpus | Sequence[Corpus | IndexedCorpus | None],
+        corpus: Corpus | Dealer | Sequence[Corpus | Dealer | None],
         tokenizer: Tokenizer,
         *,
         seq_len: int,
@@ -65,17 +82,14 @@ class LocalTextDataset(IterableDataset):
         num_shards: int = 1,
         infinite: bool = False,
         workers: int = 0,
-        layouts: Sequence[Sequence[Layout]] = (),
+        reads_ahead: bool = False,
     ) -> None:
         corpora = corpus if isinstance(corpus, Sequence) else [corpus]
         self._weights = {number: weight for number, weight in enumerate(weights or [1.0] * len(corpora)) if weight}
         read = {number: each for number, each in enumerate(corpora) if each is not None and number in self._weights}
-        layouts = layouts or [()] * len(corpora)
-        self._sources = {
-            number: PackedSource(each, tokenizer, seq_len, infinite=infinite, layouts=layouts[number])
-            for number, each in read.items()
-        }
-        self.layout = max(map(len, layouts))
+        dealers = {n: Pieces(each, seq_len) if isinstance(each, Corpus) else each for n, each in read.items()}
+        self._sources = {n: PackedSource(each, tokenizer, seq_len, infinite=infinite) for n, each in dealers.items()}
+        self.layout = 0
         """How often the data has been resharded. Positions from before that do not fit."""
         self._unread: list[Mapping[str, Any]] = [{}] * len(corpora)
         """The loaded position of each source, saved again unchanged if it is not read. Empty means its beginning."""
@@ -85,6 +99,10 @@ class LocalTextDataset(IterableDataset):
         self.num_shards = num_shards
         self._draws = 0
         self._resumed = False
+        self._reads_ahead = reads_ahead
+        self._thread: ThreadPoolExecutor | None = None
+        self._handed_out: dict[str, Any] = {}
+        """The position, while the sources are ahead of it."""
         self.left_out = SkippedRows(workers)
         self.warnings = RowWarnings(workers)
         self.manifest = ""
@@ -93,13 +111,19 @@ class LocalTextDataset(IterableDataset):
         """Folder in which each process records the row that it is tokenizing, so that the record survives a crash."""
 
     @property
-    def corpora(self) -> list[Corpus | IndexedCorpus | None]:
+    def corpora(self) -> list[Files | None]:
         """The documents of each source; None if it is not read."""
-        return [self._sources[n].corpus if n in self._sources else None for n in range(len(self._unread))]
+        return [self._sources[n].dealer.corpus if n in self._sources else None for n in range(len(self._unread))]
 
-    def corpus_of_position(self, corpus: Corpus | IndexedCorpus, position: Mapping[str, Any]) -> Corpus | IndexedCorpus:
-        """Return the documents that a source's position counts. A subclass may know of others than ``corpus``."""
-        return corpus
+    def dealer_of_position(self, dealer: Dealer, position: Mapping[str, Any]) -> Dealer:
+        """Return the dealer that has saved a source's position. A subclass may know of others than ``dealer``."""
+        return dealer
+
+    def share_damage(self, folder: Path) -> None:
+        """Count the damaged files that any reader of a run has met. Call it before iterating."""
+        for corpus in self.corpora:
+            if isinstance(corpus, Corpus):
+                corpus.damage_folder = folder
 
     def pad_last_pieces(self) -> None:
         """Pad the trailing tokens of each source to a sample instead of dropping them. Call it before iterating."""
@@ -129,6 +153,8 @@ class LocalTextDataset(IterableDataset):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next sample."""
+        if self._thread is not None:
+            return self._handed_out | {"sources": list(self._handed_out["sources"])}
         states = [self._sources[n].state_dict() if n in self._sources else each for n, each in enumerate(self._unread)]
         return {"draws": self._draws, "sources": states}
 
@@ -138,33 +164,70 @@ class LocalTextDataset(IterableDataset):
         Raises:
             ConfigError: a ValueError, if the data does not match the checkpoint.
         """
+        self._stop_reading_ahead()
+        self._load(state_dict)
+        self._resumed = True
+
+    def _load(self, state_dict: Mapping[str, Any]) -> None:
         states = state_dict.get("sources", [state_dict])  # older checkpoints hold the state of their only source
         require_sources(len(states), len(self._unread))
         self._unread = [*states, *[{}] * (len(self._unread) - len(states))]
         for number, source in self._sources.items():
             if position := self._unread[number]:
-                source.corpus = self.corpus_of_position(source.corpus, position)
+                source.dealer = self.dealer_of_position(source.dealer, position)
             source.load_state_dict(position)
         self._draws = state_dict.get("draws", 0)
-        self._resumed = True
 
     def __iter__(self) -> Iterator[Sample]:
         # A second iteration starts the next epoch. But a worker that had already finished when the checkpoint was saved
         # must stay finished until the other workers finish.
-        sources = self._sources.values()
-        if not self._resumed and all(source.corpus.is_at_end(source.cursor) for source in sources):
-            for source in sources:
-                source.next_epoch()
+        self._stop_reading_ahead()
+        dealers = [source.dealer for source in self._sources.values()]
+        if not self._resumed and all(dealer.is_at_end for dealer in dealers):
+            for dealer in dealers:
+                dealer.next_epoch()
         self._resumed = False
-        return self._shard_samples()
+        if self._reads_ahead and get_worker_info() is None:
+            return self._samples_of_thread()
+        return (sample for sample, _ in self._shard_samples() if sample is not None)
 
-    def _shard_samples(self) -> Iterator[Sample]:
-        """Yield the samples of this shard or, in a worker process, this worker's share of them."""
+    def _samples_of_thread(self) -> Iterator[Sample]:
+        """Yield what a thread has read. Only the iterator refers to that, so both go without a garbage collection."""
+        while True:
+            self._stop_reading_ahead()
+            position = self._handed_out = self.state_dict()
+            thread = self._thread = ThreadPoolExecutor(1, "read-ahead")
+            ahead = read_ahead(self._drawn(), thread, MOST_TOKENS_AHEAD // self._seq_len)
+            while self._thread is thread:  # until another position is loaded
+                try:
+                    drawn = next(ahead)
+                except SuspectAhead:
+                    self._stop_reading_ahead()
+                    drawn = next(self._drawn())
+                position["draws"] = drawn.draws
+                for number, state in drawn.sources.items():
+                    position["sources"][number] = state
+                if drawn.sample is None:
+                    self._stop_reading_ahead()
+                    return
+                yield drawn.sample
+
+    def _drawn(self) -> Iterator[_Drawn]:
+        for sample, moved in self._shard_samples():
+            yield _Drawn(sample, self._draws, {number: self._sources[number].state_dict() for number in moved})
+
+    def _stop_reading_ahead(self) -> None:
+        if self._thread is not None:
+            self._thread.shutdown(cancel_futures=True)
+            self._thread = None
+            self._load(self._handed_out)
+
+    def _shard_samples(self) -> Iterator[tuple[Sample | None, set[int]]]:
+        """Yield the samples of this shard or worker, and then None, each with the sources that were read for it."""
         shard = self._shard
         num_shards = self.num_shards
         worker = 0
         if (info := get_worker_info()) is not None:
-            # Keeps a rank's documents the same whatever the number of workers.
             shard = shard + num_shards * info.id
             num_shards = num_shards * info.num_workers
             worker = info.id
@@ -179,44 +242,49 @@ class LocalTextDataset(IterableDataset):
                 crash_marker=marker,
                 on_skip=on_skip,
                 on_warning=functools.partial(self.warnings.add, worker),
+                is_ahead=lambda: self._thread is not None,
             )
             streams[number] = self._sources[number].samples(reader)
+        moved = set()
         try:
             while unfinished := [number for number in streams if not self._has_ended(number)]:
-                if (sample := next(streams[self._draw(unfinished, shard)], None)) is not None:
-                    yield sample
+                moved.add(number := self._draw(unfinished, shard))
+                if (sample := next(streams[number], None)) is not None:
+                    yield sample, moved
+                    moved = set()
+            yield None, moved
         finally:
             if marker is not None:
                 marker.close()
 
     def _has_ended(self, number: int) -> bool:
         source = self._sources[number]
-        return not source.infinite and source.corpus.is_at_end(source.cursor)
+        return not source.infinite and source.dealer.is_at_end
 
     def _draw(self, sources: list[int], shard: int) -> int:
         """Choose the source of the next sample."""
-        point = (self._draws * GOLDEN_RATIO + shard * SQRT_2) % 2**64 / 2**64
+        point = evenly_spread(self._draws, shard)
         self._draws += 1
         *bounds, total = itertools.accumulate(self._weights[number] for number in sources)
         return sources[bisect.bisect_right(bounds, point * total)]
 
     def _skip(self, worker: int, source: int, row: int, why: str) -> None:
-        self.left_out.add(worker, source * ROWS_PER_SOURCE + row, why)
+        self.left_out.add(worker, source * ROWS_PER_SOURCE + row % ROWS_PER_SOURCE, why)
 
     def places_between(self, start: Sequence[Mapping[str, Any]], end: Sequence[Mapping[str, Any]]) -> list[str]:
         """Name the stretch of each source that lies between two positions, given as the states of all workers."""
         places = []
         for number, source in self._sources.items():
-            first, last = ([_cursor(state, number) for state in states] for states in (start, end))
-            if first != last:
-                places.append(source.corpus.stretch(min(first), max(last)))
+            first, last = ([source_state(state, number) for state in states] for states in (start, end))
+            places += source.dealer.stretches(first, last)
         return places
 
     def why(self, row: int) -> str:
         """Return the location and the defect of a row from the last ``left_out.take()``."""
-        return self.left_out.reasons.get(row, f"document {row % ROWS_PER_SOURCE} is unusable")
+        return self.left_out.reasons.get(row, "a document is unusable")
 
 
-def _cursor(state: Mapping[str, Any], source: int) -> Cursor:
+def source_state(state: Mapping[str, Any], source: int) -> Mapping[str, Any]:
+    """Return a source's part of the dataset's state, which may be empty."""
     states = state.get("sources", [state])
-    return Cursor.of(states[source] if source < len(states) else {})
+    return states[source] if source < len(states) else {}

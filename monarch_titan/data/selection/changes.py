@@ -12,6 +12,7 @@ from monarch_titan.data.files import File, first_bytes
 from monarch_titan.data.formats.content import bom_encoding
 from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.formats.rows import first_row, is_chat
+from monarch_titan.data.positions import Division
 from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import Listing, Reason, list_files, without_compression
 from monarch_titan.data.selection.manifest import Entry, ListedSource, probe
@@ -40,7 +41,11 @@ def list_new(path: str | None, listing: Listing, options: ReadOptions) -> Listed
         raise error
     source = listed_source(path, listing, _finished(listing.files, listing), options)
     source = replace(
-        source, chats=True, skips_incomplete=options.skips_incomplete, reads_separator=options.reads_separator
+        source,
+        chats=True,
+        skips_incomplete=options.skips_incomplete,
+        reads_separator=options.reads_separator,
+        division=Division(),
     )
     return Listed(source=source, listing=listing)
 
@@ -120,7 +125,10 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     entries += [Entry.of(file, listing.found.name(file.path)) for file in new]
     counts = [*before.counts, len(entries)] if new else before.counts
     named = path and absolute(path)
-    source = replace(before, path=named, root=listing.found.root, entries=entries, counts=counts)
+    sizes = {n: entry.size for n, entry in enumerate(before.entries) if entry.name in edited} | dict(before.first_sizes)
+    source = replace(
+        before, path=named, root=listing.found.root, entries=entries, counts=counts, first_sizes=sorted(sizes.items())
+    )
     return Listed(source=source, listing=listing, added=len(new), edited=len(edited))
 
 

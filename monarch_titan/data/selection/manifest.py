@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from monarch_titan.checkpoints.folder.files import DATA_MANIFESTS
 from monarch_titan.data.files import File, Format
+from monarch_titan.data.positions import Division
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 
@@ -85,7 +86,11 @@ class ListedSource:
     unlisted: str | int | None = None
     """The fingerprint of a source that began without a manifest, and has had the weight 0 since."""
     layouts: list[Layout] = field(default_factory=list)
-    """What was read before each time that the run resharded its data: see ``data.reading.earlier_readers``."""
+    """Without ``division``: what was read before each time that the run resharded. See ``stored.earlier_readers``."""
+    division: Division | None = None
+    """None in a source that was begun before version 0.8.0, which ``stored.numbered_documents`` reads."""
+    first_sizes: list[tuple[int, int]] = field(default_factory=list)
+    """The index of each edited entry, and its size when it was listed."""
     chats: bool = False
     """Whether its rows with messages are read, as in all sources that version 0.3.0 or a later one has begun."""
     skips_incomplete: bool = False
@@ -93,14 +98,17 @@ class ListedSource:
     reads_separator: bool = False
     """The value of ``ReadOptions.reads_separator`` when the source was begun. Positions depend on it."""
 
+    @property
+    def reshardings(self) -> int:
+        return len(self.layouts) + (self.division.reshardings if self.division else 0)
+
     def files(self) -> list[File]:
         return [File(os.path.join(self.root, each.name), each.size, each.format, each.start) for each in self.entries]
 
 
 def write_manifest(run: Path, sources: list[ListedSource]) -> Path:
     """Store a manifest in the folder of a run, and return its path. Raises OSError."""
-    tables = [{each.name: getattr(source, each.name) for each in dataclasses.fields(source)} for source in sources]
-    text = json.dumps({"format": 1, "sources": tables})
+    text = json.dumps({"format": 1, "sources": sources}, default=_fields)
     path = run / DATA_MANIFESTS / f"{hashlib.sha256(text.encode()).hexdigest()[:16]}.json"
     if not path.is_file() or path.stat().st_size != len(text):
         path.parent.mkdir(exist_ok=True)
@@ -108,9 +116,22 @@ def write_manifest(run: Path, sources: list[ListedSource]) -> Path:
     return path
 
 
+def _fields(table: Any) -> dict[str, Any]:
+    return {each.name: getattr(table, each.name) for each in dataclasses.fields(table)}
+
+
 @functools.lru_cache(maxsize=2)  # that of the training data, and that of the validation data
 def read_manifest(path: str) -> list[ListedSource]:
     """Return the sources of a manifest. Raises OSError, and ValueError for a damaged file."""
     shared_files.refresh(Path(path).parent)
     tables: list[dict[str, Any]] = json.loads(Path(path).read_bytes())["sources"]
-    return [ListedSource(**table | {"entries": [Entry(*row) for row in table["entries"]]}) for table in tables]
+    return list(map(_source_of, tables))
+
+
+def _source_of(table: dict[str, Any]) -> ListedSource:
+    parts: dict[str, Any] = {
+        "entries": [Entry(*row) for row in table["entries"]],
+        "division": table.get("division") and Division.of(table["division"]),
+        "first_sizes": list(map(tuple, table.get("first_sizes", ()))),
+    }
+    return ListedSource(**table | parts)

@@ -68,6 +68,11 @@ def agent_command(folder: Path, job: str) -> list[str]:
     return [*AGENT, str(folder), job]
 
 
+def mixes_jobs(scheduler: Scheduler, extra: int) -> bool:
+    """Return whether a replica may have hosts of several jobs. Otherwise the scheduler places each as a whole."""
+    return hasattr(scheduler, "own_hosts") or getattr(scheduler, "frees_single_hosts", False) or extra > 0
+
+
 def growing_waits(first: float) -> Iterator[float]:
     """Yield waits in seconds that double up to ``MAX_RETRY_SECONDS``."""
     while True:
@@ -133,8 +138,7 @@ class JobQueue:
         self._log = log
         self.has_own_hosts = hasattr(scheduler, "own_hosts")
         self.frees_single_hosts: bool = getattr(scheduler, "frees_single_hosts", False)
-        self.mixes_jobs = self.has_own_hosts or self.frees_single_hosts or extra > 0
-        """Whether a replica may have hosts of several jobs. Otherwise the scheduler places each replica as a whole."""
+        self.mixes_jobs = mixes_jobs(scheduler, extra)
         self._largest = 1 if self.has_own_hosts else hosts
         self.is_patient: Callable[[], bool] = lambda: False
         """Returns whether failed jobs are repeated for ever, instead of failing their replica."""

@@ -40,7 +40,9 @@ class Lending:
         self._table = table
         self._queue = queue
         self._size = size
-        self._extra = extra
+        self._own_extra = extra
+        self.lacking = 0
+        """The hosts that each replica has fewer than it should. The run asks for them as for extra hosts."""
         self._requests: list[Request] = []
         self._expected: dict[str, float] = {}
         """Replica or spare -> the time until which free hosts are kept for its next request."""
@@ -178,6 +180,15 @@ class Lending:
         return young >= self._size * (len(replicas) + len(expected) + self.moving.index(name) + 1)
 
     # More hosts ------------------------------------------------------------------------------------------------------
+
+    @property
+    def _extra(self) -> int:
+        if not self.lacking:
+            return self._own_extra
+        owners = {slot.owner for slot in self._table.slots() if slot.is_lent}
+        owners |= {request.name for request in self._requests}
+        owners |= {name for name, until in self._expected.items() if until > now()}
+        return self._own_extra + self.lacking * len(owners)
 
     def _supply(self) -> int:
         return len(self._free()) + sum(order.size for order in self._queue.orders)

@@ -62,10 +62,10 @@ def is_retry(job: str, ended: float) -> bool:
         return bool(own) and own == job
     if own == job:  # a person may repeat a command in one allocation
         return int(os.environ.get("SLURM_RESTART_COUNT") or 0) > 0
-    return was_queued_before(ended)
+    return _was_queued_before(ended)
 
 
-def was_queued_before(moment: float) -> bool:
+def _was_queued_before(moment: float) -> bool:
     """Return whether this process is in a batch job of SLURM that was submitted before a time since the epoch."""
     if not (own := os.environ.get("SLURM_JOB_ID")):
         return False

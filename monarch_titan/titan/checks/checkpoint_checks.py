@@ -182,7 +182,8 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     if "lr_scheduler" in excluded:
         options = installed.titan_options(config)
         end = resume_point.planned_step + (options.schedule_steps or 0)
-        notes.append(f"a new learning-rate schedule runs from step {resume_point.planned_step} to {end}")
+        added = resume_point.record.make_up.added
+        notes.append(f"a new learning-rate schedule runs from step {resume_point.step} to {end + added}")
         if end > options.steps:
             total = f"{option_name('lr_scheduler.total_steps')} = {options.steps - resume_point.planned_step}"
             notes[-1] += f", so training.steps ends it early: to end with its decay, set {total}"

@@ -15,6 +15,7 @@ state, and symmetric memory, which needs a GPU.
 from __future__ import annotations
 
 import contextlib
+import math
 from abc import abstractmethod
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
@@ -46,6 +47,19 @@ class RankModel:
     def shards(self) -> list[torch.Tensor]:
         """Return this rank's shard of each parameter."""
         return [local(parameter) for module in self.modules for parameter in module.parameters()]
+
+    def padding(self) -> tuple[float, float]:
+        """Return its shards' elements over those of even shards: of dense parameters, and with expert parallelism."""
+        own = [0.0, 0.0]
+        even = [0.0, 0.0]
+        for parameter in (each for module in self.modules for each in module.parameters()):
+            if isinstance(parameter, DTensor):
+                mesh = parameter.device_mesh
+                shards = (mesh.size(dim) for dim, each in enumerate(parameter.placements) if not each.is_replicate())
+                is_expert = "ep" in (mesh.mesh_dim_names or ())
+                own[is_expert] += local(parameter).numel()
+                even[is_expert] += parameter.numel() / math.prod(shards)
+        return own[0] / even[0] if even[0] else 1.0, own[1] / even[1] if even[1] else 1.0
 
     def gathered_units(self) -> list[tuple[str, int]]:
         """Return the name of each FSDP unit and its number of elements while it is gathered."""

@@ -13,7 +13,7 @@ from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.files import DATA_LAYOUT, FINGERPRINTS
 from monarch_titan.checkpoints.folder.reader_keys import named_part, readers_in
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
+from monarch_titan.data.reading.dealers import Dealer, Pieces
 from monarch_titan.data.reading.packing import Tokenizer
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
@@ -21,6 +21,8 @@ from monarch_titan.data.selection.manifest import ListedSource, read_manifest
 from monarch_titan.data.sources import Configured, configured
 from monarch_titan.errors import ConfigError
 from monarch_titan.stock import is_running
+from monarch_titan.stored.indexed_corpus import IndexedCorpus
+from monarch_titan.stored.numbered_documents import NumberedDocuments
 from monarch_titan.stored.text_dataset import UpgradingTextDataset
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import special_ids
@@ -64,13 +66,13 @@ def open_texts(
     """Return one rank's share of the files in a dataloader's configuration. Raises ConfigError."""
     if config.dataset != "local_text":
         raise ConfigError.must("dataloader.dataset", "be 'local_text' for local files", repr(config.dataset))
-    opened = _open(config, tokenizer)
-    for corpus in filter(None, (corpus for corpus, _ in opened)):
+    opened = _open(config, tokenizer, seq_len)
+    for corpus in (dealer.corpus for dealer, _ in opened if dealer is not None):
         if isinstance(corpus, Corpus) and corpus.files[0].has_tokens:
             # The controller has checked only the model's vocabulary.
             corpus.check_file(corpus.files[0], new=config.manifest is None)
     texts = UpgradingTextDataset(
-        [corpus for corpus, _ in opened],
+        [dealer for dealer, _ in opened],
         tokenizer,
         seq_len=seq_len,
         weights=[weight for _, weight in opened],
@@ -78,28 +80,32 @@ def open_texts(
         num_shards=dp_world_size,
         infinite=infinite,
         workers=config.num_workers,
-        layouts=[listed.layouts for listed in read_manifest(config.manifest)] if config.manifest else (),
+        reads_ahead=True,
     )
+    texts.layout = max(listed.reshardings for listed in read_manifest(config.manifest)) if config.manifest else 0
     texts.manifest = os.path.basename(config.manifest or "")
     return texts
 
 
-def _open(config: Any, tokenizer: Any) -> list[tuple[Corpus | IndexedCorpus | None, float]]:
+def _open(config: Any, tokenizer: Any, seq_len: int) -> list[tuple[Dealer | None, float]]:
     """Return the documents and the weight of each source, in the order of the positions."""
     size = tokenizer.get_vocab_size() if hasattr(tokenizer, "get_vocab_size") else None
     sources = sources_of(config, vocab_size=size, eos_id=getattr(tokenizer, "eos_id", None))
     if config.manifest is None:
-        return [_corpus(each, None) for each in sources]
-    manifest = read_manifest(config.manifest)
-    return [(None, 0.0) if listed.number is None else _corpus(sources[listed.number], listed) for listed in manifest]
+        return [(_dealer(each, None, seq_len), each.weight) for each in sources]
+    pairs = ((None if each.number is None else sources[each.number], each) for each in read_manifest(config.manifest))
+    return [(_dealer(source, listed, seq_len), source.weight) if source else (None, 0.0) for source, listed in pairs]
 
 
-def _corpus(source: Configured, listed: ListedSource | None) -> tuple[Corpus | IndexedCorpus | None, float]:
+def _dealer(source: Configured, listed: ListedSource | None, seq_len: int) -> Dealer | None:
     if not source.weight:
-        return None, 0.0
+        return None
     if listed is not None and listed.indexed:
-        return IndexedCorpus(source.path, source.options.encoding, listed.files()), source.weight
-    return Corpus.of(source.path, source.options, listed), source.weight
+        return NumberedDocuments(IndexedCorpus(source.path, source.options.encoding, listed.files()), listed.layouts)
+    corpus = Corpus.of(source.path, source.options, listed)
+    if listed is not None and listed.division is None:
+        return NumberedDocuments(corpus, listed.layouts)
+    return Pieces(corpus, seq_len, None if listed is None else listed.division)
 
 
 def reopened(state: dict[str, Any], texts: LocalTextDataset) -> dict[str, Any]:

@@ -164,7 +164,7 @@ class UserModule:
     def run(self, code: Callable[[], T]) -> T:
         """Import or call with a replica's sizes in the environment."""
         with contextlib.ExitStack() as stack:
-            stack.enter_context(_environment(self.sizes))
+            stack.enter_context(upstream.variables_set(self.sizes))
             stack.enter_context(reading_variables(self.name, self.variables, {}))
             if self.run_folder is not None:
                 stack.enter_context(live_folder.kept(self.run_folder))
@@ -176,7 +176,7 @@ class UserModule:
             except (Exception, SystemExit):
                 if not missing.keys() & self.variables.values.keys():
                     raise
-            with _environment(missing):
+            with upstream.variables_set(missing):
                 return code()
 
     def _note_changes(self, before: dict[tuple[str, str], Any]) -> None:
@@ -306,15 +306,3 @@ def fit_to_replica(config: Any) -> None:
 def belongs_to_run(path: tree.Keys) -> bool:
     """Return whether the controller acts on an option, so that no later call of the function may change it."""
     return path[0] in (*SECTIONS, "dump_folder", "checkpoint", "checkpointer")
-
-
-@contextlib.contextmanager
-def _environment(variables: dict[str, str]) -> Generator[None]:
-    before = {name: os.environ[name] for name in variables if name in os.environ}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name in variables:
-            os.environ.pop(name, None)
-        os.environ.update(before)

@@ -64,6 +64,7 @@ class Loaders:
             loader = self._build(shard)
         if isinstance(loader, LocalTextDataLoader):
             loader.texts.crash_marker_folder = Path(context.dump_folder, "reading", f"rank_{context.rank}")
+            share_damage(loader, Path(context.dump_folder).parent)
             self._texts.append(loader.texts)
         return loader
 
@@ -160,3 +161,9 @@ class LockstepConfig(WrappedConfig):
 
     def build(self, **runtime: Any) -> LockstepBatches:
         return LockstepBatches(self.config.build(**runtime), self.device)
+
+
+def share_damage(loader: Any, run: Path) -> None:
+    """Let a new dataloader count the damaged files that any rank of the run has met."""
+    if isinstance(loader, LocalTextDataLoader):
+        loader.texts.share_damage(run / "reading" / "damaged")

@@ -37,8 +37,8 @@ class FiniteData(SharedData):
     Args:
         sources: the configured sources of the data.
         loading_times: TorchTitan's seconds for each batch since it has last logged.
-        runs_empty_steps: whether the trainer's step runs without data too. It has to apply the peers' gradients, or it
-            is a user's, which must see every step number.
+        runs_empty_steps: whether the trainer's step runs without data too. It has to apply the peers' gradients, or a
+            user's code runs at every step.
     """
 
     def __init__(

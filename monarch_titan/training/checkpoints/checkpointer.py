@@ -338,6 +338,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         """Start a save in the background. Only the last one is complete when this returns."""
         if self.__saves is None:  # TorchTitan's seed checkpoint, from before the loop
             return super()._save(curr_step, last_step)
+        last_step = last_step and not (self.__clock.is_in_added_steps and self.__save_is_due)  # a loop's earlier end
         last_step = last_step or (self.__clock.interrupted and self.__clock.at_end)  # which a plain trainer cannot see
         if curr_step != self.__clock.step or (self.__clock.at_end and not last_step):  # a user's loop has its own count
             return False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import time
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
@@ -43,6 +42,10 @@ class Recorder:
         self._offset = (record.tokens or 0) - self._counted()
         self._clock.resume(record.make_up)
 
+    def tokens(self) -> int:
+        """Return the tokens in the weights. Those since the last load include the padding of data that ends."""
+        return self._offset + self._counted()
+
     def _counted(self) -> int:
         if not (committed := self._data.committed_batches):  # a replica without peers
             return self._clock.step * self._step_tokens
@@ -55,7 +58,7 @@ class Recorder:
             ended_by = "data"
         elif last and self._clock.is_finished:
             ended_by = "callback"
-        return functools.partial(self._completed, ended_by, self._offset + self._counted(), self._clock.make_up())
+        return functools.partial(self._completed, ended_by, self.tokens(), self._clock.make_up())
 
     def _completed(self, ended_by: EndCause, tokens: int, make_up: MakeUp, by_reader: TokensByReader) -> RunRecord:
         start = dataclasses.replace(self._start, make_up=make_up)
@@ -67,4 +70,4 @@ class Recorder:
             read = sum(each.tokens for each in sources) - sum(each.tokens for each in start.sources)
             tokens = min(tokens, (start.tokens or 0) + read)
         known = None if start.tokens is None else tokens
-        return dataclasses.replace(start, ended_by=ended_by, tokens=known, sources=sources, saved_at=int(time.time()))
+        return dataclasses.replace(start, ended_by=ended_by, tokens=known, sources=sources)

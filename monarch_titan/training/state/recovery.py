@@ -295,7 +295,7 @@ class Recovery:
 
     def _report_used(self, source: Source, step: int, **fields: Any) -> None:
         if self._context.rank == 0:
-            better = {name: reason for name, reason in self._passed_over.items() if name != source.name}
+            better = {name: why for name, why in self._passed_over.items() if name != source.name and why != EVERY_STEP}
             replica = self._context.replica
             self._context.report(
                 SourceUsed(replica=replica, source=source.name, step=step, passed_over=better, **fields)

@@ -107,7 +107,7 @@ class Sync:
         """Join the quorum of the next exchange, and heal if this replica is behind. A second call does nothing."""
 
     def note_share(self, share: float) -> None:
-        """Note the size of this replica's steps, in planned ones. A fixed global batch makes up for absent peers."""
+        """Note the size of this replica's steps, in planned ones: with fewer hosts, or with a fixed global batch."""
         self._step_share = share
 
     def begin_passes(self, tokens: Callable[[], StepTokens]) -> None:
@@ -355,11 +355,14 @@ class PeerSync(Sync):
         present = self._batches.present
         lacks_data = present.ended or self._consumed.ended[present.shard]
         work = Work(planned=request.replicas, position=self._clock.position, trained=trained, lacks_data=lacks_data)
+        position = present.position()
+        if len(self._consumed.counts) > 1:
+            self._manager.announce_position(position.shard, position.drawn, position.state)
         return SumAttempt(
             self._manager,
             self._consumed,
             self._guard,
-            position=present.position(),
+            position=position,
             request=request,
             contributes=contributes,
             work=work,

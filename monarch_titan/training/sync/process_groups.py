@@ -19,6 +19,7 @@ from torchft.process_group import ProcessGroup, create_store_client
 
 from monarch_titan import upstream
 from monarch_titan.control.data_interface import select_gloo_interface
+from monarch_titan.control.events import MEMBER_LOST
 from monarch_titan.float8.collectives import GroupWire, PairWire, Wire
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance
@@ -39,7 +40,7 @@ class MemberLost(RuntimeError):
     """A replica of the quorum failed before or during a collective with it."""
 
     def __init__(self) -> None:
-        super().__init__("a replica of the quorum failed")
+        super().__init__(MEMBER_LOST)
 
 
 def _connect_unless_lost(

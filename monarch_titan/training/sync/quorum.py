@@ -17,7 +17,7 @@ import torchft
 from monarch_titan import upstream
 from monarch_titan.control.events import Quorum
 from monarch_titan.control.fingerprint import Fingerprint, difference
-from monarch_titan.control.reports import MembersDiffer, QuorumFormed, QuorumRequested
+from monarch_titan.control.reports import MembersDiffer, PositionSent, QuorumFormed, QuorumRequested
 from monarch_titan.errors import reason_of
 from monarch_titan.float8.collectives import Wire
 from monarch_titan.float8.regions import Regions
@@ -163,6 +163,10 @@ class ReplicaManager(torchft.Manager):
 
     def _value_of(self, part: Part) -> Any:
         return self._saved_together[part.name] if part.name in self._saved_together else part.save()
+
+    def announce_position(self, shard: int, batches: int, data: object) -> None:
+        """Tell the controller the position in the data that the next exchange may commit."""
+        self.context.report(PositionSent(**self.context.ids(), shard=shard, batches=batches, data=data))
 
     def publish_step(self, step: int) -> None:
         """Show returning peers a step that this replica has skipped to."""

@@ -59,9 +59,14 @@ READS_AHEAD = (
 )
 OWN_WRITER = "is not used for a replica's checkpoints, which have their own writer: delete it, or override save"
 
+# This one restarts the replica, or ends the run if that would not help:
+MOVED_END = (
+    "has returned before step {}, up to which the run makes up for missed steps: let only "
+    "self.should_continue_training() end the loop"
+)
+
 # These are warnings:
 NO_LOSS = "logs no loss through TorchTitan's metrics processor and its logger, so the run shows no steps"
-NO_FORWARD_PASS = "in a step without a forward pass, so this replica skips the rest of that call"
 MISSED_STEPS = "has missed step numbers in a stop with too few replicas: test self.step with >=, not =="
 
 

@@ -102,6 +102,10 @@ class Steps:
         """Whether the loop has finished a call of ``train_step``."""
         self._last_result: Any = None
         self._surplus_calls = 0
+        self._first_step = 0
+        self._known_ends: set[int] = set()
+        """The last steps that the loop can have read before its first: the configuration's, and the run's by then."""
+        self._step_before_call = 0
 
     def install(self, *, is_overridden: bool) -> None:
         """Wrap the trainer's methods. ``is_overridden``: its ``train_step`` is not MonarchTrainer's."""
@@ -144,6 +148,8 @@ class Steps:
             try:
                 with contextlib.suppress(_Ended), exit_rule:
                     result = loop(*arguments, **keywords)
+                if self._has_own_train and not (self._has_finished or is_titans_loop):
+                    self._restart_if_loop_has_run_out()
                 if not self._has_finished:
                     self._finish()
             except Exception:
@@ -170,9 +176,10 @@ class Steps:
             for owner, name in rank.load_methods():
                 setattr(owner, name, functools.partial(self._load, getattr(owner, name)))
             stack.enter_context(self.feed.serving(rank.dataloader, lambda: self._loop_has_begun))
-        if rank.methods:  # a user's method may step an optimizer itself
+        if rank.methods or rank.callbacks.overrides("on_step"):
             for optimizer in rank.optimizers.optimizers:
                 stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
+        if rank.methods:  # a user's method may step an optimizer itself
             self._follow_all_optimizers(stack)
             if rank.shares_shards:
                 self._share_draws(stack)
@@ -236,8 +243,11 @@ class Steps:
         if self._count is not None and self._rank.step:
             self._count.loaded = self._rank.step
         # After a restart, the state may be newer than the checkpoint. A loop over range(self.step, ...) needs its step.
+        # It also needs the end, which the steps that make up for a failure have moved.
         context = self._rank.context
-        if self._count is not None and context is not None and context.attempt and not self._is_loading:
+        record = self._rank.config.torchtitan.start.record
+        has_moved = context is not None and (context.attempt or (record is not None and record.make_up.added))
+        if self._count is not None and has_moved and not self._is_loading:
             with self._count.between_steps():
                 self._begin_training()
         return result
@@ -284,6 +294,10 @@ class Steps:
             self._draws += early.count
             rank.dataloader.load_state_dict(early.state)
         rank.begin_training()
+        if not self._steps_begun:
+            self._first_step = rank.step
+            self._known_ends = {rank.clock.last_step - rank.clock.added_steps, rank.clock.last_step}
+            self._last_finished_step = rank.step
         if early is not None and (rank.step or self._needs_peer_state):
             # The run continues, but the loop holds the first batches of the data, and we cannot take them back.
             rank.has_stale_batch = True
@@ -295,6 +309,40 @@ class Steps:
     def _needs_peer_state(self) -> bool:
         return self._rank.loop is not None and self._rank.loop.sync.needs_peer_state
 
+    @property
+    def _has_run_out(self) -> bool:
+        """Whether the loop has returned at an end that no longer holds, and not by its own choice.
+
+        Failures move the end, and a loop over a range also spends calls on a window that is undone.
+        """
+        clock = self._rank.clock
+        if clock.ends_here or clock.last_step - clock.step <= 1:  # the save takes a step
+            return False
+        if not self._steps_begun:
+            return clock.is_in_added_steps
+        has_counted = {self._steps_begun, self._first_step + self._steps_begun} & self._known_ends
+        return bool(has_counted) or any(self._step_before_call < end <= clock.step for end in self._known_ends)
+
+    def _restart_if_loop_has_run_out(self) -> None:
+        """Save and raise, so that the loop trains the rest in a new process."""
+        rank = self._rank
+        if self._count is not None:
+            self._count.rewind()
+        # Without the save, the restart could go back to before the end had moved, again and again.
+        if not (rank.stepped and rank.loop is not None and self._has_run_out and rank.options.checkpoints):
+            return
+        line = f"{rank.methods['train']} {self._moved_end()}"
+        self._save_after_loop(ends=False)
+        if not rank.clock.at_end:
+            rank.wait_for_checkpoint()
+            raise RuntimeError(line)
+        self._count = None  # it has not seen those steps
+        self._step_follows = False
+
+    def _moved_end(self) -> str:
+        clock = self._rank.clock
+        return code_checks.MOVED_END.format(clock.last_step)
+
     def _finish(self) -> None:
         rank = self._rank
         if self._count is not None:
@@ -302,8 +350,17 @@ class Steps:
         # The loop has returned although a step should follow, as after a ``break``. If this replica just left, the
         # steps of its window would reach no outer step, and its peers would wait for it.
         if rank.context is not None and self._prepare_next_step():
-            if rank.stepped:
-                self._end_early()
+            clock = rank.clock
+            has_state = not self._needs_peer_state
+            if self._has_own_train and self._has_run_out and has_state:  # no restart can help this loop
+                if not rank.options.checkpoints:
+                    rank.checks.refuse("train", self._moved_end())
+                rank.checks.refuse_after_saving("train", f"{self._moved_end()}, and repeat the command")
+                self._save_after_loop(ends=True, interrupts=True)
+            elif rank.stepped:
+                self._save_after_loop(ends=True)
+            elif clock.is_in_added_steps and has_state:  # no further start would take the step that is left
+                self._save_after_loop(ends=True, finishes=True)
             elif rank.has_peers and rank.context.sources.heals:  # on_end might get the model of step 0
                 raise RuntimeError("the training loop has ended before this replica had rejoined its peers")
             elif not self._steps_begun:  # it has never called train_step, so any training was not averaged
@@ -322,8 +379,8 @@ class Steps:
             rank.loop.finish()
             self._is_released = True
 
-    def _end_early(self) -> None:
-        """End all replicas after a loop has returned. Peers hear of that in an outer step."""
+    def _save_after_loop(self, *, ends: bool, **reasons: bool) -> None:
+        """Let all replicas save, or save and end, after a loop has returned. Peers hear of that in an outer step."""
 
         def end_the_data(_: Iterator[Any]) -> None:
             raise titan.Trainer.DataExhausted
@@ -336,15 +393,16 @@ class Steps:
         clock = rank.clock
         assert rank.loop is not None
         loop = rank.loop
-        clock.request(ends=True)
+        returned = self._last_finished_step
+        clock.request(**{"ends" if ends else "saves": True}, **reasons)
         if self._is_synchronous:  # the outer step needs gradients
             self._take_further_step()
         clock.move_to(self._last_finished_step)
-        while not clock.at_end:
+        while not clock.at_end and (ends or (clock.save_step or 0) <= returned):
             # Usually we pretend that the data has ended, which leads to a last outer step. But if the loop has returned
             # right after an outer step, the window is empty, and none would follow. The peers would never hear of the
             # end. So we count one step without data.
-            needs_step = loop.sync.window and not loop.sync.has_local_steps
+            needs_step = loop.sync.window and not (ends and loop.sync.has_local_steps)
             clock.move_to(clock.step + rank.loop_step_increment)
             with rank.counting_step():
                 loop.step(count_idle_step if needs_step else end_the_data, self.feed.own, must_save_now=lambda: True)
@@ -388,6 +446,7 @@ class Steps:
         try:
             with self._count.step() if self._count else contextlib.nullcontext(), rank.counting_step():
                 self._last_finished_step = rank.step - 1  # after a restart, this process has finished none
+                self._step_before_call = rank.step - 1
                 if self._shared_draws is not None:
                     self._shared_draws.note_step_begin(rank.step)
                 result = train_step(*arguments, **keywords)
@@ -597,8 +656,15 @@ class Steps:
         self._draws += 1
         if rank.context is None or threading.current_thread() is not self._thread:
             return next_batch()
-        if self._shared_draws is not None:
-            self._shared_draws.note_batch()
+        if (draws := self._shared_draws) is None:
+            return self._draw_in_loop(next_batch)
+        draws.note_batch_begin()
+        batch = self._draw_in_loop(next_batch)
+        draws.note_batch_end(rank.step)
+        return batch
+
+    def _draw_in_loop(self, next_batch: Callable[[], Any]) -> Any:
+        rank = self._rank
         # A user's loop may draw its batch before it calls anything else. The recovery and the copy of the last step
         # must come first. Otherwise that batch would be from the old position, or the copy would count it as trained.
         self._prepare_next_step()
@@ -608,6 +674,7 @@ class Steps:
         # A synchronous replica heals within its step, so this batch is from a position that it is about to leave.
         is_stale = self._needs_peer_state
         rank.has_stale_batch |= is_stale
+        assert rank.context is not None
         if rank.shares_shards and not self._in_passes:
             next_batch = functools.partial(rank.one_pass.own_batch, next_batch)
         # Only the first batch of a step is compared with the peers': one shows whether replicas read the same data. An

@@ -96,6 +96,9 @@ class Oracle:
         of_others[0] = False
         own, global_ = ((weights != 0) & of_others for weights in (reading.own, reading.global_))
         for row, found in enumerate(own):
+            # In a user's trainer, damage looks like an edit, and an edited parameter keeps its local value.
+            if reading.has_edits and reading.own[row, 0]:
+                continue
             has_existed = any(numpy.array_equal(found, state[row] & of_others) for state in reversed(self._states))
             if not (has_existed and numpy.array_equal(found, global_[row])):
                 self._broken("trains from no global state", f"replica {reading.replica} at step {reading.step}")
@@ -193,10 +196,7 @@ class Oracle:
             self._broken("ended early", f"at step {reading.step}")
         newest = max((self.passes[each + 1].step for each in numpy.flatnonzero(reading.global_[0, 1:])), default=0)
         lengths = lengths and lengths[: self._config.monarch.data_shards]
-        waits_for_all = (
-            self._config.monarch.lighthouse.max_join_wait_ms is None
-        )  # docs/reference/data.md has this exception
-        if reading.step > newest + IDLE_STEPS and reading.counted != lengths and waits_for_all:
+        if reading.step > newest + IDLE_STEPS and reading.counted != lengths:
             self._broken("idle with data left", f"from step {newest} to {reading.step}")
         self._check_plan(reading, lengths)
         self._excuse_ends_of_lines(reading.global_)

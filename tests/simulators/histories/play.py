@@ -69,6 +69,10 @@ class Result:
     struck: list = field(default_factory=list)
     """The faults that have had an effect."""
     events: list = field(default_factory=list)
+    starts: list = field(default_factory=list)
+    """The events of each start as its observers get them, from ``RunStarted`` on."""
+    batches: int | None = None
+    """The forward passes in the weights of a run that has finished."""
     trace: list = field(default_factory=list)
     outcome: str = ""
     """What the run has made of a planted cause."""
@@ -150,6 +154,7 @@ class _Run(Watcher):
         options = [f"{name}={json.dumps(value)}" for name, value in self._options.items()]
         with prepare(load(CONFIG, f"dump_folder='{self._folder}'", *options), []) as plan:
             self._trace(f"START at step {plan.checkpoint.step} of replicas {plan.checkpoint.replicas}")
+            self._result.starts.append(list(plan.first_events))
             self._oracle.note_start(plan.config, plan.checkpoint)
             earlier = self._trained_seconds if plan.checkpoint.step else 0.0  # the simulator writes no events.jsonl
             plan = dataclasses.replace(plan, trained_seconds=self._history.age + earlier)  # noqa: PLW2901
@@ -202,6 +207,8 @@ class _Run(Watcher):
         self._scheduler.random.shuffle(finished)
         self._oracle.note_end(finished, self._cluster.plan.saved.folder, self._history.option("dataloader.lengths"))
         self._trace(hashlib.sha256(finished[0].own.tobytes()).hexdigest())
+        if not finished[0].is_interrupted:
+            self._result.batches = int(finished[0].global_[:, 1:].any(0).sum())
         return not finished[0].is_interrupted
 
     def _may_fail(self, error):
@@ -254,6 +261,7 @@ class _Run(Watcher):
         if isinstance(event, Scaled):
             self._oracle.note_scale(event.to_replicas)
         self._result.events.append(event)
+        self._result.starts[-1].append(event)
         if self._planted:
             self._planted.note_logged(event)
 

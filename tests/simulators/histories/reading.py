@@ -37,6 +37,7 @@ class Reading:
     has_windows: bool
     has_local_steps: bool
     is_exchanging: bool
+    has_edits: bool
     may_have_checkpoint_of_peer: bool
     is_interrupted: bool
     counted: list[int]
@@ -77,6 +78,7 @@ def read(trainer):
         has_windows=bool(sync.window),
         has_local_steps=sync.has_local_steps,
         is_exchanging=sync.exchanging,
+        has_edits=bool(sync.edits.names() or (sync.exchanging and sync._pending.sent_edits)),
         may_have_checkpoint_of_peer=bool(context.sources.load_step) and sync.has_peers,
         is_interrupted=rank.clock.interrupted,
         counted=rank.loop.data.committed_batches or [rank.step],

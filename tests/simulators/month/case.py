@@ -21,6 +21,9 @@ class Case:
     min_replicas: int | None = None
     days: float = 30
     load_step: int = 0
+    lacking: int = 0
+    continues: bool = False
+    """Whether the same command has trained before this start."""
 
     scheduler: str = "batch"
     """``batch`` as SLURM, ``pods`` as Kubernetes, ``ssh``, or ``allocation``."""

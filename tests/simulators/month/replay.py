@@ -7,6 +7,7 @@ from unittest import mock
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import OuterStep, Restarted, Step
 from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.resizing import Resizing
 from monarch_titan.errors import RunFailed
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.tasks import cancel
@@ -26,11 +27,15 @@ the run."""
 class Replay:
     """One run, which the constructor plays.
 
-    ``shares`` has the causes as shares of the hours of all replicas, and adds up to 1 with ``speed``.
+    ``shares`` has the causes as shares of the hours of all replicas, and adds up to 1 with ``speed``. The run ends
+    early, with a ``change``, once another size of ``speeds`` is due.
     """
 
-    def __init__(self, case, faults, seed=0):
+    def __init__(self, case, faults, seed=0, speeds=None):
         self.case = case
+        self.change = None
+        replicas_needed = Monarch(min_replicas=case.min_replicas).replicas_needed
+        self._resizing = Resizing(case.hosts, speeds or {}, case.replicas, replicas_needed)
         self.log = []
         self.failure = ""
         self._seconds = Counter()
@@ -73,13 +78,18 @@ class Replay:
             shortage=self.site.launcher.shortage,
         )
         training.receive = controller.receive
-        self.site.launcher.be_patient_if(lambda: controller.patience.has_trained)
+        self.site.launcher.be_patient_if(lambda: controller.patience.has_trained or case.continues)
         for fault in faults:
             later(fault.start, self._strike, fault)
         loop.on_jump = self._account
         run = asyncio.create_task(controller.run())
-        await asyncio.wait([run], timeout=case.days * DAY)
+        due = asyncio.create_task(self._resizing.due())
+        await asyncio.wait([run, due], timeout=case.days * DAY, return_when=asyncio.FIRST_COMPLETED)
         training.wake()
+        self.change = due.result() if due.done() else None
+        if (run.done() or due.done()) and not training.members:  # nothing can save
+            training.return_to_checkpoint()
+        await cancel(due)
         self._sum_up()
         try:
             await (run if run.done() else cancel(run))
@@ -89,6 +99,7 @@ class Replay:
         assert not self.site.batch.jobs and not self.site.agents, "the run has left something"
 
     def _note(self, event):
+        self._resizing(event)
         if isinstance(event, Restarted):
             self._training.return_to_checkpoint()
         if not isinstance(event, Step | OuterStep):

@@ -236,6 +236,7 @@ class Site:
             scheduler, folder, "", hosts=case.hosts, ranks=case.ranks, extra=extra, log=self._log, **unused
         )
         self.launcher.lending.min_replicas = case.min_replicas or 1
+        self.launcher.lending.lacking = case.lacking
         return self
 
     def __exit__(self, *_):

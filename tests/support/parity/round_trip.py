@@ -12,7 +12,6 @@ from pathlib import Path
 
 import torch
 
-from monarch_titan.titan import installed
 from tests.support import titan
 
 LENGTH = 32
@@ -52,7 +51,7 @@ def _log(self, step, loss, *arguments, **keywords):
 def job():
     family = os.environ["FAMILY"]
     inputs = Path(os.environ["INPUTS"])
-    config = installed.base_configs().debug_config(
+    config = titan.debug_config(
         family, seq_len=LENGTH, batch=1, layers=2 if family in ("deepseek_v3", "gpt_oss") else 1
     )
     titan.set_checkpoints(config, interval=20, keep_latest_k=0, last_save_model_only=False)

@@ -28,6 +28,8 @@ NAMESPACE = "MONARCH_TITAN_TEST_NAMESPACE"
 """Variable with the name of the network namespace in which a warm command runs, empty for that of the tests."""
 FROZEN_SECONDS = "MONARCH_TITAN_TEST_FROZEN_SECONDS"
 """Variable with a lower limit for the watchdogs of a warm run."""
+RESIZE_SECONDS = "MONARCH_TITAN_TEST_RESIZE_SECONDS"
+"""Variable with the time after which a warm run changes to a size that trains more."""
 
 _server: ForkServer | None = None
 

@@ -21,12 +21,13 @@ import monarch_titan.config.loader
 import monarch_titan.monitor.report
 import monarch_titan.monitor.terminal  # noqa: F401
 from monarch_titan import upstream
+from monarch_titan.control.resizing import Resizing
 from monarch_titan.gpu_check import devices, runs
 from monarch_titan.host import forkserver, watchdog
 from monarch_titan.launch.agents import job_queue
 from monarch_titan.launch.local import LocalLauncher
 from tests.support.clusters.network import address, enter
-from tests.support.runs.warm import CLIENT, FROZEN_SECONDS, NAMESPACE
+from tests.support.runs.warm import CLIENT, FROZEN_SECONDS, NAMESPACE, RESIZE_SECONDS
 
 monarch_main = upstream.monarch_bootstrap_main
 
@@ -43,6 +44,8 @@ def main() -> None:
     if os.environ.get(NAMESPACE):
         LocalLauncher.address = address()
     watchdog.FROZEN_SECONDS = float(os.environ.get(FROZEN_SECONDS, watchdog.FROZEN_SECONDS))
+    if seconds := os.environ.get(RESIZE_SECONDS):
+        Resizing._wait = lambda self, size: self._gains[size].since + float(seconds) - time.monotonic()
     warm = [sys.executable, "-I", "-S", str(CLIENT), socket]
     forkserver.SERVER, job_queue.AGENT = [*warm, forkserver.SERVER[-1]], [*warm, job_queue.AGENT[-1]]
     runs.RUN_MODULE = warm

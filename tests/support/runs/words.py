@@ -7,6 +7,7 @@ their gradients. Averages and outer steps keep these distances equal. A second t
 import json
 import os
 import signal
+import time
 from pathlib import Path
 
 import torch
@@ -27,7 +28,11 @@ OPTIONS = (f"torchtitan.module={__name__}", "torchtitan.config=llama3", "hf_asse
 
 
 def llama3():
-    config = with_local_text(small.llama3())
+    return _showing_words(small.llama3())
+
+
+def _showing_words(config):
+    with_local_text(config)
     model = titan.model_of(config)
     model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = VOCABULARY
     config.loss.loss_fn.global_vocab_size = VOCABULARY
@@ -35,6 +40,10 @@ def llama3():
     signs = {"lr": 1e-3, "betas": (0.0, 0.0), "eps": 1e-20, "weight_decay": 0.0}
     titan.optim(config).optimizer = titan.optimizers((".*", "AdamW", signs))
     return config
+
+
+def deepseek_v3_with_words():
+    return _showing_words(small.deepseek_v3())
 
 
 def deepseek_v3():
@@ -90,3 +99,14 @@ class Kill(mt.Callback):
         if self.trainer.step == self.step and context.replica == 0 and is_last_rank and not Path("killed").exists():
             Path("killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Pace(mt.Callback):
+    """Slows the steps down until a file ``hurry`` exists. With a file ``fail_N``, a replica of N ranks fails."""
+
+    def on_begin(self):
+        if Path(f"fail_{torch.distributed.get_world_size()}").exists():
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    def on_log(self, metrics):
+        time.sleep(0 if Path("hurry").exists() else 1.5)

@@ -494,7 +494,7 @@ def test_later_source_wins_under_any_name(write, names, order):
         loaded = load_given(given)
         assert at(loaded.config, names[1]) is False
         statuses = {row.old: (row.status, row.reason) for row in loaded.rows}
-        assert (statuses[first], statuses[second]) == (("not applied", f"{second} overrides it"), ("applied", ""))
+        assert (statuses[first], statuses[second]) == (("not applied", f"{second} replaces its value"), ("applied", ""))
 
 
 @pytest.mark.parametrize("order", [1, -1])

@@ -74,6 +74,9 @@ NAMES = [
     "controller_reconnected",
     "hosts_left_out",
     "hosts_changed",
+    "hosts_idle",
+    "size_changed",
+    "size_kept",
     "outage_began",
     "jobs_kept",
     "gpus_idle",
@@ -244,6 +247,22 @@ def test_observer_that_raises_is_named_and_shown_nothing_more(tmp_path):
     assert shown == [0, 1]
     (failed,) = [event for event in lines(tmp_path / "events.jsonl") if isinstance(event, ObserverFailed)]
     assert failed.observer.endswith("picky") and failed.error.startswith("AssertionError: not this one")
+
+
+def test_warning_of_an_observer_is_logged_or_printed_and_it_sees_further_events(tmp_path, capsys):
+    def tracker(event: Event) -> None:
+        if not isinstance(event, ObserverFailed):
+            raise event_log.ObserverWarning(f"no {type(event).__name__}")
+
+    log = EventLog(tmp_path / "events.jsonl")
+    log.watch(tracker)
+    log(step(step=1))
+    log.detach_failed_observers()
+    log(RunFinished(status="succeeded", seconds=1.0))
+    log.close()
+    _, warning, last = lines(tmp_path / "events.jsonl")
+    assert (warning.error, warning.continues, type(last)) == ("no Step", True, RunFinished)
+    assert capsys.readouterr().err == "monarch-titan: no RunFinished\n"
 
 
 def test_nobody_waits_for_an_observer_that_is_slow(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ from monarch_titan.control.events import OuterStep, Quorum, Restarted, RunStarte
 from monarch_titan.control.folder.event_backlog import EventBacklog, merge_backlogs
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.monitor import event_file, logs
-from monarch_titan.monitor.history import Timeline
+from monarch_titan.monitor.timeline import Timeline
 from tests.support.made_events import START, failed, fold
 from tests.support.synchronous_events import LOG_FREQ, STEP_SECONDS, start, training
 
@@ -55,7 +55,7 @@ def totals(events):
     replicas = [(each.step, each.outer_steps, each.tokens, each.waiting_seconds) for each in summary.replicas.values()]
     sent = sum(event.bytes for event in events if isinstance(event, OuterStep))
     hours = summary.hours.seconds().values()
-    return [summary.step, summary.committed_tokens, summary.outer_steps, sent, *sum(replicas, ()), *hours]
+    return [summary.step, summary.tokens, summary.outer_steps, sent, *sum(replicas, ()), *hours]
 
 
 @pytest.mark.parametrize("events", [HEALTHY, DISTURBED])
@@ -71,7 +71,7 @@ def test_file_has_the_totals_of_all_events(path, events, is_long, monkeypatch):
 def test_long_file_does_not_count_repeated_steps_twice(path, monkeypatch):
     monkeypatch.setattr(event_file, "MERGE_BYTES", 0)
     write(path, RESTARTED)
-    assert fold(*read(path)).committed_tokens == fold(*RESTARTED).committed_tokens
+    assert fold(*read(path)).tokens == fold(*RESTARTED).tokens
 
 
 def test_replica_that_takes_turns_with_two_shards_is_healthy(path):

@@ -1,6 +1,5 @@
 """The shapes of rows, and the files that hold them."""
 
-import copy
 import gzip
 import json
 
@@ -10,11 +9,12 @@ import pytest
 
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.formats import json_array
-from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.inventory import take_inventory
 from monarch_titan.data.sources import configured
 from tests.support.chats import write_rows
 from tests.support.published import turns
+from tests.support.text_files import resumes_everywhere
 
 QUESTION, ANSWER = turns("Q", "A")
 MEASURED = ANSWER | {"loss": 0.37, "thinking": False}
@@ -64,7 +64,7 @@ ROWS = {
 
 
 def read(path, **options):
-    return [document for _, document in Corpus(str(path), **options).read(Cursor())]
+    return list(Corpus(str(path), **options).documents())
 
 
 def saved(folder, rows):
@@ -131,10 +131,7 @@ def test_json_array_is_read_in_blocks_and_resumes_at_any_row(tmp_path, monkeypat
     path = tmp_path / name
     path.write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
     (source,) = take_inventory(configured(str(path), [], ReadOptions())).manifest
-    corpus = Corpus(str(path), listed=source)
-    assert read(path) == texts
-    for number, _ in enumerate(corpus.read(cursor := Cursor())):
-        assert [text for _, text in corpus.read(copy.copy(cursor))] == texts[number:]
+    assert resumes_everywhere(path, listed=source) == texts
 
 
 def test_truncated_json_array_is_named(tmp_path):

@@ -19,7 +19,7 @@ from monarch_titan.data.chat.chats import IGNORED, answer_ends, label_chat
 from monarch_titan.data.documents import Chat, ReadOptions, Unusable, parse_json_line
 from monarch_titan.data.reading.packing import padding_of
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
-from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.inventory import take_inventory
 from monarch_titan.data.selection.manifest import write_manifest
 from monarch_titan.errors import ConfigError
@@ -94,7 +94,7 @@ def test_tables_hold_the_same_chats(model, tmp_path, name):
     table, path = pyarrow.table({"tools": [None, [{"name": "f"}]], "messages": chats}), str(tmp_path / name)
     with (pyarrow.ipc.new_stream if "arrow" in name else pyarrow.parquet.ParquetWriter)(path, table.schema) as writer:
         writer.write_table(table)
-    read = [(each.messages, each.tools) for _, each in Corpus(path).read(Cursor())]
+    read = [(each.messages, each.tools) for each in Corpus(path).documents()]
     assert read == [(chats[0], None), (chats[1], [{"name": "f"}])]
     assert "1 of the first 2 rows are skipped" in listed(model, path).lines[-1]
 
@@ -128,7 +128,7 @@ def test_chats_need_a_template(model, tmp_path):
 def test_source_that_an_older_version_has_begun_keeps_skipping_chats(model, tmp_path):
     ((_, inventory),) = listed(model, path := write(tmp_path / "chats.jsonl", [CHAT])).inventories
     old = dataclasses.replace(new := inventory.manifest[0], chats=False)
-    assert [type(next(Corpus(path, listed=each).read(Cursor()))[1]) for each in (old, new)] == [Unusable, Chat]
+    assert [type(next(Corpus(path, listed=each).documents())) for each in (old, new)] == [Unusable, Chat]
 
 
 @pytest.mark.parametrize("template", [PLAIN, MARKED + PROMPT])

@@ -1,7 +1,7 @@
 """Compressed files, long files and token files, read in small blocks so that every kind of boundary occurs."""
 
 import bz2
-import dataclasses
+import errno
 import gzip
 import json
 import lzma
@@ -9,19 +9,32 @@ import os
 import random
 import tracemalloc
 from itertools import islice, pairwise
+from unittest.mock import Mock, patch
 
 import numpy
 import pyarrow
+import pyarrow.parquet
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from monarch_titan.data.documents import TextChunk
 from monarch_titan.data.formats import content, text_formats, token_formats
-from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.data.formats.open_files import OpenFile
+from monarch_titan.data.reading.dealers import Pieces
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from tests.support.data_files import check_files, write_megatron
-from tests.support.text_files import check_dataset_path, defects, find_files, texts, write_jsonl
+from tests.support.text_files import (
+    check_dataset_path,
+    defects,
+    find_files,
+    resumes_everywhere,
+    texts,
+    write_jsonl,
+    write_parquet,
+)
 from tests.support.text_loaders import TOKENIZER, lists, loader
 
 COMPRESS = {
@@ -38,13 +51,13 @@ FLAT = [token for ids in IDS for token in ids]
 
 @pytest.fixture(scope="class")
 def small_blocks():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("monarch_titan.data.files.WHOLE_TEXT", 60)
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr("monarch_titan.data.files.WHOLE_TEXT", 60)
         for name, size in {"JSON_BLOCK": 50, "TEXT_BLOCK": 20, "WHOLE_TEXT": 60, "PART": 8}.items():
-            patch.setattr(text_formats, name, size)
+            monkeypatch.setattr(text_formats, name, size)
         for name, size in {"PIECE": 100, "WHOLE_ARRAY": 200, "BLOCK_DOCUMENTS": 7}.items():
-            patch.setattr(token_formats, name, size)
-        patch.setattr(content, "PART", 8)
+            monkeypatch.setattr(token_formats, name, size)
+        monkeypatch.setattr(content, "PART", 8)
         yield
 
 
@@ -76,10 +89,10 @@ class TestSmallBlocks:
         folder, text = tmp_path_factory.mktemp("text"), "".join(words)
         for suffix in ("", ".gz"):
             (folder / f"a.txt{suffix}").write_bytes(COMPRESS[suffix](text.encode()))
-        pieces = texts(folder / "a.txt")
+        pieces = [each for each in Corpus(str(folder / "a.txt")).documents() if isinstance(each, str)]
         assert "".join("".join(pieces).split()) == "".join(text.split())
         assert all(len(piece.encode()) <= 60 for piece in pieces)
-        assert texts(folder / "a.txt.gz") == pieces
+        assert [each for each in Corpus(str(folder / "a.txt.gz")).documents() if isinstance(each, str)] == pieces
 
     @pytest.mark.parametrize("suffix", COMPRESS)
     @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
@@ -123,6 +136,37 @@ class TestSmallBlocks:
             assert second.state_dict() == first.state_dict()
 
 
+@pytest.mark.parametrize("suffix", ["", ".gz"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_chunks_of_a_text_have_the_tokens_of_the_whole(tmp_path, suffix, encoding):
+    text = "".join(random.Random(0).choices(["\r\n", "\u4f60", "\U0001f600", "a", " " * 9], k=150_000))
+    (tmp_path / f"a.txt{suffix}").write_bytes(COMPRESS[suffix](text.encode(encoding)))
+    ids = TOKENIZER.encode(text.replace("\r\n", "\n"))
+    read = [token for _, _, (labels,) in samples(tmp_path, seq_len=len(ids) - 1) for token in labels]
+    assert read == ids[1:]
+
+
+def test_token_file_stays_open_and_is_opened_again_after_an_error(tmp_path, monkeypatch):
+    write_megatron(tmp_path / "m", IDS)
+    documents = Corpus(str(tmp_path)).documents()
+    next(documents)
+    monkeypatch.setattr(os, "open", opened := Mock(wraps=os.open))
+    assert len(list(documents)) == len(IDS) - 1 and not opened.called
+    (file := OpenFile(str(tmp_path / "m.idx"))).read(0, 1)
+    with patch.object(os, "pread", side_effect=OSError(errno.ESTALE, "stale")), pytest.raises(OSError, match="stale"):
+        file.read(0, 1)
+    assert file.read(0, 2) == b"MM" and opened.call_count == 2
+
+
+def test_resume_opens_only_a_sample_of_the_tables_that_it_knows(tmp_path, monkeypatch):
+    for number in range(300):
+        write_parquet(tmp_path / f"{number:03}.parquet", [str(number)])
+    before = check_files(tmp_path).manifest
+    monkeypatch.setattr(pyarrow.parquet, "ParquetFile", opened := Mock(wraps=pyarrow.parquet.ParquetFile))
+    check_files(tmp_path, before=before)
+    assert 100 <= opened.call_count < 110
+
+
 @pytest.mark.parametrize("name", ["a.jsonl.gz", "a.json.zst", "a.txt.gz"])
 def test_truncated_stream_is_reported_once_and_the_next_file_is_read(tmp_path, name):
     generator = random.Random(0)
@@ -130,10 +174,8 @@ def test_truncated_stream_is_reported_once_and_the_next_file_is_read(tmp_path, n
     (tmp_path / name).write_bytes(data[:-1000])
     (tmp_path / "b.txt").write_text("next")
     assert sum("cannot be decompressed" in why for why in defects(tmp_path).values()) == 1
-    cursor, corpus = Cursor(), Corpus(str(tmp_path))
-    read = [(dataclasses.replace(cursor), document) for _, document in corpus.read(cursor)]
-    assert read[-1][1] == "next" and len(read) > 10
-    assert [document for _, document in corpus.read(read[-4][0])] == [document for _, document in read[-4:]]
+    read = resumes_everywhere(tmp_path)
+    assert read[-1] == "next" and len(read) > 10
 
 
 @pytest.mark.slow
@@ -146,7 +188,7 @@ def test_first_document_of_a_huge_file_needs_little_memory(tmp_path, name):
     try:
         corpus = Corpus(str(tmp_path), dtype="uint16")
         corpus.check()
-        assert isinstance(next(corpus.read(Cursor()))[1], str | list)
+        assert isinstance(next(Pieces(corpus, 1).chunks())[1].content, str | list | TextChunk)
         assert tracemalloc.get_traced_memory()[1] < 2**25
     finally:
         tracemalloc.stop()

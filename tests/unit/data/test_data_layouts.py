@@ -16,12 +16,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from monarch_titan.data.documents import Unusable
-from monarch_titan.data.reading.text_files import Corpus, Cursor
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.support.data_files import Start, check_files, jsonl, numbered, write, write_megatron
-from tests.support.text_files import defects, texts
+from tests.support.text_files import defects, resumes_everywhere, texts
 
 TRAIN, HELD_OUT = numbered("t", range(40)), numbered("v", range(10))
 CARD = "---\nlicense: mit\n---\n# A dataset\n" + "About it. " * 300
@@ -304,10 +303,9 @@ def test_arrow_file_is_read_from_any_position_and_up_to_its_damage(tmp_path):
     for name, writer in (("file", pa.ipc.new_file), ("stream", pa.ipc.new_stream)):
         with writer(tmp_path / f"{name}.arrow", table.schema) as file:
             file.write_table(table, max_chunksize=10)
-        cursor = Cursor(block=2, first=20, document=25)
-        assert [text for _, text in Corpus(str(tmp_path / f"{name}.arrow")).read(cursor)] == TRAIN[25:]
+        assert resumes_everywhere(tmp_path / f"{name}.arrow") == TRAIN
     os.truncate(path := tmp_path / "stream.arrow", path.stat().st_size - 40)
-    *documents, last = (text for _, text in Corpus(str(path)).read(Cursor()))
+    *documents, last = resumes_everywhere(path)
     assert documents == TRAIN[:30] and isinstance(last, Unusable)
 
 
@@ -326,17 +324,17 @@ def test_line_above_the_limit_is_named_as_such(tmp_path, monkeypatch):
     assert defects(tmp_path)[1].endswith("line 2 is longer than the limit of 2 MiB for a document")
 
 
-def test_sources_are_limited_and_keep_no_file_open(tmp_path):
+def test_sources_are_limited_and_keep_few_files_open(tmp_path):
     write(
         tmp_path,
-        {f"{n}.jsonl.gz": gzip.compress(os.urandom(2**17).hex().encode().join([b"", b"\n"])) for n in range(9)},
+        {f"{n}.jsonl.gz": gzip.compress(os.urandom(2**10).hex().encode().join([b"", b"\n"])) for n in range(99)},
     )
     code = (
         "import os, sys; from monarch_titan.data.reading.text_files import *;"
         "before = len(os.listdir('/proc/self/fd'));"
-        "readers = [Corpus(path).read(Cursor()) for path in sys.argv[1:]]; [next(each) for each in readers];"
+        "readers = [Corpus(path).documents() for path in sys.argv[1:]]; [next(each) for each in readers];"
         "print(len(os.listdir('/proc/self/fd')) - before)"
     )
-    assert subprocess.check_output([sys.executable, "-c", code, *tmp_path.iterdir()]) == b"0\n"
+    assert subprocess.check_output([sys.executable, "-c", code, *tmp_path.iterdir()]) == b"64\n"
     with pytest.raises(ConfigError, match=r"sources must have at most 2000 entries, got 2001\."):
         check_files(None, sources=[Source(path="a")] * 2001)

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data.reading.text_files import Corpus, Cursor
+from monarch_titan.data.reading.dealers import Pieces
+from monarch_titan.data.reading.text_files import Corpus
 from tests.support.text_files import check_dataset_path, defects, find_files, read, texts, write_jsonl, write_parquet
 
 
@@ -129,8 +130,11 @@ def test_only_row_groups_of_the_shard_are_read(tmp_path, monkeypatch):
         return read_row_group(self, index, **options)
 
     monkeypatch.setattr(pq.ParquetFile, "read_row_group", spy)
-    assert read(file, start=1, shard=1, num_shards=3) == {1: "b", 4: "e"}
-    assert groups == [1, 4]
+    reader = Pieces(Corpus(str(file)), seq_len=1)
+    reader.begin(1, 3)
+    groups.clear()
+    assert [chunk.content for _, chunk in reader.chunks()] == ["c", "d"]
+    assert {2, 3} <= set(groups) <= {1, 2, 3, 4}
 
 
 # Finding files
@@ -172,23 +176,22 @@ def test_later_epochs_have_the_same_documents_in_another_order(mixed):
 
 
 def test_order_of_an_epoch_is_the_same_in_every_process(mixed):
-    code = "from monarch_titan.data.reading.text_files import *; print(list(Corpus(sys.argv[1]).read(Cursor(epoch=7))))"
+    code = "from tests.support.text_files import read; print(read(sys.argv[1], epoch=7))"
     command = [sys.executable, "-c", f"import sys; {code}", str(mixed)]
     outputs = [
         subprocess.run(command, check=True, capture_output=True, text=True, env={**os.environ, "PYTHONHASHSEED": seed})
         for seed in "12"
     ]
-    assert outputs[0].stdout == outputs[1].stdout == f"{list(Corpus(str(mixed)).read(Cursor(epoch=7)))}\n"
+    assert outputs[0].stdout == outputs[1].stdout == f"{read(mixed, epoch=7)}\n"
 
 
 @settings(deadline=None)  # a busy machine is no failure
-@given(epoch=st.integers(0, 3), start=st.integers(0, 9), num_shards=st.integers(1, 11))
-def test_shards_are_disjoint_and_complete(tmp_path_factory, epoch, start, num_shards):
-    file = tmp_path_factory.mktemp("corpus") / "a.jsonl"
-    write_jsonl(file, "abcdefghi")
-    shards = [read(file, epoch=epoch, start=start, shard=shard, num_shards=num_shards) for shard in range(num_shards)]
-    assert all(place % num_shards == shard for shard in range(num_shards) for place in shards[shard])
-    assert sorted(item for shard in shards for item in shard.items()) == list(read(file, epoch=epoch).items())[start:]
+@given(epoch=st.integers(0, 3), readers=st.integers(1, 9))
+def test_shards_are_disjoint_and_complete(tmp_path_factory, epoch, readers):
+    file = write_jsonl(tmp_path_factory.mktemp("corpus") / "a.jsonl", "abcdefghi")
+    shards = [texts(file, epoch=epoch, reader=reader, readers=readers) for reader in range(readers)]
+    assert sorted(text for shard in shards for text in shard) == list("abcdefghi")
+    assert max(map(len, shards)) - min(map(len, shards)) <= 1
 
 
 # Mistakes

@@ -69,25 +69,30 @@ def test_page_of_a_long_run_is_there_before_all_events_are_read(tmp_path, page, 
     may_read_on = threading.Event()
 
     class LongFile(EventFile):
+        size = 10**9
+
         def new(self):
             if self.read:
                 threading.Event().wait()  # the dashboard's thread has no end, and would poll during other tests
             events = super().new()
-            monkeypatch.setattr(dashboard, "PUBLISH_SECONDS", 0)
             yield from itertools.islice(events, 11)
-            monkeypatch.setattr(dashboard, "PUBLISH_SECONDS", 1)
             may_read_on.wait(120)
+            self.size = self.read
             yield from events
 
     monkeypatch.setattr(dashboard, "EventFile", LongFile)
+    monkeypatch.setattr(dashboard, "PUBLISH_SECONDS", 0)
+    monkeypatch.setattr(dashboard, "REST", 0)
     with dashboard.Dashboard(tmp_path, "127.0.0.1", 0, lambda: True) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
             page.goto(server.url)
             expect(page.get_by_text("step 10 of 1,000")).to_be_visible(timeout=60_000)
+            expect(page.get_by_role("status")).to_contain_text("reading its events")
             may_read_on.set()
             expect(page.get_by_text("step 1,000 of 1,000")).to_be_visible(timeout=60_000)
         finally:
+            page.close()
             server.shutdown()
 
 
@@ -106,7 +111,7 @@ def test_every_route_needs_the_token_of_the_printed_url(tmp_path, serve):
         except urllib.error.HTTPError as error:
             return error.code
 
-    for route in ("", "events", "logs/replica_0/rank_0.log"):
+    for route in ("", "state", "logs/replica_0/rank_0.log"):
         assert status(url + route) == 200
         for wrong in ("", f"{token[:-1]}/", "%C3%A4/", other.split("/", 3)[3]):
             assert status(f"{server}/{wrong}{route}") == 403

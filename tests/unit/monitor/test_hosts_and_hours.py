@@ -148,7 +148,7 @@ def test_lines_tell_only_news():
         "c is usable again after 5 minutes",
         "no replica can train: storage fails; waiting for up to 6 hours",
         "training continues after an outage of 10 minutes",
-        "keeping 2 jobs for up to 10 minutes, until the next controller starts: 7 8",
+        "keeping 2 jobs for up to 10 minutes, until the run starts again: 7 8",
         "waiting for an extra host (job 9): Priority",
         "replica 0 keeps training and waits for its next hosts (job 9): Priority",
     ]

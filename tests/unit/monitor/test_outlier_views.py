@@ -11,7 +11,7 @@ from monarch_titan.checkpoints.folder.files import manifest_path
 from monarch_titan.control import events
 from monarch_titan.monitor import history as history_module
 from monarch_titan.monitor.dashboard import as_json, page
-from monarch_titan.monitor.history import PageData
+from monarch_titan.monitor.history import MEAN, PageData
 from monarch_titan.monitor.hour_shares import Cause
 from monarch_titan.monitor.report import print_report
 from tests.support.made_events import START, STARTED, fold, outer
@@ -38,26 +38,26 @@ def report_of(run, folder, width=200):
 @pytest.mark.parametrize("points", [300, 4])
 @pytest.mark.parametrize("run", [left_out, undone, with_averaged_gradients, lambda: spike("window dropped")])
 def test_discarded_window_leaves_all_curves_also_thinned_ones(run, points, monkeypatch):
+    monkeypatch.setattr(history_module, "MIN_POINTS", points)
     monkeypatch.setattr(history_module, "CURVE_POINTS", points)
     data = data_of(run())
-    curves = data["curves"]
-    means = curves["run_loss"], curves["readings"]["Gradient norm"], curves["custom"]["own"], curves["validation"]
-    for curve in (*means, *curves["loss"].values()):
-        assert {value for _, value in curve} == {3.0}
-    assert data["loss"] == 3.0
+    charts = data["charts"]
+    for chart in (charts["loss"], charts["more"]["Gradient norm"], charts["more"]["own"]):
+        assert {value for line in chart["lines"].values() for point in line for value in point[1:4]} == {3.0}
+    assert len(charts["loss"]["lines"]) == 5 and data["loss"] == "3.0000"
     assert [each["discarded"] for each in data["outliers"]] == [True]
 
 
 @pytest.mark.parametrize(("run", "trained"), [(left_out, 100), (undone, 120), (with_averaged_gradients, 119)])
 def test_each_step_in_the_weights_is_drawn_and_counted_once(run, trained):
-    assert [step for step, _ in data_of(run())["curves"]["run_loss"]] == list(range(1, 41))
-    assert fold(*run()).committed_tokens == 100 * trained
+    assert [step for step, _ in data_of(run())["charts"]["loss"]["lines"][MEAN]] == list(range(1, 41))
+    assert fold(*run()).tokens == 100 * trained
 
 
 def test_outlier_whose_events_arrive_late_leaves_the_curve():
     run = left_out()
     late = [each for each in run if each.time > START + 20 and each.replica == 1]
-    curve = data_of([*(each for each in run if each not in late), *late])["curves"]["run_loss"]
+    curve = data_of([*(each for each in run if each not in late), *late])["charts"]["loss"]["lines"][MEAN]
     assert curve == [(step, 3.0) for step in range(1, 41)]
 
 
@@ -84,8 +84,8 @@ def test_window_that_is_left_out_at_a_stop_is_lost_work():
 )
 def test_window_that_stays_in_the_weights_stays_in_the_curve(action, kind, text):
     data = data_of([STARTED, *steps(1, 20, wrong=[1]), found(1, 20, action), *commits(20)])
-    assert data["curves"]["run_loss"][-1] == (20, 102.0)
-    ((_, shown_kind, line),) = data["notes"]
+    assert data["charts"]["loss"]["lines"][MEAN][-1] == (20, 102.0)
+    ((*_, shown_kind, line),) = data["notes"]
     assert shown_kind == kind and text in line
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from monarch_titan.control.events import Event, Resumed, RunFinished, Step, to_json
-from monarch_titan.monitor import committed_tokens, step_totals
+from monarch_titan.monitor import step_totals
 from tests.support.made_events import START, STARTED, fold
 
 TOKENS = 10
@@ -15,7 +15,8 @@ TOKENS = 10
 def part(number: int, resumed: int, last: int, status: str = "") -> Iterator[Event]:
     """One start of a single replica, which commits every step."""
     time = START + number + 0.0004  # the file has milliseconds
-    yield dataclasses.replace(STARTED, time=time, method="none", num_replicas=1, dump_folder=str(number))
+    counts = {"step_tokens": TOKENS, "step_batches": 1, "has_outer_steps": False}
+    yield dataclasses.replace(STARTED, time=time, method="none", num_replicas=1, dump_folder=str(number), **counts)
     if resumed:
         yield Resumed(time=time, step=resumed, outer_step=0, replicas=[0], ignored=[])
     for step in range(resumed + 1, last + 1):
@@ -48,15 +49,13 @@ def test_parts_and_their_tokens(spans, parts, steps, tmp_path):
     live.read_earlier_parts(tmp_path / "events.jsonl")
     for summary in fold(*events), live:
         assert "".join(each.started.dump_folder for each in summary.parts) == parts
-        assert summary.all_committed_tokens == steps * TOKENS
-        assert summary.committed_tokens == (spans[-1][1] - spans[-1][0]) * TOKENS
+        assert summary.tokens == steps * TOKENS
+        assert summary.trained.total == (spans[-1][1] - spans[-1][0]) * TOKENS
 
 
 def test_long_run_keeps_few_counts_and_knows_its_tokens_at_any_step():
     last = 10 * step_totals.MAX_COUNTS
-    tokens = committed_tokens.CommittedTokens()
-    for event in part(0, 100, last):
-        tokens(event)
-    assert len(tokens._by_step._counts) <= step_totals.MAX_COUNTS
+    trained = fold(*part(0, 100, last)).trained
+    assert len(trained._tokens._counts) <= step_totals.MAX_COUNTS
     for step in (100, 101, 777, last // 2, last - 1, last):
-        assert tokens.up_to(step) == (step - 100) * TOKENS
+        assert trained.tokens(step) == (step - 100) * TOKENS

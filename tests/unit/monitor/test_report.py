@@ -2,7 +2,9 @@
 
 import dataclasses
 import io
+import re
 import shlex
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,17 +14,20 @@ from rich.console import Console
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.sources import gather
 from monarch_titan.control.events import (
+    MEMBER_LOST,
     CheckpointSaved,
     Event,
     FaultInjected,
     OuterStep,
     ReplicaFailed,
     ReplicaFinished,
+    ReplicaLeft,
     ReplicaStarted,
     Resumed,
     RunEnding,
     RunFinished,
     RunStarted,
+    Scaled,
     Step,
     Validation,
     to_json,
@@ -32,7 +37,8 @@ from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.resume.look import find_run
 from monarch_titan.stored.config import with_version
 from tests.support.checkpoints import seal
-from tests.support.faulty_run import run_with_a_fault
+from tests.support.faulty_run import run_with_a_fault, until
+from tests.support.made_events import STARTED, fold, outer
 
 START = 1000.0
 LONG = "torch.OutOfMemoryError: HIP out of memory. Tried to allocate 3.91 GiB. GPU 0 has a capacity of 191.98 GiB."
@@ -150,9 +156,51 @@ def test_a_success_before_the_last_step_says_who_ended_the_run():
 
 
 def test_a_run_without_an_end_is_not_called_a_success():
-    text = "\n".join(printed(run(end=None)))
-    assert "no end recorded after 93.0 s (0:01:33): it still runs, or its controller was" in text
-    assert "succeeded" not in text
+    summary = fold(*run(end=None))
+    summary.is_alive = False
+    console = Console(file=io.StringIO(), width=200)
+    print_report(console, summary, "outputs/demo")
+    text = console.file.getvalue()
+    assert "no end recorded after 93.0 s (0:01:33): its controller was killed" in text
+    assert not re.search("succeeded|  training  |Now:", text)
+
+
+def test_status_tells_what_a_run_does_now(monkeypatch):
+    events = [*until(lambda event: isinstance(event, Step) and event.step == 26, run_with_a_fault())][:-1]
+    now = events[-1].time
+    events += [Scaled(time=now, from_replicas=3, to_replicas=2, reason=""), ReplicaLeft(time=now, replica=2, attempt=0)]
+    monkeypatch.setattr(time, "time", lambda: now)
+    lines = printed(iter(events), width=200)
+    assert lines[1].startswith("2 replicas x 2 ranks")
+    assert "Now: 4,000 tokens/s with 2 of 2 replicas, learning rate 0.025, about 8 s left" in lines
+    monkeypatch.setattr(time, "time", lambda: now + 480)
+    assert "Now: no replica trains; the last event was 8 minutes ago" in printed(iter(events), width=200)
+
+
+def test_report_of_one_command_has_all_its_sizes():
+    first = [*until(lambda event: isinstance(event, ReplicaFailed), run_with_a_fault())]
+    start, *rest = (dataclasses.replace(each, time=each.time + 60) for each in run_with_a_fault())
+    smaller = [each for each in rest if not isinstance(each, ReplicaFailed | FaultInjected)]
+    text = "\n".join(printed(iter([*first, dataclasses.replace(start, follows_change=True), *smaller]), width=200))
+    assert "replica 1 rank 1 failed at step 30" in text and "not back" not in text
+    assert fold(*first, dataclasses.replace(start, follows_change=True), *smaller).all_failures[0][0].back
+
+
+@pytest.mark.parametrize(
+    ("error", "others", "told"),
+    [
+        (
+            "[pair.cc:547] Connection closed by peer [127.0.0.1]:9. GLHF!",
+            [],
+            ["the connection to another replica broke"],
+        ),
+        (MEMBER_LOST, [Scaled(from_replicas=3, to_replicas=1, reason="")], ["a replica has left the quorum"]),
+    ],
+)
+def test_failed_commit_names_its_cause_in_few_words(error, others, told):
+    attempts = [outer(1, replica, 1, error=error) for replica in ((0, 2) if others else (0,))]
+    notes = [note.text for note in fold(STARTED, *others, *attempts).notes if "did not commit" in note.text]
+    assert [text.partition(": ")[2] for text in notes] == told
 
 
 def test_a_run_without_failures_has_no_time_line():
@@ -349,9 +397,7 @@ def test_report_of_one_kill_and_ctrl_c_fits_a_screen(tmp_path, monkeypatch):
     saved = {"step": 40, "outer_step": 2, "members": 3, "bytes": 2**30, "seconds": 12.0, "paused_seconds": 1.0}
     events += [RunEnding(reason="SIGINT"), *(CheckpointSaved(replica=each, **saved) for each in range(3))]
     lines = printed(iter([*events, dataclasses.replace(END, status="interrupted", reason="SIGINT")]))
-    assert "To resume with more steps" in " ".join(lines) and len(lines) <= 22, (
-        "the last message and the prompt need lines, too"
-    )
+    assert "To resume with more steps" in " ".join(lines) and len(lines) <= 23, "the prompt needs a line, too"
 
 
 def test_models_are_called_equal_only_after_the_controller_has_compared_them():

@@ -33,7 +33,7 @@ def test_everything_that_is_known_is_told_in_order():
         "The fault was injected 0.1 s earlier. "
         "Outer step 3 was committed 1.5 s later, by 2 replicas. "
         "Its processes were up again after 3.0 s. "
-        "It rejoined after 15.5 s."
+        "It was back 15.6 s after the fault."
     )
 
 

@@ -1,10 +1,7 @@
 """What the views make of a run that restarts all its replicas, or whose replicas differ."""
 
-import dataclasses
-
 from monarch_titan.control import events
 from monarch_titan.monitor.chaos_verdict import Soak
-from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import RunSummary, State
 
 STARTED = events.RunStarted(
@@ -41,16 +38,6 @@ def test_summary_returns_to_the_saved_step_and_knows_which_replicas_heal():
     assert (
         summary.notes[-1].text == "no replica has the current training state: restarting from the checkpoint of step 10"
     )
-
-
-def test_tokens_of_repeated_steps_count_once():
-    def window(outer_step):
-        yield from (
-            events.Step(replica=0, step=10 * outer_step - left, loss=2.0, tokens=1, seconds=1.0) for left in (1, 0)
-        )
-        yield dataclasses.replace(commit(outer_step, 0, 0), step=10 * outer_step)
-
-    assert fold(CommittedTokens(), *window(1), *window(2), failure(0), RESTARTED, *window(2), *window(3)).total == 6
 
 
 def test_summary_names_replicas_that_differ():

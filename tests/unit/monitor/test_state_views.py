@@ -137,7 +137,7 @@ def test_checkpoints_do_not_push_out_a_failure(tmp_path):
     live = printed(lambda console: fold(TerminalView(console, plain=False), *many))
     for text in (attached, live):
         assert "failed at step 24" in text and "checkpoint" not in text
-    assert [kind for _, kind, _ in fold(PageData(), *many).page(tmp_path)["notes"]] == ["bad"]
+    assert [kind for *_, kind, _ in fold(PageData(), *many).page(tmp_path)["notes"]] == ["bad"]
 
 
 def test_the_live_view_has_the_newest_checkpoint_and_keeps_its_height():
@@ -169,6 +169,7 @@ def test_the_dashboard_marks_checkpoints_without_overlap(browser, tmp_path, coun
         for replica in (0, 1)
     ]
     history = fold(PageData(), *steps, *saved(*range(10, 10 * count + 1, 10)))
+    history.summary.is_alive = False
     with browser.new_page() as tab:
         tab.set_content(page(as_json(history, tmp_path)))
         for chart in ("timeline", "loss", "pace"):
@@ -188,8 +189,8 @@ def test_the_dashboard_draws_waiting_and_the_readings(browser, tmp_path):
         waits = tab.locator("#timeline .waiting title").all_text_contents()
         assert waits == ["replica 0: waiting for its peers for 4.0 s"] * 2
         titles = ["Gradient norm", "Learning rate", "MFU, %", "Peak memory of a rank, GiB"]
-        assert tab.locator("#custom h2").all_text_contents() == [*titles, "Update norms in outer steps"]
-        assert "replica 2: 2.5" in tab.locator("#custom section").last.inner_text()
+        assert tab.locator("#charts h2").all_text_contents()[2:] == [*titles, "Update norms in outer steps"]
+        assert "replica 2: 2.5" in tab.locator("#charts section").last.inner_text()
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from monarch_titan.control.events import (
     FaultInjected,
     LighthouseFailed,
     LighthouseStarted,
+    OuterStep,
     Quorum,
     ReplicaBehind,
     ReplicaFinished,
@@ -27,11 +28,13 @@ from monarch_titan.control.events import (
     SpareReady,
     SpareStarted,
     Step,
+    StepPadded,
     Validation,
     WriteFailed,
     to_json,
 )
 from monarch_titan.monitor.summary import RunSummary, State
+from tests.support import faulty_run
 from tests.support.made_events import START, STARTED, failed, fold, outer
 
 
@@ -351,3 +354,23 @@ def test_warning_about_rows_is_shown_unless_the_start_has_shown_it():
     warnings = [DataWarning(reason=f'the key "{key}" of a row is not used', where="line 2000") for key in ("id", "x")]
     shown = [note.text for note in fold(started, *warnings).notes if "line 2000" in note.text]
     assert shown == ['data: the key "x" of a row is not used, as in line 2000']
+
+
+def test_window_of_a_peer_does_not_count_again_before_its_own_report():
+    events = [*faulty_run.until(lambda event: isinstance(event, OuterStep), faulty_run.run_with_a_fault())]
+    before = fold(*events[:-1])
+    after = fold(*events)
+    assert (before.tokens, before.trained.uncommitted(before.training)) == (0, 60_000)
+    assert (after.tokens, after.trained.uncommitted(after.training)) == (60_000, 0)
+
+
+def test_one_pass_has_no_speed_of_an_idle_replica_and_only_a_limit_of_its_time():
+    start = dataclasses.replace(STARTED, step_tokens=1000, step_batches=1, data_ends=True)
+    idle = StepPadded(time=START + 2, replica=1, step=2, shard=1, first_batch=1, tokens=0, idle_ranks=2)
+    summary = fold(start, step(1, 0, 1), step(1, 1, 1), idle)
+    assert (summary.speed(START + 2), summary.remaining_qualifier) == (2000, "at most")
+
+
+def test_mean_does_not_wait_for_a_replica_that_is_added_in_the_first_window():
+    scaled = Scaled(time=START, from_replicas=3, to_replicas=4, reason="")
+    assert fold(STARTED, scaled, *(step(1, replica, 1) for replica in range(3))).mean_loss == (1, 5.0)

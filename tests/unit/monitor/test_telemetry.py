@@ -444,13 +444,14 @@ def seconds(span):
     return (span.end_time - span.start_time) / 1e9
 
 
-def test_a_run_is_one_trace():
-    spans = spans_of(run_with_a_fault())
+def test_each_span_is_a_trace_with_the_id_of_the_run():
+    started, *later = run_with_a_fault()
+    spans = spans_of([dataclasses.replace(started, run_id="abc"), *later])
     (run,) = (span for span in spans if span.name == "run")
     assert run.attributes["monarch_titan.status"] == "succeeded"
     assert seconds(run) == pytest.approx(24)
-    assert {span.parent.span_id for span in spans if span is not run} == {run.context.span_id}
-    assert {span.context.trace_id for span in spans} == {run.context.trace_id}
+    assert len({span.context.trace_id for span in spans}) == len(spans)
+    assert {span.attributes["monarch_titan.run_id"] for span in spans} == {"abc"}
     assert run.resource.attributes["service.name"] == "monarch_titan"
 
     outer_steps = [span for span in spans if span.name == "outer step"]

@@ -7,9 +7,8 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-from tensorboard.backend.event_processing.event_accumulator import SCALARS, EventAccumulator
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from monarch_titan.config.loader import load
 from monarch_titan.control.events import (
     Metrics,
     OuterStep,
@@ -19,13 +18,16 @@ from monarch_titan.control.events import (
     RunFinished,
     RunStarted,
     Step,
+    StepPadded,
     Validation,
     to_json,
 )
+from monarch_titan.control.folder.event_log import ObserverWarning
 from monarch_titan.monitor.trackers import LOSS, Tracker
 from monarch_titan.training.rank import Rank
 from tests.support.faulty_run import START, run_with_a_fault, with_a_repeat
 from tests.support.outlier_run import left_out, undone, with_averaged_gradients
+from tests.support.trackers import configured, curves
 
 STAND_IN = """
 import json, os
@@ -57,33 +59,23 @@ def init(mode=None, **named):
     assert os.environ["WANDB_INIT_TIMEOUT"] == "30" and os.environ["WANDB_FINISH_TIMEOUT"] == "5"
     if os.environ.get("REFUSES") == "all" or (mode is None and os.environ.get("REFUSES")):
         raise Error("No network.")
-    write(init=named, mode=mode)
+    write(init=named, mode=mode, origins=[name for name in os.environ if name.endswith("_FROM") and "WANDB" in name])
     return Run()
 """
 
 
-def configured(tensorboard=True, wandb=False, replicas=False):
-    switches = f"metrics.enable_tensorboard={tensorboard}", f"metrics.enable_wandb={wandb}"
-    return SimpleNamespace(
-        metrics=load("llama3_debug", *switches).metrics,
-        monarch=SimpleNamespace(tracker=SimpleNamespace(replicas=replicas)),
-        to_dict=lambda: {"training": {"steps": 40}},
-    )
-
-
 def track(folder, events, **options):
-    """What a run does: its events go to the file, and to the tracker."""
+    """What a run does: its events go to the file, and to the tracker. Returns its warnings."""
+    warnings = []
     tracker = Tracker(configured(**options), folder)
     with (folder / "events.jsonl").open("a") as file:
         for event in events:
             print(to_json(event), file=file, flush=True)
-            tracker(event)
-
-
-def curves(folder):
-    log = EventAccumulator(str(folder / "tb"), size_guidance={SCALARS: 0})
-    log.Reload()
-    return {name: log.Scalars(name) for name in log.Tags()["scalars"]}
+            try:
+                tracker(event)
+            except ObserverWarning as warning:
+                warnings.append(str(warning))
+    return warnings
 
 
 def stopped():
@@ -100,7 +92,7 @@ def gone_on(step, after=1000.0):
     """The run again, from a checkpoint of this step, without a fault."""
     for event in later(after):
         if isinstance(event, RunStarted | RunFinished) or (isinstance(event, Step | OuterStep) and event.step > step):
-            yield event
+            yield replace(event, seen_batches=3 * [event.step]) if isinstance(event, OuterStep) else event
             if isinstance(event, Step) and event.replica == 2 and event.step > 30:
                 yield replace(event, replica=1)
         if isinstance(event, RunStarted):
@@ -151,7 +143,7 @@ def test_run_with_a_failure_is_one_curve(folder):
         **{f"update_norm/replica_{replica}": 0.5 + replica for replica in range(3)},
         "tokens/committed": 100_000,  # less what replica 1 had trained since the first outer step, and missed
         "tokens/trained": 100_000,
-        "tokens/committed_per_second": pytest.approx(40_000 / 11.5, rel=0.1),
+        "tokens/committed_per_second": pytest.approx(100_000 / 24),
         "tokens/trained_per_second": 4000,
         "replicas/failures": 1,
         "replicas/recoveries": 1,
@@ -208,7 +200,8 @@ def test_curve_goes_on_once_the_disk_has_room(folder):
                 (folder / "tb").unlink()
             yield event
 
-    track(folder, events())
+    (warning,) = track(folder, events())
+    assert warning.startswith("TensorBoard gets no metrics while")
     steps = [point.step for point in curves(folder)["loss/train"]]
     assert 18 <= steps[0] <= 21 and steps[-1] == 40
 
@@ -244,12 +237,22 @@ def test_training_that_begins_anew_in_a_folder_is_another_run(folder, wandb, mon
 
 def test_without_a_network_wandb_writes_for_later(folder, wandb, monkeypatch):
     monkeypatch.setenv("REFUSES", "network")
-    track(folder, run_with_a_fault(), tensorboard=False, wandb=True)
+    (warning,) = track(folder, run_with_a_fault(), tensorboard=False, wandb=True)
     assert wandb("mode") == ["offline"] and wandb("log")
-    assert f"wandb sync {folder}/wandb" in (folder / "controller.log").read_text()
+    assert "No network." in warning and f"wandb sync {folder}/wandb" in warning
 
 
-def test_wandb_that_fails_leaves_the_rest_alone(folder, wandb, monkeypatch):
+@pytest.mark.parametrize("name", ["WANDB_FORK_FROM", "WANDB_RESUME_FROM"])
+def test_only_the_first_start_begins_within_another_run(folder, wandb, monkeypatch, name):
+    monkeypatch.setenv(name, "earlier?_step=10")
+    track(folder, stopped(), tensorboard=False, wandb=True)
+    track(folder, gone_on(20), tensorboard=False, wandb=True)
+    first, second = wandb("init")
+    assert wandb("origins") == [[name], []] and (first.get("resume"), second["resume"]) == (None, "allow")
+    assert first["id"] == second["id"] and (first["id"] == "earlier") == (name == "WANDB_RESUME_FROM")
+
+
+def test_wandb_that_fails_says_so_and_leaves_the_rest_alone(folder, wandb, monkeypatch):
     monkeypatch.setenv("REFUSES", "all")
 
     others = set(psutil.Process().children())
@@ -261,10 +264,8 @@ def test_wandb_that_fails_leaves_the_rest_alone(folder, wandb, monkeypatch):
                 assert "No network." in (folder / "controller.log").read_text()
             yield event
 
-    track(folder, events(), wandb=True)
+    assert track(folder, events(), wandb=True) == ["W&B gets no more metrics: Error: No network."]
     assert curves(folder)["loss/train"][-1].step == 40
-    with pytest.raises(OSError):
-        track(folder, events(), tensorboard=False, wandb=True)
 
 
 def wait_for_exits(children):
@@ -301,6 +302,19 @@ def test_discarded_window_leaves_tensorboard(tmp_path, run):
         assert [(each.step, each.value) for each in found[name]] == [(step, 3.0) for step in range(1, 41)]
     assert [(each.step, each.value) for each in found["loss/validation"]] == [(15, 3.0), (30, 3.0)]
     assert found["replicas/outliers"][-1].value > 0
+
+
+def test_curve_continues_while_a_replica_has_no_data(tmp_path):
+    started, *later = stopped()
+    events = [replace(started, step_tokens=1000, step_batches=1)]
+    for event in later:
+        if isinstance(event, Step) and event.replica and event.step > 10:
+            place = {"shard": event.replica, "first_batch": 10, "tokens": 0, "idle_ranks": events[0].ranks_per_replica}
+            events.append(StepPadded(time=event.time, replica=event.replica, step=event.step, **place))
+        else:
+            events.append(event)
+    track(tmp_path, [*events, RunFinished(time=START + 70, status="succeeded", seconds=70.0)])
+    assert len([each for each in curves(tmp_path)[LOSS] if each.step > 10]) >= 9  # at most one point a second
 
 
 @pytest.mark.parametrize("has_steps", [True, False])

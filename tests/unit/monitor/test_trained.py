@@ -57,10 +57,30 @@ def test_failed_replica_shows_its_own_steps_and_the_shortfall_through_a_resume(r
     assert "160 tokens trained, 32 fewer than the planned 192: replica 1 failed" in text
 
 
+def test_steps_that_make_up_for_a_peer_count(run):
+    run.before(step=6, replica=1, do=kill_for(outer_steps=2))
+    text = trained(run, RARE_LOGS, "monarch.missed_steps=make_up", "training.steps=16")
+    first, second = steps_by_replica(text)
+    assert first > 16 and f" {8 * (first + second)} tokens trained " in text
+
+
 def test_synchronous_steps_between_a_log_and_a_failure_count(run):
     run.before(step=6, replica=1, do=kill_for(outer_steps=3))
     text = trained(run, RARE_LOGS, SYNCHRONOUS, "training.steps=12")
     assert f" {8 * len(run.inputs)} tokens trained, {192 - 8 * len(run.inputs)} fewer" in text
+    assert "healed" in text and "average their gradients" not in text
+
+
+@pytest.mark.parametrize(("decay_ratio", "suggests"), [(1.0, False), (0.0, True)])
+def test_more_steps_are_not_suggested_after_a_cooldown(run, decay_ratio, suggests):
+    stable = CHECKPOINTS, "metrics.log_freq=1", "lr_scheduler.decay_ratio=0.0"
+    trained(run, *stable)
+    phase = "training.steps=16", "checkpoint.exclude_from_loading=[lr_scheduler]", "lr_scheduler.total_steps=8"
+    text = trained(run, *stable, *phase, f"lr_scheduler.decay_ratio={decay_ratio}", "lr_scheduler.min_lr_factor=0.0")
+    assert ("more steps" in text or "more training.steps" in text, "after the cooldown" in text) == (
+        suggests,
+        not suggests,
+    )
 
 
 def test_merged_synchronous_steps_count_if_they_have_read_two_shards(run):
@@ -81,7 +101,8 @@ def test_last_lines_do_not_read_the_earlier_starts_of_a_long_run(run, monkeypatc
         live(event)
     console = Console(file=io.StringIO(), width=200)
     print_report(console, live, run.folder)
-    assert line in " ".join(console.file.getvalue().split())
+    text = " ".join(console.file.getvalue().split())
+    assert line in text and ("0 failures since step 8" in text) == (not limit)
 
 
 @pytest.mark.parametrize("options", [(COPIES,), (CHECKPOINTS, "checkpoint.interval=4")])

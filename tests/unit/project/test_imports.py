@@ -261,6 +261,7 @@ def foreign_attributes(module: Module) -> Iterator[str]:
     homes |= {"monarch_titan.titan.trainer"} if module.name.endswith(".trainer") else set()
     bases = [each for each in modules() if f"monarch_titan.{each.name}" in homes]
     own = {name for each in (module, *bases) for node in each.nodes for name in made_by(node)}
+    own.add("_replace")  # a public method of named tuples
     for node in module.nodes:
         if isinstance(node, ast.Attribute) and private(node.attr) and node.attr not in own:
             of = ast.unparse(node.value)

@@ -44,6 +44,7 @@ def test_repeat_says_one_line_and_returns_the_summary_of_the_run(run, capfd):
 
 
 @pytest.mark.parametrize(("status", "model"), [("succeeded", ()), ("failed", ()), ("failed", (WITH_MODEL,))])
+@pytest.mark.ci(case="succeeded")
 def test_another_rate_is_refused_by_name(run, status, model):
     finish(run, *model, status=status)
     before = run.files()

@@ -13,7 +13,6 @@ from monarch_titan.cli import main
 from monarch_titan.control.events import Resumed
 from monarch_titan.errors import ConfigError
 from monarch_titan.finished import AlreadyFinished
-from monarch_titan.launch.schedulers import own_job
 from monarch_titan.prepare import prepare
 from tests.support.threads.actions import kill
 from tests.support.threads.model import batch
@@ -89,6 +88,7 @@ class Rates(mt.Callback):
 
 
 @pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS], ids=str)
+@pytest.mark.ci(case="[()]")
 def test_phase_has_the_rates_of_a_new_run_through_a_stop(run, monkeypatch, options):
     monkeypatch.setattr(Rates, "seen", {})
     options = *KEPT, *options, f"monarch.callbacks=[{__name__}.Rates]"
@@ -114,15 +114,12 @@ def test_phase_has_the_rates_of_a_new_run_through_a_stop(run, monkeypatch, optio
     assert phase == [Rates.seen[step] for step in range(1, 13)]
 
 
-def test_queued_job_begins_no_phase_before_the_last_has_ended(run, monkeypatch):
-    submitted = 1
-    monkeypatch.setattr(own_job, "was_queued_before", lambda moment: submitted < moment)
+def test_phase_begins_before_the_last_has_ended_only_at_a_named_step(run):
     run.before(step=4, replica=0, do=run.stop)
     run.train(*KEPT, "training.steps=8")
-    with pytest.raises(ConfigError, match="must have trained the 8 steps of its phase before a queued job"):
+    with pytest.raises(ConfigError, match=r"must have trained the 8 steps of its phase .* checkpoint.load_step = 4 "):
         run.train(*KEPT, *PHASE, "training.steps=16")
-    submitted = record(run).saved_at + 1
-    run.train(*KEPT, *PHASE, "training.steps=16")
+    run.train(*KEPT, *PHASE, "training.steps=16", "checkpoint.load_step=4")
     assert record(run).schedule_start == 4
 
 
@@ -273,7 +270,6 @@ def refusal_of_train(options):
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.ci(case="[0]")
-@pytest.mark.ci(case="[1]")
 def test_all_commands_refuse_the_same_starts(run, tmp_path, capfd, seed):
     chance = random.Random(seed)
     trained = [f"dump_folder='{run.folder}'", CHECKPOINTS, *drawn_run(run, chance, tmp_path)]

@@ -138,7 +138,7 @@ def test_validate_knows_the_step_and_writes_nothing(run, plain, capsys):
 
 def test_count_of_tokens_continues(run, plain):
     run.train(*SAVING, SYNCHRONOUS)
-    assert fold(*run.events(Event)).all_committed_tokens == 8 * 2 * 8
+    assert fold(*run.events(Event)).tokens == 8 * 2 * 8
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,6 @@ from monarch_titan.checkpoints.folder.files import PACKAGE_VERSION, write_option
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.data.formats import token_formats
-from monarch_titan.data.reading.text_files import Corpus, Cursor
 from monarch_titan.resume.data import list_data
 from monarch_titan.resume.earlier_starts import keep_special_inputs
 from monarch_titan.titan import installed
@@ -21,6 +20,7 @@ from monarch_titan.titan.hf.hugging_face import complete, read_json
 from monarch_titan.titan.text.local_text import SPECIAL_INPUTS, input_record, open_texts
 from tests.support.checkpoints import previous, seal
 from tests.support.published import edit_config, save_model
+from tests.support.text_files import read
 
 END = 256
 
@@ -88,11 +88,10 @@ def test_exported_tokenizer_adds_no_token_that_the_token_files_lack(model, begin
 
 @pytest.mark.parametrize("reads", [True, False])
 def test_pieces_of_a_long_file_predict_each_token_once(tmp_path, monkeypatch, reads):
-    monkeypatch.setattr(token_formats, "WHOLE_ARRAY", 8)
     monkeypatch.setattr(token_formats, "PIECE", 8)
     numpy.save(file := tmp_path / "ids.npy", ids := [0, *numpy.random.default_rng(0).integers(0, 7, 300)])
-    pieces = Corpus(str(file), eos_id=0, reads_separator=reads).read(Cursor())
-    labels = [number for _, piece in pieces for document in piece for number in document[1:]]
+    pieces = read(file, eos_id=0, reads_separator=reads).values()
+    labels = [number for piece in pieces for document in piece for number in document[1:]]
     assert labels == [number for before, number in itertools.pairwise(ids) if reads or before]
 
 

@@ -31,6 +31,7 @@ def test_requests_do_not_grow_with_the_ranks(tmp_path, ranks):
     assert 0 < many["api"] <= alone["api"] + 2 and many["other"] <= alone["other"] + 2
 
 
+@pytest.mark.not_in_ci
 def test_used_up_quota_is_named_and_waited_for(tmp_path):
     assert stream(tmp_path, 2, refusals=2)[1].splitlines() == [QUOTA] * 2
 

@@ -68,9 +68,19 @@ def test_generated_file_is_imported_as_it_is_also_by_another_rank(home, generate
     assert value_in_rank(home, f"{generate}; import late") == value_in_rank(home, "import late") == "7"
 
 
-def test_file_that_changes_during_a_program_of_the_training_is_as_at_the_start(home):
-    training = "from monarch_titan.late_sources import LateSources; LateSources.is_setting_up = False"
-    assert value_in_rank(home, f"{training}; os.system('echo VALUE = 7 > late.py'); import late") == "old"
+TRAINS = "import time; from monarch_titan.late_sources import LateSources; LateSources.trains_since = time.time()"
+
+
+@pytest.mark.parametrize("before", ["pass", "import late"])
+def test_file_that_a_program_of_the_training_generates_is_imported_as_it_is_also_after_a_restart(home, before):
+    generate = "os.system('echo VALUE = 7 > late.py'); import late; importlib.reload(late)"
+    assert value_in_rank(home, f"{before}; {TRAINS}; {generate}") == value_in_rank(home, "import late") == "7"
+
+
+@pytest.mark.parametrize("restart", ["import late", f"{TRAINS}; import late"])
+def test_imported_file_that_is_edited_during_a_program_is_as_at_the_start_after_a_restart(home, restart):
+    code = f"import late; {TRAINS}; os.system('echo VALUE = 7 > late.py')"
+    assert value_in_rank(home, code) == value_in_rank(home, restart) == "old"
 
 
 def test_imported_file_that_a_rank_writes_changes_only_for_its_own_reload(home):

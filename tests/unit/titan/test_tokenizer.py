@@ -1,7 +1,11 @@
 """A run's ids are those of ``transformers`` for the same folder, or the folder is refused."""
 
+import gzip
+import itertools
 import json
 import random
+import re
+import zlib
 
 import pytest
 import transformers
@@ -11,6 +15,7 @@ from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
 from monarch_titan.data.reading import long_documents
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import complete
@@ -156,3 +161,28 @@ def test_long_document_is_tokenized_in_pieces_with_the_ids_of_the_whole(tmp_path
 
     assert long_documents.tokenize(encode, text).tolist() == tokenizer.encode(text, add_eos=True)
     assert max(lengths) < 8000
+    monkeypatch.setattr(long_documents, "CHUNK", 2000)
+    chunks = long_documents.chunks_of(text)
+    first, *others = (long_documents.tokenize_chunk(encode, chunks.read(n)).tolist() for n in range(chunks.chunks))
+    assert len(others) > 5 and first + [each for ids in others for each in ids[1:]] == encode(text)
+    assert all(before[-1] == ids[0] for before, ids in zip([first, *others], others, strict=False))
+
+
+def in_groups(text):
+    """Three digits, or sixteen signs, are one token from the start of their run."""
+    return [1, *(zlib.crc32(each.encode()) for each in re.findall(r"\d{1,3}|={1,16}|.", text, re.DOTALL)), 2]
+
+
+@pytest.mark.parametrize("name", ["a row", "a.txt", "a.txt.gz"])
+@pytest.mark.parametrize("run", ["0123456789", "=" * 10])
+def test_cut_within_a_long_run_keeps_its_groups(tmp_path, name, run):
+    chance = random.Random(0)
+    text = "".join(f"word{' ' * (run[0] == '0')}{run * chance.randrange(700)}{run[0]} and " for _ in range(100))
+    chunks = long_documents.chunks_of(text)
+    if name != "a row":
+        (tmp_path / name).write_bytes(gzip.compress(text.encode()) if name.endswith(".gz") else text.encode())
+        corpus = Corpus(str(tmp_path))
+        chunks = corpus.open_as_one_document(corpus.files[0])
+    parts = [long_documents.tokenize_chunk(in_groups, chunks.read(n)).tolist() for n in range(chunks.count(0, 100))]
+    assert len(parts) > 5 and parts[0] + [each for ids in parts[1:] for each in ids[1:]] == in_groups(text)
+    assert all(before[-1] == ids[0] for before, ids in itertools.pairwise(parts))

@@ -184,6 +184,8 @@ def last_counts(run):
         *(InBegin, InBoth, InPlace, Zero, CopiesInto, CopiesIfThere, RegisteringAndClearing, MovesAndErases),
     ],
 )
+@pytest.mark.ci(case="[In")
+@pytest.mark.ci(case="Registering]")
 def test_state_survives_a_kill_and_a_resume_without_a_warning(run, callback):
     run.before(step=6, replica=1, do=kill)
     run.train(CHECKPOINTS, chosen(callback))
@@ -344,6 +346,25 @@ def test_hook_that_needs_a_forward_pass_fails_no_replica_that_skips_steps(run, s
     run.train(chosen(ReadsActivations), "training.steps=24", *options)
     assert len(run.events(ReplicaFailed)) == 1 and run.commits("weight", replica=1)[-2:] == [1, 1]
     assert only_callback(run).seen == only_callback(run, 1).seen and not run.events(CodeWarning)
+
+
+@pytest.mark.parametrize("options", [(), (COPIES,)], ids=str)
+@pytest.mark.parametrize("step", [5, 7, 8])
+def test_hook_that_needs_a_forward_pass_is_complete_in_a_replica_that_returns_at_the_end(run, step, options):
+    run.before(step=step, replica=1, do=kill)
+    run.train(CHECKPOINTS, chosen(ReadsActivations), *options, survives=CallbackFailed)
+    assert only_callback(run).seen[-2:] == [8, "outer 2"] and only_callback(run).seen == only_callback(run, 1).seen
+    assert len(run.events(ReplicaFailed)) <= 2
+
+
+def test_replica_without_data_gives_its_hook_a_forward_pass_and_trains_nothing(run):
+    options = "dataloader.infinite=false", "dataloader.lengths=[11,2]", "training.steps=90"
+    run.train(*options)
+    without_hook = run.replicas[0].model.state_dict()
+    run.folder = run.folder.with_name("hook")
+    run.train(*options, chosen(ReadsActivations))
+    assert only_callback(run).seen == only_callback(run, 1).seen and not run.events(ReplicaFailed)
+    torch.testing.assert_close(run.replicas[0].model.state_dict(), without_hook, atol=0, rtol=0)
 
 
 def test_replica_that_is_behind_at_a_stop_sees_the_numbers_that_it_skips(run):

@@ -1,10 +1,12 @@
 """The data of whole trainers: each batch is trained once, as shards end, change hands and are divided again."""
 
 import json
+import re
 import shutil
 
 import pytest
 
+from monarch_titan.checkpoints.folder.files import DATA_LAYOUT, read_options
 from monarch_titan.control.events import BatchesSkipped, DataEnded, Step
 from monarch_titan.control.reports import (
     ShardOpened,
@@ -184,6 +186,19 @@ def test_resharding_repeats_no_batch_that_a_sync_delay_has_left_uncommitted(run,
         run.train(*options, *DELAY, "checkpoint.interval=4")
     run.train(*options, "monarch.num_replicas=3", "monarch.recovery.heal_within_window=false")
     assert trained_documents(run) == documents
+
+
+def test_longer_context_divides_the_rest_anew_and_trains_each_token_once(run, tmp_path):
+    documents = write_documents(tmp_path / "a.jsonl", 64)
+    options = "torchtitan.config=on_texts", f"dataloader.dataset_path='{tmp_path}/a.jsonl'", *FINITE, CHECKPOINTS
+    run.train(*options, "training.steps=4")
+    before = trained_documents(run)
+    run.inputs.clear()
+    run.train(*options, "training.steps=12", "training.seq_len=16")
+    assert read_options(run.checkpoint(12))[DATA_LAYOUT] == 1
+    run.train(*options, "training.seq_len=16")
+    later = re.findall(r"a\d{6}", "".join(map(ByteTokenizer().decode, run.inputs)))
+    assert sorted(before + later) == documents and read_options(run.checkpoint(20))[DATA_LAYOUT] == 1
 
 
 def test_padded_sample_of_a_small_source_hides_nothing_of_a_file_that_is_added_behind_it(run, tmp_path):

@@ -121,6 +121,7 @@ FOUND = {
             Fault("kill", 5, after=0.0127),
             Fault("cut_link", 5, seconds=40),
         ],
+        seed=8,  # with most others, the majority does not fall behind
     ),
     "power cut while the resumed step is saved again": FaultHistory(
         options=PAIR | {"training.steps": 84},
@@ -239,6 +240,7 @@ TORN = Fault("break_sum", 6, hits=(1, 2))
 IMPATIENT = {"monarch.lighthouse.max_join_wait_ms": 3000}
 
 SEVERAL = {
+    "impatient quorum with data that ends": short(options=IMPATIENT | {"dataloader.lengths": [2, 11, 3]}),
     "two replicas and one spare": short(Fault("kill", 6, hits=(0, 2)), options={"monarch.spares": 1}),
     "replica that leaves and returns": short(Fault("scale", 3, replicas=2), Fault("scale", 10, replicas=3)),
     "all but one, and the lighthouse": short(Fault("kill", 6, hits=(0, 2)), Fault("kill_lighthouse", 6)),

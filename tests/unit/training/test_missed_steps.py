@@ -5,13 +5,14 @@ import pytest
 from monarch_titan import Callback
 from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.checkpoints.folder.run_record import RunRecord
-from monarch_titan.control.events import CheckpointSaved, ReplicaFinished
-from monarch_titan.errors import RunFailed
+from monarch_titan.control.events import CheckpointSaved, OutlierFound, ReplicaFailed, ReplicaFinished
+from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.finished import AlreadyFinished
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
-from tests.support.threads.actions import kill, kill_for, request, scale_weights
+from tests.support.threads.actions import kill, kill_for, request, scale_second_moments, scale_weights
 from tests.support.threads.reference import Reference
-from tests.support.threads.run import ALONE, CHECKPOINTS, SYNCHRONOUS
+from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS
+from tests.support.titan import GENERATOR, core, count_step, finished_steps
 
 pytestmark = pytest.mark.slow
 
@@ -117,6 +118,140 @@ def test_own_trainer_sees_no_number_twice(run, monkeypatch):
     run.before(step=2, replica=1, do=kill_for(3))
     run.train(*JOB)
     assert run.replicas[0].trainer.steps == tuple(range(1, last_step(run) + 1)) and batches(run) >= 2 * STEPS
+
+
+LONG_FAULT = 2, kill_for(3)
+RANGES = {
+    "all steps": lambda trainer: range(STEPS),
+    "steps that are left": lambda trainer: range(finished_steps(trainer), trainer.config.training.steps),
+}
+
+
+def train_over(run, monkeypatch, numbers, *options, fault=LONG_FAULT):
+    class OverRange(MonarchTrainer):
+        def train(self):
+            if checkpointer := getattr(core(self), "checkpointer", None):
+                checkpointer.load()
+            batches = getattr(self, GENERATOR)(self.dataloader)
+            last = self.config.training.steps
+            for _ in numbers(self):
+                count_step(self)
+                self.train_step(batches)
+                if checkpointer:
+                    checkpointer.save(step := finished_steps(self), last_step=step == last)
+
+    monkeypatch.setattr(MonarchTrainer.Config, "_owner", OverRange)
+    if fault is not None:
+        run.before(step=fault[0], replica=1, do=fault[1])
+    run.train(*JOB, *options, survives=(RuntimeError, ConfigError))
+
+
+@pytest.mark.parametrize("options", [(), (COPIES,), (SYNCHRONOUS, COPIES)], ids=str)
+@pytest.mark.parametrize("name", RANGES)
+@pytest.mark.parametrize("fault", [LONG_FAULT, (7, kill_for(1))], ids=["long", "short"])
+@pytest.mark.ci(case="long")
+def test_loop_over_a_range_trains_all_batches(run, monkeypatch, fault, name, options):
+    train_over(run, monkeypatch, RANGES[name], *options, fault=fault)
+    assert batches(run) >= 2 * (STEPS - 1) and saved_steps(run)[-1] == last_step(run) > STEPS
+    assert STEPS not in saved_steps(run)
+    assert len(run.inputs) <= 2 * (STEPS + 4) and len(run.events(ReplicaFailed)) <= 5
+    assert all("OverRange.train has returned" in cause for cause in run.events(ReplicaFailed, "cause")[1:])
+
+
+def named_range(trainer):
+    return range(finished_steps(trainer), STEPS)
+
+
+@pytest.mark.parametrize("options", [(), (COPIES,)], ids=str)
+def test_loop_that_names_its_last_step_does_not_succeed_until_it_has_trained_the_rest(run, monkeypatch, options):
+    run.marks_success = True
+    for fault in ((2, kill_for(4)), None):
+        with pytest.raises(RunFailed, match=r"OverRange.train has returned before step .* and repeat the command"):
+            train_over(run, monkeypatch, named_range, *options, fault=fault)
+    train_over(run, monkeypatch, RANGES["steps that are left"], *options, fault=None)
+    assert batches(run) >= 2 * (STEPS - 1) and STEPS not in saved_steps(run)
+
+
+def test_synchronous_loop_that_names_its_last_step_trains_the_rest_in_the_replica_that_has_healed(run, monkeypatch):
+    train_over(run, monkeypatch, named_range, SYNCHRONOUS, fault=(2, kill_for(12)))
+    assert batches(run) >= 2 * STEPS
+
+
+def test_loop_over_a_range_without_checkpoints_does_not_succeed_short_of_its_batches(run, monkeypatch):
+    with pytest.raises(RunFailed, match=r"OverRange.train has returned before step"):
+        train_over(run, monkeypatch, RANGES["all steps"], "checkpoint.enable=false")
+
+
+def test_loop_over_a_range_trains_all_batches_after_an_undone_window(run, monkeypatch):
+    run.before(step=7, replica=0, do=scale_second_moments())
+    train_over(run, monkeypatch, RANGES["all steps"], fault=(7, scale_second_moments()))
+    assert "window undone" in run.events(OutlierFound, "action") and batches(run) >= 2 * (STEPS - 1)
+
+
+def asking_until(last):
+    def numbers(trainer):
+        while trainer.should_continue_training() and finished_steps(trainer) < last:
+            yield
+
+    return numbers
+
+
+def test_loop_that_asks_and_also_names_its_last_step_does_not_succeed(run, monkeypatch):
+    with pytest.raises(RunFailed, match=r"OverRange.train has returned before step"):
+        train_over(run, monkeypatch, asking_until(STEPS))
+
+
+def test_loop_may_break_within_the_added_steps(run, monkeypatch):
+    train_over(run, monkeypatch, lambda trainer: iter(lambda: finished_steps(trainer) > STEPS, True))
+    assert last_step(run) == STEPS + 1 and len(run.events(ReplicaFailed)) == 1
+
+
+def test_stop_during_the_save_after_a_loop_ends_the_run(run, monkeypatch):
+    run.before(step=STEPS + 1, replica=1, do=run.stop)
+    train_over(run, monkeypatch, RANGES["all steps"])
+    assert STEPS < saved_steps(run)[-1] == last_step(run) and len(run.events(ReplicaFailed)) == 1
+
+
+class Masking:
+    """Keeps a trained row at 0, doubles an unused one in step 10, and fails if a forward pass finds the first moved."""
+
+    def edit(self, trainer):
+        (model,) = trainer.model_parts
+        if "masks" not in vars(model):
+            model.masks = model.register_forward_pre_hook(self.check)
+        model.embedding.data[0] = 0
+        if trainer.step == 10:
+            model.embedding.data[200] *= 2
+
+    def check(self, model, _):
+        assert not model.embedding[0].any()
+
+
+class MaskingCallback(Masking, Callback):
+    def on_step(self):
+        self.edit(self.trainer)
+
+
+class MaskingTrainer(Masking, MonarchTrainer):
+    def train_step(self, batches):
+        super().train_step(batches)
+        self.edit(self)
+
+
+@pytest.mark.parametrize("method", ["default", "synchronous"])
+@pytest.mark.parametrize("fault", [LONG_FAULT, (9, kill)], ids=["long", "short"])
+@pytest.mark.parametrize("is_trainer", [False, True])
+def test_mask_misses_no_update_and_one_edit_acts_once(run, monkeypatch, is_trainer, fault, method):
+    if is_trainer:
+        monkeypatch.setattr(MonarchTrainer.Config, "_owner", MaskingTrainer)
+    callbacks = [] if is_trainer else [f"monarch.callbacks=[{__name__}.MaskingCallback]"]
+    run.before(step=fault[0], replica=1, do=fault[1])
+    run.train(*JOB, *METHODS[method], *callbacks, "optimizer.weight_decay=0")
+    initial = Reference().models[0].embedding[200]
+    for replica in run.replicas.values():
+        assert not replica.model.embedding[0].any()
+        assert replica.model.embedding[200].tolist() == pytest.approx((2 * initial).tolist())
+    assert batches(run) >= 2 * STEPS and len(run.events(ReplicaFailed)) == 1
 
 
 def test_run_with_added_steps_is_finished_and_can_be_extended(run):

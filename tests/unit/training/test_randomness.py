@@ -103,22 +103,69 @@ def test_seed_that_a_user_chooses_while_numbers_are_shared_stays_in_its_generato
     assert list(draw()) == expected
 
 
-@pytest.mark.parametrize("has_batches", [True, False])
-def test_trainer_shares_the_numbers_for_its_weights_and_not_those_for_its_data(has_batches):
-    def steps(replica):
-        started(replica)
-        draws = SharedDraws(Randomness(), 7)
-        for step in (1, 2, 3):
-            draws.note_step_begin(step)
-            before = draw()
-            if has_batches:
-                draws.note_batch()
-            draws.note_forward_pass()
-            dropout = draw()
-            draws.note_update(step)
-            yield before, dropout, draw()
-            draws.note_step_end(step)
+GENERATORS = {"torch": lambda: torch.rand(1).item(), "Python": random.random, "NumPy": numpy.random.random}
 
-    first, second = list(steps(1)), list(steps(2))
-    equal = [[own == other for own, other in zip(*each, strict=True)] for each in zip(first, second, strict=True)]
-    assert equal[1:] == [[has_batches, False, True]] * 2
+
+def steps_of(replica, program, *, has_batches, steps=range(1, 7), randomness=None):
+    """Return (step, place) -> the numbers of the generators that a program names for that step and place."""
+    started(replica)
+    draws = SharedDraws(randomness or Randomness(), 7)
+    drawn = {}
+
+    def run(step, place):
+        drawn[step, place] = [GENERATORS[name]() for name in program(step, place)]
+
+    for step in steps:
+        draws.note_step_begin(step)
+        run(step, "begin")
+        if has_batches:
+            draws.note_batch_begin()
+            run(step, "dataloader")
+            draws.note_batch_end(step)
+            run(step, "batch")
+        draws.note_forward_pass()
+        run(step, "dropout")
+        draws.note_update(step)
+        run(step, "update")
+        draws.note_step_end(step)
+    return drawn
+
+
+def shared(program, **options):
+    first, second = (steps_of(replica, program, **options) for replica in (1, 2))
+    return {key: [own == other for own, other in zip(first[key], second[key], strict=True)] for key in first}
+
+
+@pytest.mark.parametrize("name", GENERATORS)
+@pytest.mark.parametrize("has_batches", [True, False])
+def test_trainer_shares_the_numbers_for_its_weights_and_not_those_for_its_data(has_batches, name):
+    found = shared(lambda *_: [name], has_batches=has_batches)
+    places = {place for (step, place), (is_shared,) in found.items() if is_shared and step > 1 + has_batches}
+    assert places == ({"begin", "update"} if has_batches else {"update"})
+
+
+@pytest.mark.parametrize(("place", "has_batches"), [("begin", False), ("batch", True)])
+def test_resets_before_the_forward_pass_are_shared_beside_random_data(place, has_batches):
+    def program(step, where):
+        return ["NumPy", *["torch"] * (step in (4, 6))] if where == place else []
+
+    found = shared(program, has_batches=has_batches)
+    assert found[4, place] == found[6, place] == [False, True]
+
+
+def test_data_that_is_drawn_for_many_steps_at_once_is_not_shared_again():
+    found = shared(lambda step, place: ["torch"] * (place == "begin" and step % 3 == 1), has_batches=False)
+    assert found[4, "begin"] == [False]
+
+
+def test_resumed_trainer_knows_which_numbers_are_for_its_data(monkeypatch):
+    def program(step, place):
+        return ["torch"] * (place == "batch")
+
+    monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
+    (before := Randomness()).begin(0, 0)
+    steps_of(1, program, has_batches=True, randomness=before)
+    (resumed := Randomness())._load(before._save())
+    resumed.begin(1, 6)
+    first_step = steps_of(1, program, has_batches=True, steps=[7], randomness=resumed)
+    assert first_step[7, "batch"] == [first_draw(1)[0]]

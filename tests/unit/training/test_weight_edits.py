@@ -1,5 +1,7 @@
 """An edit of the weights by a user's code stays as it was made. Replicas are threads."""
 
+import itertools
+
 import pytest
 import torch
 
@@ -69,7 +71,6 @@ OPTIONS = {
 @pytest.mark.parametrize("moment", MOMENTS, ids=str)
 @pytest.mark.parametrize("name", OPTIONS)
 @pytest.mark.ci(case="default")
-@pytest.mark.ci(case="on_outer_step")
 def test_row_stays_at_zero(run, name, moment):
     run.train(LONG, *zero(*moment), *OPTIONS[name])
     assert_zero(run)
@@ -100,6 +101,102 @@ class Redraws(Callback):
 def test_row_that_is_drawn_anew_is_not_averaged_with_other_draws(run):
     run.train(f"monarch.callbacks=[{__name__}.Redraws]")
     assert not run.events(ReplicaFailed)
+
+
+def own_draw(replica):
+    """The largest of many random numbers is about the same in each draw, or the outlier guard would object."""
+    return torch.tensor([(5.0, 5.0), (-5.0, -5.0), (5.0, -5.0)][replica])
+
+
+class RedrawsAlone(Callback):
+    """Stands for a generator that is not seeded."""
+
+    def __init__(self, at=7):
+        self.at = at
+
+    def on_step(self):
+        if self.trainer.step == self.at:
+            self.trainer.model_parts[0].embedding.data[UNUSED] = own_draw(self.trainer.context.replica)
+
+    def on_outer_step(self, outer_step):
+        if self.at == -outer_step:
+            self.trainer.model_parts[0].embedding.data[UNUSED] = own_draw(self.trainer.context.replica)
+
+
+def redraw_alone(at):
+    return f"monarch.callbacks=[{__name__}.RedrawsAlone]", f"monarch.callback_options.RedrawsAlone={{at:{at}}}"
+
+
+def assert_one_draw(run):
+    """Only the weight decay has moved the row since."""
+    for replica in run.replicas.values():
+        row = replica.model.embedding[UNUSED]
+        assert any(torch.allclose(row, own_draw(each), rtol=0.1) for each in run.replicas), row
+
+
+@pytest.mark.parametrize("name", OPTIONS)
+@pytest.mark.ci(case="default")
+@pytest.mark.ci(case="float8")
+def test_row_that_each_replica_draws_differently_is_that_of_one(run, name):
+    run.train(*redraw_alone(7), "training.steps=12", *OPTIONS[name])
+    assert_one_draw(run)
+    assert not run.events(OutlierFound) and not run.events(ReplicaFailed)
+
+
+@pytest.mark.parametrize(("step", "action"), [(7, kill), (8, lose_sum)])
+def test_differing_draws_are_not_averaged_after_a_failure(run, step, action):
+    run.before(step=step, replica=0, do=action)
+    run.train(*redraw_alone(6), COPIES, "monarch.num_replicas=3")
+    assert_one_draw(run)
+
+
+def test_differing_draws_take_no_other_row_from_one_replica_also_after_a_resume(run):
+    run.train(*redraw_alone(-1), CHECKPOINTS, "training.steps=4")
+    run.train(*redraw_alone(-1), CHECKPOINTS)
+    expected = Reference().windows()
+    for replica in (0, 1):
+        expected.models[replica].embedding.data[UNUSED] = own_draw(0)
+        expected.train(replica, [5, 6, 7, 8])
+    expected.outer_step(8, edited=["embedding"])
+    run.assert_weights(expected)
+
+
+class Masks(Callback):
+    def on_step(self):
+        self.trainer.model_parts[0].head.data[:, ::2] = 0
+
+
+def test_mask_at_every_step_keeps_the_training_of_all_replicas(run):
+    run.train(f"monarch.callbacks=[{__name__}.Masks]")
+    expected = Reference()
+    for last in (4, 8):
+        for replica, step in itertools.product((0, 1), range(last - 3, last + 1)):
+            expected.train(replica, [step])
+            expected.models[replica].head.data[:, ::2] = 0
+        expected.outer_step(last, edited=["head"])
+    run.assert_weights(expected)
+
+
+class ShrinksAndRedraws(Callback):
+    def on_step(self):
+        embedding = self.trainer.model_parts[0].embedding.data
+        embedding *= 0.999
+        if self.trainer.step == 3:
+            embedding[UNUSED] = own_draw(self.trainer.context.replica)
+            self.trainer.model_parts[0].head.data *= 3
+
+
+def test_reset_of_a_row_costs_no_training_of_other_edited_rows_nor_does_a_rescaling(run):
+    run.train(f"monarch.callbacks=[{__name__}.ShrinksAndRedraws]", "training.steps=4")
+    expected = Reference()
+    for replica, step in itertools.product((0, 1), range(1, 5)):
+        expected.train(replica, [step])
+        expected.models[replica].embedding.data *= 0.999
+        if step == 3:
+            expected.models[replica].embedding.data[UNUSED] = own_draw(0)
+            expected.models[replica].head.data *= 3
+    expected.outer_step(4, edited=["embedding", "head"])
+    run.assert_weights(expected)
 
 
 def test_replica_that_is_behind_at_a_stop_does_not_dilute_the_edit(run):
@@ -163,6 +260,7 @@ def test_edit_that_a_state_guards_is_made_again_too(run, monkeypatch, is_trainer
 
 @pytest.mark.parametrize("moment", [("on_step", 6), ("on_outer_step", 2)], ids=str)
 @pytest.mark.parametrize("name", ["default", "host", "Adam"])
+@pytest.mark.ci(case="default")
 def test_resume_after_an_edit_gives_the_weights_of_one_start(run, name, moment):
     options = CHECKPOINTS, *zero(*moment), *OPTIONS[name]
     run.train(*options, "training.steps=8")

@@ -1,5 +1,6 @@
 """Variables that are set beside threads which read the environment."""
 
+import os
 import subprocess
 import sys
 
@@ -36,3 +37,10 @@ def arrays(mode):
 def test_new_variables_do_not_move_the_array_that_getenv_reads():
     assert arrays("plain") > 1, "This C library keeps its array. Once all supported ones do: delete make_setenv_safe()."
     assert arrays("safe") == 1
+
+
+def test_variables_are_set_only_for_a_block(monkeypatch):
+    monkeypatch.setenv("KEPT", "before")
+    with upstream.variables_set({"KEPT": "within", "ADDED": "within"}):
+        assert os.environ["KEPT"] == os.environ["ADDED"] == "within"
+    assert os.environ["KEPT"] == "before" and "ADDED" not in os.environ

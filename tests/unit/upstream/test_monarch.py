@@ -204,6 +204,7 @@ def test_monarch_takes_certificates_only_from_the_environment(environment, monke
     reload = "monarch._rust_bindings.monarch_hyperactor.config.reload_config_from_env"
     monkeypatch.setattr("monarch.actor.enable_transport", calls.append)
     monkeypatch.setattr("monarch_titan.upstream.monarch_sockets.guard_client", lambda: calls.append("listen"))
+    monkeypatch.setattr("monarch_titan.upstream.monarch_sockets.refuse_messages", lambda: None)
     with mock.patch(reload, lambda: calls.append(dict(environment))):
         upstream.listen_with_tls("127.0.0.1:0", files)
     assert calls == [files, "tls://127.0.0.1:0", "listen"]

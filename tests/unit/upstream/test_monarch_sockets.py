@@ -100,6 +100,111 @@ def test_monarch_comes_to_rest_if_connections_arrive_while_its_socket_is_taken_o
     assert float(python(BUSY_START)) < 0.05
 
 
+STRANGER = f"""
+import os, socket, sys
+os.setuid({other_user.NOBODY})
+connection = socket.socket(socket.AF_UNIX)
+connection.connect(chr(0) + sys.argv[1][1:])
+print(flush=True)
+input()
+"""
+
+EARLY_STRANGER = f"""
+import subprocess, sys, time
+from monarch_titan import upstream
+upstream.set_monarch_environment()
+from monarch.actor import context, enable_transport
+from monarch_titan.upstream import monarch_sockets
+
+enable_transport(f"ipc://{{upstream.socket_folder()}}/own")
+upstream.{upstream.refuse_messages.__name__}()
+context()
+(name,) = monarch_sockets._abstract_names()
+accepted = lambda: sum(not monarch_sockets._listens(each) for each, _ in monarch_sockets._sockets_named(name))
+command = [sys.executable, "-c", {STRANGER!r}, name]
+with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as stranger:
+    stranger.stdout.readline()
+    while not accepted():
+        time.sleep(0.01)
+    upstream.guard_client()
+    print(accepted())
+    stranger.kill()
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_connections_of_another_user_are_closed_before_messages_are_taken():
+    assert int(python(EARLY_STRANGER)) == 0
+
+
+SLOW_WORKER = """
+import os, sys
+from monarch_titan.host import monarch_worker
+from monarch_titan.upstream import monarch_sockets
+
+def late(*arguments, take_over=monarch_sockets._take_over):
+    print(flush=True)
+    input()
+    take_over(*arguments)
+
+monarch_sockets._take_over = late
+monarch_worker.main(sys.argv[1], str(os.dup(2)))
+"""
+
+EARLY_CLIENT = f"""
+import subprocess, sys, psutil
+from monarch_titan import upstream
+upstream.set_monarch_environment()
+from monarch.actor import attach_to_workers
+
+url = f"ipc://{{upstream.socket_folder()}}/worker"
+command = [sys.executable, "-c", {SLOW_WORKER!r}, url]
+with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+    try:
+        worker.stdout.readline()
+        attached = attach_to_workers(ca="trust_all_connections", workers=[upstream.worker_address(url)]).initialized
+        try:
+            attached.get(timeout=2)
+        except TimeoutError:
+            print("refused")
+        print(file=open(worker.stdin.fileno(), "w", closefd=False), flush=True)
+        attached.get(timeout=60)
+        print("served")
+    finally:
+        worker.kill()
+"""
+
+
+def test_worker_acts_on_no_message_before_its_socket_is_taken_over():
+    assert python(EARLY_CLIENT).split() == ["refused", "served"]
+
+
+LIMITS_OF_A_CLIENT = """
+import os
+os.environ["HYPERACTOR_CODEC_MAX_FRAME_LENGTH"] = "123456789"
+from monarch_titan import upstream
+upstream.set_monarch_environment()
+from monarch.config import get_global_config
+from monarch_titan.launch.agents import certificates
+from monarch_titan.upstream import monarch_sockets
+
+def show(*_):
+    print(get_global_config()["codec_max_frame_length"])
+
+monarch_sockets._drop_other_users = show
+for _ in range(2):
+    upstream.START
+    show()
+"""
+
+
+@pytest.mark.parametrize(
+    "start", ["listen_privately()", "listen_with_tls('127.0.0.1:0', certificates.of_controller('127.0.0.1'))"]
+)
+def test_controller_takes_no_message_before_its_socket_is_taken_over_and_then_has_the_users_limit(start):
+    assert python(LIMITS_OF_A_CLIENT.replace("START", start)).split() == ["0", "123456789", "123456789"]
+
+
 def test_worker_exits_if_it_cannot_keep_other_users_out(monkeypatch, capsys):
     def taken(url):
         raise OSError("Address already in use")

@@ -12,7 +12,6 @@ from monarch_titan.control import events
 from monarch_titan.control.copies import CopyLost, CopySchedule, automatic_interval
 from monarch_titan.control.reports import CopyKept
 from monarch_titan.control.sources import NextQuorum, OwnCopy, Sources
-from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.sections import Monarch
 from monarch_titan.snapshots.memory import Memory
@@ -258,23 +257,6 @@ def test_window_in_the_shard_of_an_absent_replica_continues():
     seen.counts = [20, 30]
     new.begin_window()
     assert next(new) == (0, 20)
-
-
-def test_tokens_up_to_the_restored_copy_count_as_committed():
-    def steps(*numbers):
-        return [events.Step(replica=0, step=step, loss=1, tokens=10, seconds=1) for step in numbers]
-
-    outcome = {"participants": 2, "committed": True, "contributed": True, "seconds": 1, "bytes": 1}
-    tokens = CommittedTokens()
-    for event in (
-        *steps(1, 2, 3),
-        events.ReplicaFailed(replica=0, attempt=0, rank=0, step=3, cause="", log="", action="respawn"),
-        events.CopyRestored(replica=0, step=2, outer_step=0),
-        *steps(5),
-        events.OuterStep(replica=0, outer_step=1, step=5, **outcome),
-    ):
-        tokens(event)
-    assert tokens.total == 30
 
 
 @pytest.mark.parametrize(

@@ -224,6 +224,7 @@ class Rank:
 
     state_dict = load_state_dict = None
     waiting, failure_reason = outer_steps.Manager.waiting, outer_steps.Manager.failure_reason
+    announce_position = outer_steps.Manager.announce_position
 
     def start_quorum(self, stand_ins=dict):
         self.quorum += 1

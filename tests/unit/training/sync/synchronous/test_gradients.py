@@ -34,6 +34,9 @@ class Manager:
     def waiting(self):
         return contextlib.nullcontext()
 
+    def announce_position(self, shard, batches, data):
+        pass
+
     def failure_reason(self):
         return "refused"
 

@@ -1,4 +1,4 @@
-"""Data that is resharded among another number of readers: every token is read once in each epoch."""
+"""A source that was begun before 0.8.0, and is resharded: every token is read once in each epoch."""
 
 import itertools
 import random
@@ -6,11 +6,12 @@ from collections import Counter
 
 import pytest
 
-from monarch_titan.data.reading.earlier_readers import layout_of
-from monarch_titan.data.reading.indexed_corpus import IndexedCorpus
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.stored.data_files import indexed_files
+from monarch_titan.stored.earlier_readers import layout_of
+from monarch_titan.stored.indexed_corpus import IndexedCorpus
+from monarch_titan.stored.numbered_documents import NumberedDocuments
 from tests.support.text_files import write_jsonl
 
 pytestmark = pytest.mark.slow
@@ -23,8 +24,8 @@ class Reader:
 
     def __init__(self, corpora, shard, shards, layouts, *, infinite):
         self.tokenized = 0
-        options = {"shard": shard, "num_shards": shards, "layouts": layouts, "infinite": infinite}
-        self.texts = LocalTextDataset(corpora, self, seq_len=SEQ_LEN, **options)
+        options = {"shard": shard, "num_shards": shards, "infinite": infinite}
+        self.texts = LocalTextDataset(list(map(NumberedDocuments, corpora, layouts)), self, seq_len=SEQ_LEN, **options)
         self._samples = iter(self.texts)
 
     def encode(self, text, **_):
@@ -63,7 +64,8 @@ class Data:
 
     def leave(self, readers):
         states = [reader.texts.state_dict() for reader in readers]
-        self.layouts = [[*layouts, layout_of(states, source)] for source, layouts in enumerate(self.layouts)]
+        for source, layouts in enumerate(self.layouts):
+            self.layouts[source] = [*layouts, layout_of([state["sources"][source] for state in states])]
 
 
 def drift(data, dice):

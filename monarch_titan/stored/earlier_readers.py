@@ -16,8 +16,9 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from monarch_titan.data.reading.text_files import Cursor
+from monarch_titan.data.reading.dealers import Turns
 from monarch_titan.data.selection.manifest import Layout
+from monarch_titan.stored.document_cursor import Cursor
 
 FIELDS = tuple(field.name for field in dataclasses.fields(Cursor))
 # Indices into a row of a layout, which has a cursor's fields and then the count of samples.
@@ -27,10 +28,9 @@ TOKEN = FIELDS.index("token")
 SAMPLES = len(FIELDS)
 
 
-def layout_of(readers: Sequence[Mapping[str, Any]], source: int) -> Layout:
-    """Return the layout of a source, given the state of ``LocalTextDataset`` in each reader, which may be empty."""
-    states = (reader.get("sources", [reader])[source : source + 1] or [{}] for reader in readers)
-    return [[state.get(name, 0) for name in (*FIELDS, "samples")] for (state,) in states]
+def layout_of(states: Sequence[Mapping[str, Any]]) -> Layout:
+    """Return the layout of a source, given its state in each reader, which may be empty."""
+    return [[state.get(name, 0) for name in (*FIELDS, "samples")] for state in states]
 
 
 class EarlierReaders:
@@ -44,6 +44,7 @@ class EarlierReaders:
         self._by_document = list(itertools.takewhile(lambda layout: count(len(layout)) == len(layout), layouts))
         self.by_sample = layouts[len(self._by_document) :]
         """The layouts whose readers took turns with the samples."""
+        self.last_epoch = max((row[EPOCH] for layout in self._by_document for row in layout), default=-1)
 
     def start(self, shard: int, num_shards: int) -> tuple[Cursor, int]:
         """Return a cursor before which all of a shard's documents are read, and the number of samples before it."""
@@ -66,9 +67,8 @@ class EarlierReaders:
                 used = max(used, row[TOKEN])
         return used
 
-    def has_read(self, sample: int) -> bool:
-        """Return whether a reader that took turns has had a sample, counted from 0."""
-        return any(sample < layout[sample % len(layout)][SAMPLES] for layout in self.by_sample)
+    def turns(self) -> Turns:
+        return Turns([list(map(_samples, layout)) for layout in self.by_sample])
 
 
 def _samples(row: Sequence[int]) -> int:

@@ -1,8 +1,8 @@
 """The order of documents for runs whose checkpoints hold a document count instead of a fingerprint of the files.
 
-It differs from ``Corpus`` in three ways: it ignores compressed and token files, a plain text of any size is one
-document, and later epochs shuffle the blocks of all files together. That needs an index, which takes one pass over
-every ``.jsonl`` file at each start.
+It differs from ``stored.numbered_documents`` in three ways: it ignores compressed and token files, a plain text of any
+size is one document, and later epochs shuffle the blocks of all files together. That needs an index, which takes one
+pass over every ``.jsonl`` file at each start.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from monarch_titan.data.documents import TO_CHANGE_DATA, Block, Document, ReadOp
 from monarch_titan.data.files import File
 from monarch_titan.data.formats.table_formats import Parquet
 from monarch_titan.data.formats.text_formats import JsonLines, WholeText
-from monarch_titan.data.reading.text_files import Cursor, shard_rows, shuffled
+from monarch_titan.data.reading.text_files import shuffled
+from monarch_titan.stored.document_cursor import Cursor, shard_rows
 
 BLOCK_LINES = 1024
 
@@ -33,7 +34,7 @@ class _Entry(NamedTuple):
 
 
 class IndexedCorpus:
-    """All documents under a path, with the methods of ``Corpus``. A document's key is its position in epoch 0."""
+    """All documents under a path. A document's key is its position in epoch 0."""
 
     ambiguity = None
     has_grown = False

@@ -1,0 +1,67 @@
+"""The CPU time in which a process reads and tokenizes local files. Waits for the file system are not counted."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from monarch_titan.data.files import File, suffixes
+from monarch_titan.data.formats.content import UTF_8, Content
+from monarch_titan.data.formats.json_array import is_json_array
+from monarch_titan.data.reading.division import weight_of
+
+TOKENIZED_PER_SECOND = 1e6
+IDS_PER_SECOND = 2e7
+"""Tokens from text, and from token files."""
+
+BYTES_PER_TOKEN = 4
+
+SCANNED_PER_SECOND = {
+    ".gz": 3e8,
+    ".zst": 7e8,
+    ".zstd": 7e8,
+    ".xz": 8e7,
+    ".bz2": 3e7,
+    ".arrow": 1e9,
+    ".json": 1e8,
+    "utf-16": 3e8,
+}
+"""Bytes of text in a file in which one cannot seek, so that each of its readers passes all of it."""
+
+
+class Source(NamedTuple):
+    weight: float
+    files: list[File]
+
+
+class Seconds(NamedTuple):
+    """The time of one reader."""
+
+    tokenizing: float = 0.0
+    scanning: float = 0.0
+
+
+def seconds_for(tokens: float, sources: Sequence[Source], readers: int) -> Seconds:
+    """Return the time for some tokens of a mixture."""
+    total = sum(source.weight for source in sources)
+    shares = [(tokens * source.weight / total, source.files) for source in sources]
+    return Seconds(
+        sum(share / (IDS_PER_SECOND if files[0].has_tokens else TOKENIZED_PER_SECOND) for share, files in shares),
+        sum(share * _scanning(files, readers) for share, files in shares),
+    )
+
+
+def _scanning(files: list[File], readers: int) -> float:
+    """Return the seconds for a token."""
+    weights = [weight_of(file, file.size) for file in files]
+    total = sum(weights)
+    is_text = files[0].format in ("text", "jsonl")
+    is_decoded = is_text and not files[0].compressed and Content(files[0], UTF_8).size is None
+    has_arrays = is_json_array(files[0])
+    seconds = 0.0
+    for file, weight in zip(files, weights, strict=True):
+        ending, compression = suffixes(file.path)
+        scanned = [compression, ending if has_arrays or ending == ".arrow" else "", "utf-16" if is_decoded else ""]
+        per_byte = sum(1 / SCANNED_PER_SECOND[each] for each in scanned if each in SCANNED_PER_SECOND)
+        seconds += weight / total * max(1, readers * weight / total) * BYTES_PER_TOKEN * per_byte
+    return seconds

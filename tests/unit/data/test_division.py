@@ -1,0 +1,282 @@
+"""Readers get about equal pieces of any files, and each token is read once per epoch, also after resharding."""
+
+import contextlib
+import gzip
+import itertools
+import json
+import random
+from collections import Counter
+
+import numpy
+import pyarrow as pa
+import pytest
+
+from monarch_titan.data.documents import CHUNK
+from monarch_titan.data.formats import text_formats
+from monarch_titan.data.reading import division
+from monarch_titan.data.reading.dealers import Pieces
+from monarch_titan.data.reading.packing import PackedSource
+from monarch_titan.data.reading.text_dataset import LocalTextDataset
+from monarch_titan.data.reading.text_files import Corpus
+from monarch_titan.data.selection.manifest import read_manifest, write_manifest
+from monarch_titan.errors import ConfigError
+from monarch_titan.resume.data import resharded
+from tests.support.data_files import check_files, jsonl, write_megatron
+from tests.support.text_files import write_parquet
+
+BOS, EOS, FIRST_WORD, EPOCH = 1, 2, 10, 10**8
+
+
+class Words:
+    """Each word is the number of its token."""
+
+    def encode(self, text, **_):
+        return [BOS, *(int(word, 16) for word in text.split()), EOS]
+
+
+def text_of(document):
+    return " ".join(f"{word:07x}" for word in document)
+
+
+def write_arrow(path, texts):
+    table = pa.table({"text": texts})
+    with pa.ipc.new_stream(path, table.schema) as writer:
+        writer.write_table(table, max_chunksize=7)
+
+
+def ids_of(documents):
+    return [[BOS, *document, EOS] for document in documents]
+
+
+ROWS = {
+    "jsonl": lambda path, texts: path.write_bytes(jsonl(texts)),
+    "jsonl.gz": lambda path, texts: path.write_bytes(gzip.compress(jsonl(texts), 1)),
+    "json": lambda path, texts: path.write_text(json.dumps([{"text": text} for text in texts])),
+    "parquet": lambda path, texts: write_parquet(path, texts, row_group_size=7),
+    "arrow": write_arrow,
+}
+FORMATS = (*ROWS, "txt", "txt.gz", "utf-16", "megatron", "npy")
+
+
+def write(folder, kind, name, documents):
+    if kind in ROWS:
+        ROWS[kind](folder / f"{name}.{kind}", list(map(text_of, documents)))
+    elif kind == "megatron":
+        write_megatron(folder / name, ids_of(documents), "int32")
+    elif kind == "npy":
+        numpy.save(folder / name, numpy.concatenate(ids_of(documents)))
+    else:
+        for number, document in enumerate(documents):
+            content = text_of(document).encode("utf-16" if kind == "utf-16" else "utf-8")
+            path = folder / f"{name}_{number:04}.{'txt' if kind == 'utf-16' else kind}"
+            path.write_bytes(gzip.compress(content, 1) if kind == "txt.gz" else content)
+
+
+class Run:
+    """A source, and the readers of one start after another."""
+
+    def __init__(self, folder, kind, *, infinite):
+        self.folder, self._kind, self._infinite = folder / "data", kind, infinite
+        self.folder.mkdir()
+        self.documents, self.readers, self._manifest = [], [], []
+
+    def add(self, lengths):
+        first = self.documents[-1].stop if self.documents else FIRST_WORD
+        added = [range(*ends) for ends in itertools.pairwise(itertools.accumulate(lengths, initial=first))]
+        write(self.folder, self._kind, f"{len(self.documents):05}", added)
+        self.documents += added
+
+    def start(self, count, seq_len, *, reshards=True):
+        states = [json.loads(json.dumps(each.state_dict())) for each in self.readers]
+        manifest = check_files(self.folder, before=self._manifest).manifest
+        manifest = resharded(manifest, states, seq_len) if reshards and states else manifest
+        self._manifest = (listed,) = read_manifest(str(write_manifest(self.folder.parent, manifest)))
+        self.readers = []
+        for shard in range(count):
+            dealer = Pieces(Corpus(str(self.folder), listed=listed, eos_id=EOS), seq_len, listed.division)
+            options = {"seq_len": seq_len, "shard": shard, "num_shards": count, "infinite": self._infinite}
+            self.readers.append(reader := LocalTextDataset(dealer, Words(), **options))
+            reader.pad_last_pieces()
+            if not reshards:
+                reader.load_state_dict(states[shard])
+
+    def pairs(self):
+        """Return each (input, label) of an epoch."""
+        return Counter(pair for ids in ids_of(self.documents) for pair in itertools.pairwise(ids))
+
+
+def pairs_in(samples):
+    pairs = (zip(inputs["input"].tolist(), labels.tolist(), strict=True) for inputs, labels in samples)
+    return [pair for pair in itertools.chain.from_iterable(pairs) if pair[1] >= 0]
+
+
+@pytest.fixture
+def small_pieces(monkeypatch):
+    monkeypatch.setattr(text_formats, "JSON_BLOCK", 2**16)
+    monkeypatch.setattr(division, "SMALLEST_PIECE", 2**15)
+    monkeypatch.setattr(division, "PARTS_IN_PIECE", 1)
+
+
+@pytest.fixture
+def ids_name_their_epoch(monkeypatch):
+    def with_epoch(self, *arguments, ids=PackedSource._ids):
+        return [each + EPOCH * self.dealer.cursor.epoch for each in ids(self, *arguments)]
+
+    monkeypatch.setattr(PackedSource, "_ids", with_epoch)
+
+
+def uneven(dice):
+    return [dice.choice([1, 30, 300, 3000, 9000, 40000][: dice.choice([3, 4, 6])]) for _ in range(dice.randint(1, 25))]
+
+
+def drift(run, dice, *, grows):
+    """Read with some starts, whose readers are not equally far. Some have not begun."""
+    read = []
+    count = seq_len = 0
+    for _ in range(dice.randint(2, 5)):
+        if grows and dice.random() < 0.3:
+            run.add(uneven(dice))
+        reshards = not count or dice.random() < 0.7
+        if reshards:
+            count = dice.choice([1, 2, 3, 8, 40])
+            takes_turns = any(each.state_dict()["sources"][0]["turns"] for each in run.readers)
+            seq_len = seq_len if takes_turns else dice.choice([500, 1100, 4000])
+        run.start(count, seq_len, reshards=reshards)
+        for reader in run.readers:
+            read += pairs_in(itertools.islice(reader, dice.choice([0, 1, 5, 40]) * 2000 // seq_len // count + 1))
+    return read, seq_len
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.ci(case="[1")
+@pytest.mark.usefixtures("small_pieces")
+def test_one_pass_has_each_token_once(tmp_path, seed):
+    dice = random.Random(seed)
+    run = Run(tmp_path, FORMATS[seed % len(FORMATS)], infinite=False)
+    for _ in range(dice.randint(1, 3)):
+        run.add(uneven(dice))
+    read, seq_len = drift(run, dice, grows=True)
+    run.start(dice.choice([1, 3, 7]), seq_len)
+    read += [pair for reader in run.readers for pair in pairs_in(reader)]
+    assert Counter(read) == run.pairs()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.ci(case="0]")
+@pytest.mark.ci(case="[5]")
+@pytest.mark.usefixtures("small_pieces", "ids_name_their_epoch")
+def test_each_epoch_has_each_token_once(tmp_path, seed):
+    dice = random.Random(seed)
+    run = Run(tmp_path, FORMATS[seed % len(FORMATS)], infinite=True)
+    for _ in range(dice.randint(1, 2)):
+        run.add([3000, *uneven(dice)])
+    read, seq_len = drift(run, dice, grows=False)
+    epochs = 2 + max(read)[0] // EPOCH
+    run.start(dice.choice([1, 3, 7]), seq_len)
+    for reader in run.readers:
+        samples = iter(reader)
+        while reader.state_dict()["sources"][0]["epoch"] < epochs + 1:
+            read += pairs_in([next(samples)])
+    for epoch in range(epochs):
+        pairs = Counter((first % EPOCH, label % EPOCH) for first, label in read if first // EPOCH == epoch)
+        assert pairs == run.pairs(), epoch
+
+
+def stretches_of(run, readers):
+    """Return the lengths of the stretches of consecutive words in each reader that are not a whole document."""
+    whole = {(each.start, len(each)) for each in run.documents}
+    lengths = []
+    for reader in readers:
+        words = numpy.concatenate([labels.numpy() for _, labels in reader] or [[]])
+        stretches = filter(len, numpy.split(words, numpy.flatnonzero(numpy.diff(words) != 1) + 1))
+        lengths += [len(each) for each in stretches if each[0] >= FIRST_WORD and (each[0], len(each)) not in whole]
+    return lengths
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["txt", "txt.gz", "jsonl", "parquet", "megatron"])
+@pytest.mark.parametrize("lengthens", [False, True])
+@pytest.mark.ci(case="True-txt")
+def test_part_of_a_document_spans_four_sequences_of_128k_tokens(tmp_path, kind, lengthens):
+    run = Run(tmp_path, kind, infinite=False)
+    run.add([2_300_000, 700_000, 50])
+    if lengthens:
+        run.start(3, 4096)
+    run.start(3, 2**17)
+    lengths = stretches_of(run, run.readers)
+    assert len(lengths) > 1 and min(lengths) > 4 * 2**17 - CHUNK // 8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", FORMATS)
+@pytest.mark.ci(case="jsonl")
+def test_readers_get_about_equal_shares_of_uneven_books(tmp_path, kind):
+    dice = random.Random(0)
+    run = Run(tmp_path, kind, infinite=False)
+    run.add([int(min(250_000, max(5000, dice.lognormvariate(10.3, 0.9)))) for _ in range(50)])
+    run.start(8, 1024)
+    samples = [sum(1 for _ in reader) for reader in run.readers]
+    mean = sum(samples) / len(samples)
+    assert sum(min(each, mean) for each in samples) > 0.9 * sum(samples), samples
+
+
+def test_positions_run_on_through_the_chunks_of_a_document(tmp_path):
+    run = Run(tmp_path, "txt", infinite=False)
+    run.add([30_000])
+    run.start(1, 10_000)
+    assert [inputs["positions"].tolist() for inputs, _ in run.readers[0]][:3] == [list(range(10_000))] * 3
+
+
+@pytest.mark.parametrize(("files", "readers", "most"), [(16, 16, 1), (16, 128, 9), (100, 16, 2)])
+def test_compressed_file_has_few_readers(tmp_path, files, readers, most):
+    run = Run(tmp_path, "jsonl.gz", infinite=False)
+    for _ in range(files):
+        run.add([300] * 20)
+    epoch = division.Epoch(Corpus(str(run.folder)), division.Division(part=1), 0, readers)
+    sharing = Counter(dealt.span.file for reader in range(readers) for dealt in epoch.of(reader))
+    assert len(sharing) == files and max(sharing.values()) <= most
+
+
+def test_edited_text_moves_no_piece(tmp_path):
+    run = Run(tmp_path, "txt", infinite=False)
+    run.add([100] * 40)
+    run.start(4, 50)
+    read = [pair for reader in run.readers for pair in pairs_in(itertools.islice(reader, 3))]
+    first = min(run.folder.iterdir())
+    first.write_text(first.read_text() + " " * 5000)
+    run.start(4, 50, reshards=False)
+    assert Counter(read + [pair for reader in run.readers for pair in pairs_in(reader)]) == run.pairs()
+
+
+def test_limit_of_documents_ends_no_sample_within_one(tmp_path):
+    run = Run(tmp_path, "txt", infinite=False)
+    run.add([25_000, 100, 100])
+    run.start(1, 10_000)
+    run.readers[0].limit_documents(1)
+    assert [len(pairs_in([each])) for each in run.readers[0]] == [10_000, 10_000, 5001, 101, 101]
+
+
+@pytest.mark.parametrize(("broken", "fails"), [(300, False), (1500, True)])
+def test_reader_of_a_broken_stretch_fails_only_if_that_is_a_tenth_of_the_source(tmp_path, broken, fails):
+    (tmp_path / "a.jsonl").write_bytes(jsonl(["10"] * 5000 + [None] * broken + ["10"] * (5000 - broken)))
+    reader = LocalTextDataset(Corpus(str(tmp_path)), Words(), seq_len=2, shard=8, num_shards=16)
+    with pytest.raises(ConfigError, match="at most a tenth are broken") if fails else contextlib.nullcontext():
+        assert len(list(reader)) == 625 - broken
+
+
+def test_damaged_files_of_all_readers_count_together(tmp_path):
+    (tmp_path / "data").mkdir()
+    for number in range(16):
+        content = gzip.compress(jsonl([f"{10 + number}"] * 9))
+        (tmp_path / f"data/{number:02}.jsonl.gz").write_bytes(content[:-4] + b"1234" if number % 4 == 0 else content)
+
+    def read(shard):
+        reader = LocalTextDataset(Corpus(str(tmp_path / "data")), Words(), seq_len=2, shard=shard, num_shards=4)
+        reader.share_damage(tmp_path / "damaged")
+        return list(reader)
+
+    assert all(read(shard) for shard in (0, 1, 2, 0))
+    with pytest.raises(ConfigError, match="got 4 damaged files"):
+        read(3)
