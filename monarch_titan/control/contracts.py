@@ -9,7 +9,7 @@ from typing import Protocol, TypeAlias
 
 from monarch_titan.control.causes import Kind, kind_of
 from monarch_titan.control.copies import StateFault
-from monarch_titan.control.data_positions import Positions
+from monarch_titan.control.data_positions import DataLedger, Positions
 from monarch_titan.control.recovery import Action
 from monarch_titan.control.sources import Sources
 from monarch_titan.errors import message_of, one_line
@@ -271,3 +271,42 @@ class Cluster(Launcher, Protocol):
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseServer:
         """Start the quorum server where replicas find it. A quorum requires ``replicas_needed`` replicas."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Checkpoint:
+    """A checkpoint. Step 0 stands for the initial state, which every replica can build."""
+
+    step: int = 0
+    outer_step: int = 0
+    replicas: Sequence[int] = ()
+    """Replicas whose checkpoint is intact."""
+    heirs: tuple[int, ...] = ()
+    """Those of them that load the checkpoint of another."""
+    ledger: DataLedger = field(default_factory=DataLedger)
+    """The data positions at that step."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Damage:
+    """A damaged file of a checkpoint."""
+
+    reason: str
+    replicas: Sequence[int]
+    """Replicas whose checkpoints are known to have the same file."""
+
+
+class Checkpoints(Protocol):
+    """The checkpoints of a run."""
+
+    async def last_step(self) -> int:
+        """Return the newest step that any replica has saved, without reading its files; 0 if there is none."""
+
+    async def newest_unread(self) -> Checkpoint:
+        """Return the newest checkpoint that this start has written, by its manifests alone and without its ledger."""
+
+    async def newest(self, replicas: Sequence[int]) -> Checkpoint:
+        """Return the newest checkpoint, which at least one of ``replicas`` can load. May raise RunFailed."""
+
+    async def confirm_damage(self, replica: int, step: int, file: str) -> Damage | None:
+        """Read a file that a rank has found damaged, and rule it out. Returns None if it is intact."""

@@ -12,6 +12,7 @@ from monarch_titan.control.agreement import Agreement
 from monarch_titan.control.batch_checks import BatchChecks
 from monarch_titan.control.contracts import (
     Allocation,
+    Checkpoints,
     Cluster,
     DataPositions,
     Failure,
@@ -70,7 +71,7 @@ from monarch_titan.control.reports import (
     TrainerFinished,
     WindowTimed,
 )
-from monarch_titan.control.restart import Checkpoints, Restart
+from monarch_titan.control.restart import Restart
 from monarch_titan.control.scaling import Scaling
 from monarch_titan.control.slow.replacement import Replacement
 from monarch_titan.control.slow.stragglers import Stragglers

@@ -13,9 +13,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import Protocol
 
+from monarch_titan.control.contracts import Checkpoint, Checkpoints
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import CheckpointDamaged, Event, Restarted
 from monarch_titan.control.patience import Patience
@@ -23,45 +22,6 @@ from monarch_titan.control.replica_record import Origin, ReplicaRecord
 from monarch_titan.errors import reason_of
 from monarch_titan.runtime.tasks import ConditionSignal
 from monarch_titan.runtime.timeouts import MAX_POLL_SECONDS, REPLACEMENT_SECONDS, STRANDED_SECONDS
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Checkpoint:
-    """A checkpoint. Step 0 stands for the initial state, which every replica can build."""
-
-    step: int = 0
-    outer_step: int = 0
-    replicas: Sequence[int] = ()
-    """Replicas whose checkpoint is intact."""
-    heirs: tuple[int, ...] = ()
-    """Those of them that load the checkpoint of another."""
-    ledger: DataLedger = field(default_factory=DataLedger)
-    """The data positions at that step."""
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Damage:
-    """A damaged file of a checkpoint."""
-
-    reason: str
-    replicas: Sequence[int]
-    """Replicas whose checkpoints are known to have the same file."""
-
-
-class Checkpoints(Protocol):
-    """The checkpoints of a run."""
-
-    async def last_step(self) -> int:
-        """Return the newest step that any replica has saved, without reading its files; 0 if there is none."""
-
-    async def newest_unread(self) -> Checkpoint:
-        """Return the newest checkpoint that this start has written, by its manifests alone and without its ledger."""
-
-    async def newest(self, replicas: Sequence[int]) -> Checkpoint:
-        """Return the newest checkpoint, which at least one of ``replicas`` can load. May raise RunFailed."""
-
-    async def confirm_damage(self, replica: int, step: int, file: str) -> Damage | None:
-        """Read a file that a rank has found damaged, and rule it out. Returns None if it is intact."""
 
 
 class Restart:

@@ -14,9 +14,9 @@ from monarch_titan.checkpoints.bucket.transfers import Transfers
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
 from monarch_titan.checkpoints.folder.positions import ledger
+from monarch_titan.control.contracts import Checkpoint, Damage
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import Event, Resumed
-from monarch_titan.control.restart import Checkpoint, Damage
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.resume.checks import SKIP_DATA, adapt
 from monarch_titan.resume.data import list_data

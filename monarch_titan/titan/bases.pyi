@@ -8,9 +8,6 @@ from dataclasses import dataclass
 
 from monarch_titan.titan.contract import Sections
 from monarch_titan.titan.v4 import trainer
-from monarch_titan.titan.v4.text_loader import LocalTextDataLoader as LocalTextDataLoader
-from monarch_titan.titan.v4.trainer import Adapter as Adapter
-from monarch_titan.titan.v4.trainer import Checkpointer as Checkpointer
 
 class Trainer(trainer.Trainer):
     @dataclass(kw_only=True, slots=True)

@@ -31,7 +31,6 @@ from monarch_titan.snapshots.host_memory import return_free_memory
 from monarch_titan.training.batches.replica_data import ReplicaData, TrainStep
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.metrics import significant
 from monarch_titan.training.outliers.meter import StepLoss
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.state.healing import optimizer_tensors
@@ -42,7 +41,7 @@ from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.pace import Pace
 from monarch_titan.training.sync.quorum import PeersFinished, TooFewReplicas
 from monarch_titan.training.sync.synchronous.gradients import NoGradients, StepSuperseded
-from monarch_titan.training.tensors import digest
+from monarch_titan.training.tensors import digest, significant
 
 
 @dataclass(kw_only=True)

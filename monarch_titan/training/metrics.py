@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 from collections.abc import Callable, Mapping
-from typing import Any, SupportsFloat
+from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.control.events import CodeWarning, Metrics, Step, Validation, WriteFailed
@@ -13,6 +13,7 @@ from monarch_titan.errors import message_of
 from monarch_titan.float8.counters import counter
 from monarch_titan.training.batches.validation import Validations
 from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.tensors import significant
 
 PATHS = ("all_gather", "reduce_scatter", "dispatch")
 """The FP8 communication paths within a replica."""
@@ -39,11 +40,6 @@ def wandb_names(context: ReplicaContext, environment: Mapping[str, str]) -> dict
         "WANDB_RUN_GROUP": environment.get("WANDB_RUN_GROUP") or name,
         "WANDB_RESUME": "allow",
     }
-
-
-def significant(value: SupportsFloat | None) -> float | None:
-    """Round a number for an event to 6 significant digits."""
-    return None if value is None else float(f"{float(value):.6g}")
 
 
 class StepReporter:

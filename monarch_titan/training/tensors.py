@@ -8,7 +8,7 @@ import hashlib
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any, SupportsFloat, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -344,3 +344,8 @@ def on_all_ranks(holds: bool, device: torch.device) -> bool:
     if rank_count() > 1:
         dist.all_reduce(everywhere, dist.ReduceOp.MIN)
     return bool(everywhere)
+
+
+def significant(value: SupportsFloat | None) -> float | None:
+    """Round a number for an event to 6 significant digits."""
+    return None if value is None else float(f"{float(value):.6g}")

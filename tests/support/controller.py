@@ -10,6 +10,7 @@ from typing import Any
 
 from monarch_titan.control.contracts import (
     Allocation,
+    Checkpoint,
     DataPositions,
     EndEarly,
     Failure,
@@ -36,7 +37,6 @@ from monarch_titan.control.reports import (
     Report,
     TrainerFinished,
 )
-from monarch_titan.control.restart import Checkpoint
 from monarch_titan.control.sources import OwnCopy
 from monarch_titan.control.strikes import Strikes
 from monarch_titan.errors import RunFailed

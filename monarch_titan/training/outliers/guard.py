@@ -25,7 +25,6 @@ from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.batches.data_position import CommittedBatches, Position
 from monarch_titan.training.clock import Clock
-from monarch_titan.training.metrics import significant
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.difference import LastingDifference
 from monarch_titan.training.outliers.meter import Drift, Meter, StepLoss
@@ -48,6 +47,7 @@ from monarch_titan.training.state.parts import Part, Use
 from monarch_titan.training.sync.comparison import StateDamaged
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.quorum import ReplicaManager, StateIsWrong
+from monarch_titan.training.tensors import significant
 
 ON_PURPOSE = '; if your code does that on purpose, set monarch.recovery.outliers = "report"'
 

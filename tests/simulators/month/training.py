@@ -6,8 +6,7 @@ from types import SimpleNamespace
 
 from monarch_titan.control import events, reports
 from monarch_titan.control.causes import Kind
-from monarch_titan.control.contracts import Failure, SaveNow
-from monarch_titan.control.restart import Checkpoint
+from monarch_titan.control.contracts import Checkpoint, Failure, SaveNow
 from tests.simulators.histories.clock import now
 from tests.simulators.month.site import later
 

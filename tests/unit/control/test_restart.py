@@ -4,13 +4,12 @@ import asyncio
 
 import pytest
 
-from monarch_titan.control.contracts import PeerGone
+from monarch_titan.control.contracts import Checkpoint, PeerGone
 from monarch_titan.control.copies import CopyLocation, StateFault
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import ReplicaFailed, Restarted, RunEnding
 from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.reports import CopyKept, QuorumFormed, ShardOpened, TrainerFinished
-from monarch_titan.control.restart import Checkpoint
 from monarch_titan.control.sources import OwnCopy, PeerCopy
 from tests.support.controller import RESPAWN, SavedSteps, fail, needs_copy, own_copy, policy, settle, train
 

@@ -6,9 +6,6 @@ from torchtitan.protocols.model_spec import ModelSpec
 
 from monarch_titan.titan.contract import Sections
 from monarch_titan.titan.v3 import trainer
-from monarch_titan.titan.v3.text_loader import LocalTextDataLoader as LocalTextDataLoader
-from monarch_titan.titan.v3.trainer import Adapter as Adapter
-from monarch_titan.titan.v3.trainer import Checkpointer as Checkpointer
 
 class Trainer(trainer.Trainer):
     @dataclass(kw_only=True, slots=True)
