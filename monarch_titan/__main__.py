@@ -9,16 +9,16 @@ import signal
 import sys
 from typing import NoReturn
 
-from monarch_titan import plugin
+from monarch_titan.runtime import entry_point
 
 FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 
 def run() -> NoReturn:
     """Run the command, and exit without freeing the libraries' modules, which would take seconds."""
-    from monarch_titan.cli import main
+    from monarch_titan.cli.main import main
 
-    plugin.ends_with_its_run = True
+    entry_point.ends_with_its_run = True
     code = main()
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # or Ctrl-C in an exit handler would print a traceback
     with contextlib.suppress(OSError):  # Python's own exit reports that the output is lost

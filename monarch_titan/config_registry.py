@@ -9,8 +9,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
-from monarch_titan import cli, plugin, titan_flags
+from monarch_titan.cli.main import load_or_exit, run_and_report
 from monarch_titan.config.defaults import extend_collective_timeouts
+from monarch_titan.runtime import entry_point, titan_flags
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.calls import from_entry_point
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
@@ -42,7 +43,7 @@ def __getattr__(name: str) -> Callable[[], MonarchTrainer.Config]:
     """Offer a TOML file or a recipe to TorchTitan as a configuration function."""
     if not titan_flags.names_configuration(name):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return lambda: cli.load_or_exit(name, titan_flags.leading_overrides())
+    return lambda: load_or_exit(name, titan_flags.leading_overrides())
 
 
 class TitanRun:
@@ -58,9 +59,9 @@ class TitanRun:
 
     def train(self) -> None:
         """Train with the terminal view. On failure, exit with the same code as ``monarch-titan train``."""
-        plugin.ends_with_its_run = bool(titan_flags.flag("module"))
+        entry_point.ends_with_its_run = bool(titan_flags.flag("module"))
         with from_entry_point(self.config, titan_flags.flag("module"), titan_flags.flag("config")):
-            if code := cli.run_and_report(self.config):
+            if code := run_and_report(self.config):
                 sys.exit(code)
 
     def close(self) -> None:

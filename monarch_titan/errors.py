@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Iterable
 from types import FrameType
 
-from monarch_titan.secret_values import redacted
+from monarch_titan.runtime.secret_values import redacted
 
 
 class ConfigError(ValueError):

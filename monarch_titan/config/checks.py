@@ -23,6 +23,7 @@ from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config.mounts import check_mount
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.diloco.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.local import local_devices
 from monarch_titan.launch.network.interfaces import is_network
@@ -37,7 +38,6 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import check_schedule
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 from monarch_titan.training import callbacks
-from monarch_titan.training.sync.outer.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
 
 if TYPE_CHECKING:
     from monarch_titan.options.schedulers import Kubernetes

@@ -10,9 +10,9 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
+from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.reading.sampling import Measured, measure, sequences_in
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.data.selection.inventory import take_inventory
 from monarch_titan.data.sources import readable
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import local_sources

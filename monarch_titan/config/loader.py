@@ -15,12 +15,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan, upstream
-from monarch_titan.config import legacy, published, references
+from monarch_titan.config import legacy, published
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options
-from monarch_titan.config.hydra_syntax import with_hidden_variables
 from monarch_titan.config.notes import notes
 from monarch_titan.config.origins import CALLBACKS, REPLICA_SECTIONS, record_loading, sources_in, values_of
+from monarch_titan.config.recipes import references
+from monarch_titan.config.recipes.hydra_syntax import with_hidden_variables
 from monarch_titan.config.saving import needs_checkpoints, turn_on_checkpoints
 from monarch_titan.config.shape import in_shape, in_shape_for
 from monarch_titan.config.sources import COMMAND_LINE, YAML, gather, with_overrides
@@ -43,7 +44,7 @@ from monarch_titan.options.overlay import apply
 from monarch_titan.options.records import Origins
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance
 from monarch_titan.resume.look import find_run
-from monarch_titan.secret_values import follow_renaming
+from monarch_titan.runtime.secret_values import follow_renaming
 from monarch_titan.stored.config import REMOVED, RENAMED
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.one_optimizer import suggesting_short_names, without_overridden
@@ -103,10 +104,10 @@ def find(name: Source | None, overrides: Iterable[str] = ()) -> SourcedValue:
 
 
 def _recipe(name: str, overrides: Iterable[str]) -> SourcedValue:
-    from monarch_titan.config import recipes
+    from monarch_titan.config.recipes import composition
 
-    choices, rest = recipes.split(overrides, name)
-    return _with_arguments(recipes.read(name, choices), rest)
+    choices, rest = composition.split(overrides, name)
+    return _with_arguments(composition.read(name, choices), rest)
 
 
 def _with_arguments(recipe: SourcedValue, overrides: Iterable[str]) -> SourcedValue:

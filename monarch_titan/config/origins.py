@@ -6,13 +6,13 @@ import dataclasses
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan_flags
 from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.sources import RECIPE, YAML
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.options.given import SourcedValue, leaves, lookup
 from monarch_titan.options.records import WATCHED, Origins
 from monarch_titan.options.sections import FaultTolerance
+from monarch_titan.runtime import titan_flags
 from monarch_titan.runtime.assignments import assigned, watch
 from monarch_titan.titan import installed
 

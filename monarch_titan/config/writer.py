@@ -24,7 +24,7 @@ from monarch_titan.options.given import SourcedValue, merge, nested, with_source
 from monarch_titan.options.overlay import expressible, field_types, is_plain
 from monarch_titan.options.variables import variables_in
 from monarch_titan.runtime.import_path import path_of
-from monarch_titan.secret_values import with_references
+from monarch_titan.runtime.secret_values import with_references
 from monarch_titan.stored.config import config_text, read_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner

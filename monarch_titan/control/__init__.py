@@ -1,1 +1,1 @@
-"""Decisions about replicas: launch, restart, hold, stop. Only the standard library and psutil."""
+"""The messages between a run's processes, the rules that they share, and the run's event log."""

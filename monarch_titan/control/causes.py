@@ -1,7 +1,7 @@
 """The kind of a failure, from the types and error numbers of an exception and its causes.
 
-A kind is only a hint: ``control.decision`` finds the origin of an ``UNCLEAR`` failure from where it repeats. Classes
-are matched by name, so that no library is imported for this.
+A kind is only a hint: ``controller.failures.decision`` finds the origin of an ``UNCLEAR`` failure from where it
+repeats. Classes are matched by name, so that no library is imported for this.
 """
 
 from __future__ import annotations

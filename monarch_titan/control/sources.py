@@ -1,4 +1,4 @@
-"""The sources from which a launched replica can get its state. ``training.state.recovery`` tries them in order.
+"""The sources from which a launched replica can get its state. ``training.recovery.recovery`` tries them in order.
 
 A replica does not use its own copy if its host is lost and no other host has the copy, if it gets new hosts after
 repeated failures, or if it has restarted from a copy twice without getting past the step that failed. With peers, it

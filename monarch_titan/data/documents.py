@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
-from monarch_titan.data.chat.chat_rows import (
+from monarch_titan.data.chat_rows import (
     MESSAGE_LISTS,
     MESSAGES,
     Chat,
@@ -19,8 +19,8 @@ from monarch_titan.data.chat.chat_rows import (
     other_fields,
     read_chat,
 )
-from monarch_titan.data.chat.messages import NotForTraining
-from monarch_titan.data.formats.content import MAX_BAD_SHARE, REPLACEMENT, UTF_8, bom_encoding
+from monarch_titan.data.content import MAX_BAD_SHARE, REPLACEMENT, UTF_8, bom_encoding
+from monarch_titan.data.messages import NotForTraining
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import sysconfig
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
-from monarch_titan.data.chat.chat_rows import is_chat
+from monarch_titan.data.chat_rows import is_chat
 
 Format: TypeAlias = Literal["text", "jsonl", "parquet", "arrow", "tokens", "llm.c"]
 

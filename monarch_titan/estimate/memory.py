@@ -10,7 +10,7 @@ Memory peaks at three moments, whose temporary buffers never coexist. The total 
 Not all of training's items coexist either. The loss comes before the gradients, and the backward pass frees activations
 while it allocates gradients and their buckets. In a pipeline, buckets take the place of unreduced gradients.
 
-As a rank does (``training.sync.headroom``), the count gives up what does not fit into ``monarch.target_gpu``: the outer
+As a rank does (``quorum.headroom``), the count gives up what does not fit into ``monarch.target_gpu``: the outer
 state goes to the host, and the synchronous sum follows the backward pass, or overwrites the gradients.
 
 The allocator's fragmentation, the communication libraries' own buffers (0.5 to 2 GB) and workspaces are not counted.
@@ -27,17 +27,17 @@ import torch
 
 from monarch_titan import titan
 from monarch_titan.control.copies import MEMORY_SHARE, SLOTS
+from monarch_titan.diloco.outer_optimizer import is_custom
 from monarch_titan.estimate import orthogonalizing
 from monarch_titan.estimate.throughput import capacity
+from monarch_titan.quorum import sum_check
+from monarch_titan.quorum.exchange import has_error_feedback
+from monarch_titan.quorum.headroom import AMPLE_SHARE, USABLE_SHARE
+from monarch_titan.rank.tensors import PIECE
+from monarch_titan.synchronous import buckets
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.model_parts import local
-from monarch_titan.training.state.snapshot_sizes import outer_sizes
-from monarch_titan.training.sync import sum_check
-from monarch_titan.training.sync.exchange import has_error_feedback
-from monarch_titan.training.sync.headroom import AMPLE_SHARE, USABLE_SHARE
-from monarch_titan.training.sync.outer.outer_optimizer import is_custom
-from monarch_titan.training.sync.synchronous import buckets
-from monarch_titan.training.tensors import PIECE
+from monarch_titan.training.recovery.snapshot_sizes import outer_sizes
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 import torch
 
 from monarch_titan import titan
+from monarch_titan.diloco.orthogonalize import kinds_of
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY, MATMUL_EFFICIENCY, NETWORK_EFFICIENCY, Gpu
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.model_parts import local
-from monarch_titan.training.sync.outer.orthogonalize import kinds_of
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -19,9 +19,9 @@ from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY, NETWORK_EFFICIENCY, OVERLAP_SLOWDOWN, Gpu
 from monarch_titan.float8.collectives import layouts
 from monarch_titan.float8.format import Format
+from monarch_titan.quorum import sum_check
+from monarch_titan.rank.process_groups import backend_of
 from monarch_titan.titan import installed
-from monarch_titan.training.sync import sum_check
-from monarch_titan.training.sync.process_groups import backend_of
 
 if TYPE_CHECKING:
     from monarch_titan.estimate.job import Estimate, RankGroup

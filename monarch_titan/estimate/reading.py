@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from monarch_titan.data.content import UTF_8, Content
 from monarch_titan.data.files import File, suffixes
-from monarch_titan.data.formats.content import UTF_8, Content
 from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.reading.division import weight_of
 

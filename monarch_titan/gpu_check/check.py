@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan import upstream, versions
+from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.gpu_check.host import HostCheck
@@ -34,6 +34,7 @@ from monarch_titan.gpu_check.trainings import Trainings
 from monarch_titan.host.rdma_cards import rdma_fault
 from monarch_titan.launch.gpu_variables import needed_variables
 from monarch_titan.launch.local import Devices, local_devices
+from monarch_titan.upstream import versions
 
 LOG_LINES = 60
 """Number of final lines of each log that the report includes if a test fails."""

@@ -28,9 +28,9 @@ from monarch_titan.control.signals import interruptible, terminable
 from monarch_titan.gpu_check.cluster_sum import sum_between
 from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_of, verdict
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
+from monarch_titan.launch.agents.host_network import HostNetwork, probes
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
 from monarch_titan.launch.launcher import launcher
-from monarch_titan.launch.network.host_network import HostNetwork, probes
 from monarch_titan.launch.network.links import LinkReport, LinkTest
 from monarch_titan.launch.network.probe import gigabits
 from monarch_titan.monitor.terminal import terminal

@@ -26,9 +26,9 @@ from monarch_titan.gpu_check.report import Finding
 from monarch_titan.host.host_check import SUM_REQUEST
 from monarch_titan.launch.agents.ready_host import Host
 from monarch_titan.launch.network.probe import gigabits
+from monarch_titan.rank.process_groups import AbortableNCCL, QuorumPeers
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.timeouts import CLUSTER_SUM_SECONDS, LINK_SECONDS
-from monarch_titan.training.sync.process_groups import AbortableNCCL, QuorumPeers
 
 BYTES = 2**27
 """Size of each GPU's sum."""

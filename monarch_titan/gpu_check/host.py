@@ -23,7 +23,7 @@ from monarch_titan.gpu_check.report import Finding, Row
 from monarch_titan.gpu_check.runs import Runner
 from monarch_titan.launch.local import Devices
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.training.sync.process_groups import backend_of
+from monarch_titan.rank.process_groups import backend_of
 
 T = TypeVar("T")
 

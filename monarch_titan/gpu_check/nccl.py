@@ -21,12 +21,7 @@ from monarch_titan import upstream
 from monarch_titan.float8 import collectives
 from monarch_titan.float8.format import Format
 from monarch_titan.gpu_check import devices
-from monarch_titan.training.sync.process_groups import (
-    AbortableGloo,
-    AbortableNCCL,
-    QuorumPeers,
-    member_name,
-)
+from monarch_titan.rank.process_groups import AbortableGloo, AbortableNCCL, QuorumPeers, member_name
 
 SURVIVOR = member_name(0, 0)
 VICTIM = member_name(1, 0)

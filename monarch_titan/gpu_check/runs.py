@@ -118,7 +118,7 @@ class Runner:
         launcher = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={torchrun}", *local, "-m"]
         arguments = [str(job.layers), job.recipe, *job.options, f"dump_folder={folder}", *options]
         host_bytes = self._execute(
-            [*(launcher if torchrun else RUN_MODULE), "monarch_titan.commands.trial", *arguments], log
+            [*(launcher if torchrun else RUN_MODULE), "monarch_titan.cli.trial", *arguments], log
         )
         lines = RunFolder(folder).events.read_text(encoding="utf-8").splitlines()
         result = Result(folder, [from_json(line) for line in lines], host_bytes)

@@ -61,7 +61,7 @@ from monarch_titan.runtime.timeouts import (
     SILENCE_SECONDS,
     START_SECONDS,
 )
-from monarch_titan.versions import running
+from monarch_titan.upstream.versions import running
 
 TOO_SMALL = "OOMKilled: the memory limit of its container is too small even to load the libraries"
 

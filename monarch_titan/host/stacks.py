@@ -32,7 +32,7 @@ SHOWN_RANKS = 4
 SHOWN_FRAMES = 4
 
 FRAME = re.compile(r'^  File "(.*)", line (\S+) in (.*)$', re.MULTILINE)
-TRAINING_THREAD = re.compile(r'actors/trainer\.py", line \d+ in _train\n|^  \.\.\.\n', re.MULTILINE)
+TRAINING_THREAD = re.compile(r'replica/trainer\.py", line \d+ in _train\n|^  \.\.\.\n', re.MULTILINE)
 """The outermost frame of the training thread, or the mark of a stack that was cut off after 100 frames."""
 
 STOPPED = "stopped by a signal"

@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from monarch_titan.control.contracts import Allocation, HostShortage, HostsLost, Launcher, LaunchError
+from monarch_titan.runtime.secret_values import fully_redacted
 from monarch_titan.runtime.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, POLL_SECONDS
-from monarch_titan.secret_values import fully_redacted
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh

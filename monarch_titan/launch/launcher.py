@@ -29,9 +29,9 @@ from monarch_titan.launch.schedulers.ssh import Ssh
 from monarch_titan.options.schedulers import BUILT_IN, PLUGINS
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.addresses import address_towards, is_external
+from monarch_titan.runtime.secret_values import fully_redacted
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import RESOLVE_SECONDS
-from monarch_titan.secret_values import fully_redacted
 
 DEFAULT_ROUTE = ("192.0.2.1", "2001:db8::1")
 """Addresses reserved for documentation. They are only used to look up a route; no packet is sent."""

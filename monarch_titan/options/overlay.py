@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union
 
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, closest, message_of
 from monarch_titan.options.given import EVERYDAY, SourcedValue, with_source
-from monarch_titan.secret_values import redacted, with_references
+from monarch_titan.runtime.secret_values import redacted, with_references
 
 T = TypeVar("T")
 

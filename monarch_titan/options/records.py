@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from monarch_titan.checkpoints.folder.run_record import RunRecord
-from monarch_titan.secret_values import Carrier
+from monarch_titan.runtime.secret_values import Carrier
 
 WATCHED = ("monarch", "monarch.recovery", "fault_tolerance", "fault_tolerance.outer_optimizer")
 """This package's tables with a default that follows other options. They record assignments after ``load``."""

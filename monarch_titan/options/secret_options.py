@@ -7,9 +7,9 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from monarch_titan import secret_values
 from monarch_titan.options.given import is_within, leaves, with_source
 from monarch_titan.options.variables import SHELL_OPTIONS, variables_in
+from monarch_titan.runtime import secret_values
 
 SCHEDULERS = ("monarch.slurm", "monarch.ssh", "monarch.skypilot", "monarch.job")
 

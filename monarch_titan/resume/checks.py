@@ -34,9 +34,9 @@ from monarch_titan.titan.configuration.names import everyday_name
 from monarch_titan.titan.configuration.stored_options import shared_options, with_items
 from monarch_titan.titan.saving.checkpoint_reader import Reader, is_of_installed_release
 from monarch_titan.training.callbacks import SHARDS
-from monarch_titan.training.checkpoints.rank_layout import RankLayout
-from monarch_titan.training.checkpoints.rank_values import KEY_OF_RANKS
-from monarch_titan.training.checkpoints.save import REPLICA
+from monarch_titan.training.saving.rank_layout import RankLayout
+from monarch_titan.training.saving.rank_values import KEY_OF_RANKS
+from monarch_titan.training.saving.save import REPLICA
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

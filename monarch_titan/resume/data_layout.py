@@ -27,8 +27,8 @@ from monarch_titan.stored.step import rank_degrees
 from monarch_titan.titan import installed
 from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
 from monarch_titan.titan.text.local_text import DATA_RANKS
-from monarch_titan.training.checkpoints.rank_layout import RankLayout
-from monarch_titan.training.checkpoints.save import COMMITTED, LOADER, TRAINED
+from monarch_titan.training.saving.rank_layout import RankLayout
+from monarch_titan.training.saving.save import COMMITTED, LOADER, TRAINED
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 
 class RunCheckpoints:
-    """Implements ``control.restart.Checkpoints`` for a start that has begun.
+    """Implements ``control.contracts.Checkpoints`` for a start that has begun.
 
     Args:
         first: the checkpoint that this start resumes from.

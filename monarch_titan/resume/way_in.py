@@ -35,6 +35,8 @@ from monarch_titan.checkpoints.folder.files import (
 from monarch_titan.checkpoints.folder.reader_keys import named_part, of_reader, readers_in, world_size_in
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.quorum.state_server import MANAGER
+from monarch_titan.rank.data_position import CommittedBatches
 from monarch_titan.resume.one_time import set_record
 from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft
 from monarch_titan.runtime import shared_files
@@ -44,11 +46,9 @@ from monarch_titan.titan.checks.plain_checks import check_entries, check_version
 from monarch_titan.titan.configuration.names import MICROBATCH, STEP_BATCH
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.plain_step import StepEntries
-from monarch_titan.training.batches.data_position import CommittedBatches
-from monarch_titan.training.checkpoints.rank_layout import RankLayout
-from monarch_titan.training.checkpoints.rank_values import DATALOADER
-from monarch_titan.training.checkpoints.save import REPLICA, is_of_torchtitan
-from monarch_titan.training.state.server import MANAGER
+from monarch_titan.training.saving.rank_layout import RankLayout
+from monarch_titan.training.saving.rank_values import DATALOADER
+from monarch_titan.training.saving.save import REPLICA, is_of_torchtitan
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

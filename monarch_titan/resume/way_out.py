@@ -23,8 +23,8 @@ from monarch_titan.runtime.files import link_or_copy, sync_paths
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release, written_by
 from monarch_titan.titan.saving.plain_step import StepEntries
-from monarch_titan.training.checkpoints.rank_values import DATALOADER, hash_of
-from monarch_titan.training.checkpoints.save import LOADER, is_of_torchtitan
+from monarch_titan.training.saving.rank_values import DATALOADER, hash_of
+from monarch_titan.training.saving.save import LOADER, is_of_torchtitan
 
 
 def hand_over(saved: SavedRun, point: ResumePoint, checkpoint: Path, target: Path) -> list[str]:

@@ -12,12 +12,12 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from monarch_titan import versions
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.options.given import EVERYDAY
 from monarch_titan.titan import moves
 from monarch_titan.titan.configuration.names import current_name
-from monarch_titan.titan_releases import RELEASES, newest_for
+from monarch_titan.upstream import versions
+from monarch_titan.upstream.titan_releases import RELEASES, newest_for
 
 if TYPE_CHECKING:
     import torch

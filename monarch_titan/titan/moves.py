@@ -1,4 +1,4 @@
-"""Finds an option or a name of TorchTitan 0.4 in the installed release, by the rows of ``titan_releases.py``.
+"""Finds an option or a name of TorchTitan 0.4 in the installed release, by the rows of ``upstream/titan_releases.py``.
 
 The code keeps the names of 0.4. Where a later release has changed more than a name, a function asks ``since``.
 Only a module that imports TorchTitan may call these functions at its import: before that, a command has yet to put the
@@ -11,8 +11,8 @@ import functools
 import importlib
 from typing import Any
 
-from monarch_titan import versions
-from monarch_titan.titan_releases import RELEASES, Release
+from monarch_titan.upstream import versions
+from monarch_titan.upstream.titan_releases import RELEASES, Release
 
 
 @functools.cache

@@ -18,7 +18,6 @@ from torchtitan.distributed import utils as dist_utils
 
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
-from monarch_titan.stock import users_methods
 from monarch_titan.titan import compat, installed, moves
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import BuildShard, ModelExport
@@ -27,6 +26,7 @@ from monarch_titan.titan.model.model_parts import local
 from monarch_titan.titan.stepping import cpu
 from monarch_titan.titan.stepping.optimizers import follow_schedules
 from monarch_titan.titan.stepping.warm_up import replaced
+from monarch_titan.upstream.stock import users_methods
 
 TITAN_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state")
 """The keys of the states that TorchTitan itself gives its checkpointer, besides ``other_tensor_states``."""
@@ -37,7 +37,7 @@ ADAPTER = "_monarch_titan"
 
 
 def adapter_of(trainer: object) -> Any:
-    """Return the adapter of a trainer, which is its ``training.rank.Rank``."""
+    """Return the adapter of a trainer, which is its ``training.adapter.Rank``."""
     return getattr(trainer, ADAPTER)
 
 
@@ -48,7 +48,7 @@ def forwarded(path: str) -> Any:
 
 
 class BaseAdapter:
-    """The contract between ``training.rank.Rank`` and the adapter of each version, which is its base class.
+    """The contract between ``training.adapter.Rank`` and the adapter of each version, which is its base class.
 
     The adapter is a separate object, so that its attributes cannot clash with those of a user's trainer subclass. It
     exposes the trainer's components under the names of TorchTitan 0.3, and calls three methods of ``Rank`` at the same

@@ -1,1 +1,1 @@
-"""The trainer of one rank: its clock and its loop, and a folder for each subject such as ``sync`` or ``batches``."""
+"""A rank's trainer: its loop, batches, callbacks, checkpoints and recovery."""

@@ -9,38 +9,38 @@ from typing import Any
 import torch
 
 from monarch_titan.checkpoints.folder.run_record import RunRecord
-from monarch_titan.stock import is_stock
+from monarch_titan.diloco.diloco import OuterSync
+from monarch_titan.quorum.manager import ReplicaManager
+from monarch_titan.quorum.outlier_guard import OutlierGuard
+from monarch_titan.quorum.outliers.base import Guard
+from monarch_titan.quorum.outliers.meter import Meter
+from monarch_titan.quorum.pace import Pace
+from monarch_titan.quorum.sync import Sync
+from monarch_titan.rank.clock import Clock
+from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.data_position import CommittedBatches, patience
+from monarch_titan.rank.parts import Part, StateTable, Use
+from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.synchronous.gradients import GradientSync
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Exporter, TrainerConfig
 from monarch_titan.titan.model.model_parts import RankModel
 from monarch_titan.titan.text.local_text import FINGERPRINTS
-from monarch_titan.training.batches.data_position import CommittedBatches, patience
 from monarch_titan.training.batches.data_shards import Loaders
 from monarch_titan.training.batches.finite_data import FiniteData
 from monarch_titan.training.batches.one_pass import OnePass
 from monarch_titan.training.batches.replica_data import ReplicaData, SharedData
-from monarch_titan.training.checkpoints.background import CheckpointContents
-from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
-from monarch_titan.training.checkpoints.recorder import Recorder
-from monarch_titan.training.clock import Clock
-from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.loop import Loop
-from monarch_titan.training.outliers.base import Guard
-from monarch_titan.training.outliers.guard import OutlierGuard
-from monarch_titan.training.outliers.meter import Meter
-from monarch_titan.training.state.contents import Contents
-from monarch_titan.training.state.copies import Copies
-from monarch_titan.training.state.healing import frozen_parameters
-from monarch_titan.training.state.parts import Part, StateTable, Use
-from monarch_titan.training.state.recovery import Recovery
-from monarch_titan.training.state.rejoin import Rejoin
-from monarch_titan.training.state.snapshot_sizes import healing_bytes
-from monarch_titan.training.state.writer import SnapshotWriter
-from monarch_titan.training.sync.base import Sync
-from monarch_titan.training.sync.outer.diloco import OuterSync
-from monarch_titan.training.sync.pace import Pace
-from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.sync.synchronous.gradients import GradientSync
+from monarch_titan.training.recovery.contents import Contents
+from monarch_titan.training.recovery.copies import Copies
+from monarch_titan.training.recovery.healing import frozen_parameters
+from monarch_titan.training.recovery.recovery import Recovery
+from monarch_titan.training.recovery.rejoin import Rejoin
+from monarch_titan.training.recovery.snapshot_sizes import healing_bytes
+from monarch_titan.training.saving.background import CheckpointContents
+from monarch_titan.training.saving.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.saving.recorder import Recorder
+from monarch_titan.upstream.stock import is_stock
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

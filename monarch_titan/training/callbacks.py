@@ -10,14 +10,14 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from monarch_titan.errors import CallbackFailed
+from monarch_titan.rank.clock import Clock
+from monarch_titan.rank.parts import Part, Use
+from monarch_titan.rank.progress import Progress, TimeCategory
 from monarch_titan.runtime.import_path import imported, path_of
-from monarch_titan.stock import names_in, with_users_line
 from monarch_titan.titan.trainer import ADAPTER
-from monarch_titan.training.clock import Clock
-from monarch_titan.training.progress import Progress, TimeCategory
-from monarch_titan.training.state import pickles
-from monarch_titan.training.state.erased import LoadedState, hash_of_tensors
-from monarch_titan.training.state.parts import Part, Use
+from monarch_titan.training.recovery import pickles
+from monarch_titan.training.recovery.erased import LoadedState, hash_of_tensors
+from monarch_titan.upstream.stock import names_in, with_users_line
 
 if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed

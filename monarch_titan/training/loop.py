@@ -27,21 +27,21 @@ from monarch_titan import titan, upstream
 from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState
 from monarch_titan.control.reports import AtStep, BatchesLoaded, TrainerFinished
 from monarch_titan.options.sections import Monarch
+from monarch_titan.quorum.manager import PeersFinished, TooFewReplicas
+from monarch_titan.quorum.outliers.meter import StepLoss
+from monarch_titan.quorum.pace import Pace
+from monarch_titan.quorum.sync import StepTokens, Sync, SyncResult
+from monarch_titan.rank.clock import Clock
+from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.global_request import GlobalRequest
+from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.tensors import digest, significant
 from monarch_titan.snapshots.host_memory import return_free_memory
+from monarch_titan.synchronous.gradients import NoGradients, StepSuperseded
 from monarch_titan.training.batches.replica_data import ReplicaData, TrainStep
-from monarch_titan.training.clock import Clock
-from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.outliers.meter import StepLoss
-from monarch_titan.training.state.copies import Copies
-from monarch_titan.training.state.healing import optimizer_tensors
-from monarch_titan.training.state.recovery import Recovery
-from monarch_titan.training.state.writer import SnapshotWriter
-from monarch_titan.training.sync.base import StepTokens, Sync, SyncResult
-from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.pace import Pace
-from monarch_titan.training.sync.quorum import PeersFinished, TooFewReplicas
-from monarch_titan.training.sync.synchronous.gradients import NoGradients, StepSuperseded
-from monarch_titan.training.tensors import digest, significant
+from monarch_titan.training.recovery.copies import Copies
+from monarch_titan.training.recovery.healing import optimizer_tensors
+from monarch_titan.training.recovery.recovery import Recovery
 
 
 @dataclass(kw_only=True)

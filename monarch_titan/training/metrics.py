@@ -11,9 +11,9 @@ from monarch_titan import upstream
 from monarch_titan.control.events import CodeWarning, Metrics, Step, Validation, WriteFailed
 from monarch_titan.errors import message_of
 from monarch_titan.float8.counters import counter
+from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.tensors import significant
 from monarch_titan.training.batches.validation import Validations
-from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.tensors import significant
 
 PATHS = ("all_gather", "reduce_scatter", "dispatch")
 """The FP8 communication paths within a replica."""

@@ -2,7 +2,7 @@
 
 from statistics import fmean
 
-from monarch_titan.config.recipes import compose
+from monarch_titan.config.recipes.composition import compose
 from monarch_titan.control.events import HostsLeftOut, ReplicaFailed, ReplicaLost
 from tests.bench.common import Tables, spread
 from tests.simulators.month.case import HOUR, Case

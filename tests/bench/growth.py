@@ -118,11 +118,11 @@ def _anonymous_bytes(pid: int) -> int:
 
 def _shorten_heartbeats() -> None:
     upstream.set_monarch_environment(forks=True)
-    from monarch_titan.actors import replica_processes
+    from monarch_titan.replica import replica_processes
 
     class Hasty(replica_processes.ReplicaActor):
         def __init__(self, *arguments: Any) -> None:
-            from monarch_titan.actors import hangs
+            from monarch_titan.replica import hangs
 
             hangs.HEARTBEAT_SECONDS = HEARTBEAT_SECONDS
             super().__init__(*arguments)

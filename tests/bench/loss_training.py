@@ -12,8 +12,8 @@ import itertools
 import torch
 
 from monarch_titan.options.sections import FaultTolerance, Float8Comm, OuterOptimizer
+from monarch_titan.rank.missed_steps import MissedSteps, Window
 from monarch_titan.titan.stepping.muon import ARGUMENTS
-from monarch_titan.training.missed_steps import MissedSteps, Window
 from tests.bench.loss_muon import Muon, matrices
 from tests.bench.loss_tasks import SEQUENCE, TASKS
 from tests.support.float8_exchange import Peers

@@ -12,8 +12,8 @@ from torchft.process_group import ProcessGroupDummy
 
 from monarch_titan.control.events import OuterStep, Step
 from monarch_titan.control.reports import OuterStepCommitted
-from monarch_titan.training.context import Assignment
-from monarch_titan.training.sync import quorum
+from monarch_titan.quorum import manager
+from monarch_titan.rank.context import Assignment
 from monarch_titan.training.trainer import MonarchTrainer
 
 WINDOW = 10.0
@@ -35,9 +35,9 @@ class Member:
 
     def __init__(self, config: Config, *, place: Assignment) -> None:
         torch.distributed.init_process_group("gloo")  # with the store that a manager needs
-        quorum.process_group = lambda *_, **__: ProcessGroupDummy(0, 1)
+        manager.process_group = lambda *_, **__: ProcessGroupDummy(0, 1)
         self.context, self.step = place.wait(), 0
-        self.manager = quorum.ReplicaManager(config.fault_tolerance, config.monarch, self.context)
+        self.manager = manager.ReplicaManager(config.fault_tolerance, config.monarch, self.context)
         self.manager.register_state_dict_fn("step", functools.partial(setattr, self, "step"), lambda: self.step)
         self.context.on_failure.callback(self.manager.shutdown, wait=False)
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import monarch_titan as mt
 from monarch_titan.config_registry import llama3_debug_diloco
-from monarch_titan.training.outliers import guard, rule
+from monarch_titan.quorum import outlier_guard
+from monarch_titan.quorum.outliers import rule
 from tests.support.titan import model_of, shrink
 
 
@@ -23,7 +24,7 @@ class Closeness(mt.Callback):
     """Writes down each figure as a share of its limit, and lets the guard judge as in a run without callbacks."""
 
     def on_begin(self):
-        guard.judge = self._judge
+        outlier_guard.judge = self._judge
 
     def _judge(self, trained, others, baseline, has_user_code):
         context = self.trainer.context

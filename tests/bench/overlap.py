@@ -20,8 +20,8 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import NamedTuple
 
-from monarch_titan import versions
 from monarch_titan.control.events import OuterStep
+from monarch_titan.upstream import versions
 from tests.bench.common import Tables, short_run, spread
 from tests.bench.compare import started
 from tests.support.clusters.network import INTERFACE, PREFIX, SWITCH, address, network, shape

@@ -7,7 +7,7 @@ from statistics import fmean
 
 from monarch_titan.config.loader import load
 from monarch_titan.config.resolve import resolving
-from monarch_titan.sizes import possible_sizes
+from monarch_titan.plugin.sizes import possible_sizes
 from tests.bench.common import Tables
 from tests.simulators.month.case import HOUR, Case
 from tests.simulators.month.faults import generated, traced

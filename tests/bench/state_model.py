@@ -78,12 +78,12 @@ def _noting(train):
 def _watch():
     """Note the longest call of each kind, and the longest gap of another thread while it is the innermost one."""
     from monarch_titan import titan
-    from monarch_titan.training.checkpoints.background import BackgroundSaves
-    from monarch_titan.training.state.copies import Copies
-    from monarch_titan.training.state.recovery import Recovery
-    from monarch_titan.training.state.server import StateServer
-    from monarch_titan.training.state.writer import SnapshotWriter
-    from monarch_titan.training.sync.outer.diloco import OuterSync
+    from monarch_titan.diloco.diloco import OuterSync
+    from monarch_titan.quorum.state_server import StateServer
+    from monarch_titan.rank.snapshot_writer import SnapshotWriter
+    from monarch_titan.training.recovery.copies import Copies
+    from monarch_titan.training.recovery.recovery import Recovery
+    from monarch_titan.training.saving.background import BackgroundSaves
 
     longest, running = {}, []
 

@@ -7,7 +7,7 @@ import time
 
 import torch
 
-from monarch_titan.training.sync.weight_edits import WeightEdits
+from monarch_titan.rank.weight_edits import WeightEdits
 from tests.bench.common import Tables, spread
 
 RANKS = 8

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import (
     HostsLeftOut,
     HostsLent,
@@ -69,7 +69,7 @@ from monarch_titan.snapshots import memory
 from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.host.services import HostServer
 from monarch_titan.snapshots.store import Label, Store
-from monarch_titan.training.state.writer import SnapshotWriter
+from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from tests.support.stores import context_of
 
 with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
@@ -113,7 +113,7 @@ from monarch_titan.host.services import HostServer
 from monarch_titan.options.sections import Monarch
 from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.snapshots.store import Label, Store
-from monarch_titan.training.state.writer import SnapshotWriter
+from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from tests.support.stores import context_of
 
 pin, phases, state = upstream.pin_memory, [], {"weight": torch.ones(2**11, device="sim")}

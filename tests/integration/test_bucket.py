@@ -20,11 +20,11 @@ from monarch_titan.checkpoints.bucket.mover import move_share
 from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.folder.files import RankManifest, verified
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.control import events
 from monarch_titan.errors import ConfigError
-from monarch_titan.prepare import prepare
+from monarch_titan.plugin.prepare import prepare
 from monarch_titan.runtime import tasks
 from monarch_titan.titan import installed
 from tests.support import s3

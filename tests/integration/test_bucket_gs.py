@@ -7,7 +7,7 @@ import fsspec.config
 import pytest
 
 from monarch_titan.checkpoints.bucket.objects import Bucket
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control import events
 from tests.support.buckets import steps_in
 from tests.support.in_trainers.hold import HOLD

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from tests.simulators.accelerator.__main__ import environment
 from tests.support.runs import warm
 

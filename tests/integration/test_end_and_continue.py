@@ -11,7 +11,7 @@ import pytest
 import torch
 import transformers
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import OuterStep, Resumed, RunFinished, Step, Validation
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.support.runs.harness import TrainingRun

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import (
     HostsAwaited,
     HostsChanged,

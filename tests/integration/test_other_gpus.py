@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 from torch.distributed.checkpoint import FileSystemReader
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import ReplicaFailed, Resumed
 from tests.support.runs.harness import TrainingRun
 

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 from monarch_titan import titan
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import ReplicaFailed, RowsLeftOut, Step
 from monarch_titan.errors import ConfigError

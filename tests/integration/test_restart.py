@@ -17,7 +17,7 @@ from monarch_titan.control.events import (
     Resumed,
     Step,
 )
-from monarch_titan.training.batches.data_position import patience
+from monarch_titan.rank.data_position import patience
 from tests.support.in_trainers.cues import cues
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
 

@@ -11,7 +11,7 @@ from collections import defaultdict
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import ReplicaFailed, Resumed
 from tests.support.parity.round_trip import write_inputs
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun

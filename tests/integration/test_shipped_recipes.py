@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from monarch_titan.commands.validate import validate_options
+from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan import Callback
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import (
     LighthouseStarted,
     OuterStep,

@@ -2,8 +2,8 @@
 
 import torch
 
-from monarch_titan.training.state.healing import trainer_parts
-from monarch_titan.training.state.parts import StateTable, Use
+from monarch_titan.rank.parts import StateTable, Use
+from monarch_titan.training.recovery.healing import trainer_parts
 from tests.support.titan import LRSchedulersContainer, optimizers
 
 

@@ -9,8 +9,8 @@ from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.resume.checks import keep_shards, require_resumable, with_changes
 from monarch_titan.resume.previous import choose, saved_run
 from monarch_titan.runtime import shared_files
-from monarch_titan.training.checkpoints.files import Activity, Item, write_file
-from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
+from monarch_titan.training.saving.files import Activity, Item, write_file
+from monarch_titan.training.saving.manifest_writer import Capture, ManifestWriter
 
 
 def save(folder, step, *, state="a", ranks=2, replicas=2, positions=None, options=None, **fields):

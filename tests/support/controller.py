@@ -23,7 +23,6 @@ from monarch_titan.control.contracts import (
     SaveNow,
     WindowLimit,
 )
-from monarch_titan.control.controller import Controller
 from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import Event, OuterStep, ReplicaState, Step
 from monarch_titan.control.fingerprint import Fingerprint
@@ -39,6 +38,7 @@ from monarch_titan.control.reports import (
 )
 from monarch_titan.control.sources import OwnCopy
 from monarch_titan.control.strikes import Strikes
+from monarch_titan.controller.controller import Controller
 from monarch_titan.errors import RunFailed
 
 WITHOUT_PLACE = Launch(replica=-1, attempt=-1, action=Action.START, positions={}, lighthouse_attempt=-1)

@@ -7,7 +7,7 @@ from itertools import accumulate, islice
 import numpy
 
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.selection.inventory import take_inventory
+from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.selection.manifest import write_manifest
 from monarch_titan.data.sources import configured
 from monarch_titan.stored.data import upgraded_manifest

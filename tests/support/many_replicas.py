@@ -13,8 +13,8 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.resume.run import SavedRun
-from monarch_titan.training.checkpoints import files
-from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
+from monarch_titan.training.saving import files
+from monarch_titan.training.saving.manifest_writer import Capture, ManifestWriter
 
 STEP = 20
 POSITION_BYTES = 4000

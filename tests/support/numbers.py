@@ -1,6 +1,6 @@
 """A dataloader for tests of what is read."""
 
-from monarch_titan.training.batches.data_position import Batches, Shards
+from monarch_titan.rank.data_position import Batches, Shards
 
 
 class Numbers:

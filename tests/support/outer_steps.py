@@ -10,11 +10,11 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed import ReduceOp
 
+from monarch_titan.diloco.diloco import OuterSync
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.training.batches.data_position import CommittedBatches
-from monarch_titan.training.state.parts import Part, StateTable, Use
-from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.outer.diloco import OuterSync
+from monarch_titan.rank.data_position import CommittedBatches
+from monarch_titan.rank.global_request import GlobalRequest
+from monarch_titan.rank.parts import Part, StateTable, Use
 from tests.support.numbers import shards
 
 ROWS = 4 * 2 * (3 * (4 + 8 + 4) + 1)

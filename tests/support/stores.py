@@ -12,9 +12,9 @@ import time
 import pytest
 
 from monarch_titan.host.services import HostServer
+from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.snapshots.slots import RankSlots
 from monarch_titan.snapshots.store import Store
-from monarch_titan.training.context import ReplicaContext
 from monarch_titan.upstream import LOOPBACK
 
 SECRET = "the secret of this run"

@@ -17,8 +17,8 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from monarch_titan import versions
-from monarch_titan.versions import Package
+from monarch_titan.upstream import versions
+from monarch_titan.upstream.versions import Package
 from tests.support import ROOT
 
 PIP = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check")
@@ -72,7 +72,7 @@ def broken(folder: Path) -> list[str]:
 
 
 def describe(failures: list[str]) -> str:
-    """``3 tests in tests/unit/test_cli.py (2), tests/unit/config/test_checks.py; first: TypeError: ...``."""
+    """``3 tests in tests/unit/cli/test_cli.py (2), tests/unit/config/test_checks.py; first: TypeError: ...``."""
     files = Counter(re.split(r"::| - ", failure)[0] for failure in failures)
     where = ", ".join(name if count == 1 else f"{name} ({count})" for name, count in files.most_common(5))
     more = " or more" if len(failures) >= MOST_FAILURES else ""

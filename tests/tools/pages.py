@@ -15,7 +15,7 @@ from typing import Any
 
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.titan_releases import RELEASES
+from monarch_titan.upstream.titan_releases import RELEASES
 from tests.support import ROOT, messages
 from tests.support.layers import LAYERS
 

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from monarch_titan import titan, upstream
 from monarch_titan.checkpoints.bucket import objects, owner, transfers
-from monarch_titan.config import recipes
+from monarch_titan.config.recipes import composition
 from monarch_titan.runtime import shared_files
 from tests.simulators.object_store import ObjectStore
 from tests.support.stores import new_store  # noqa: F401
@@ -39,21 +39,21 @@ def _versions_are_read_once(monkeypatch):
 
 
 @functools.cache
-def _published_recipe(name, choices, read=recipes.read):
+def _published_recipe(name, choices, read=composition.read):
     return read(name, dict(choices))
 
 
 @pytest.fixture(autouse=True)
 def _recipes_are_composed_once(monkeypatch):
     """Hydra takes 0.2 s for each. ``test_recipes.py`` does without this, and so does a test with its own recipes."""
-    read = recipes.read
+    read = composition.read
 
-    def composed(name, choices=recipes.NO_CHOICES):
-        if recipes.search_path(name) != [recipes.PUBLISHED.resolve()]:
+    def composed(name, choices=composition.NO_CHOICES):
+        if composition.search_path(name) != [composition.PUBLISHED.resolve()]:
             return read(name, choices)
         return copy.deepcopy(_published_recipe(name, tuple(choices.items())))
 
-    monkeypatch.setattr(recipes, "read", composed)
+    monkeypatch.setattr(composition, "read", composed)
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from operator import attrgetter
 import pytest
 
 import monarch_titan as mt
-from monarch_titan import cli
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import SECTIONS
-from monarch_titan.config.recipes import available, options
+from monarch_titan.config.recipes.composition import available, options
 from monarch_titan.config.sources import parse
 from monarch_titan.control import events
 from monarch_titan.launch.contracts import Scheduler
@@ -321,13 +321,13 @@ def test_module_that_a_host_runs(tmp_path):
 @pytest.mark.parametrize("command", COMMANDS)
 def test_commands(command, monkeypatch):
     called = []
-    monkeypatch.setattr(cli, "guarded", lambda verb, options: called.append(verb) or 0)
-    assert cli.main(command.split()) == 0 and len(called) == 1
+    monkeypatch.setattr("monarch_titan.cli.main.guarded", lambda verb, options: called.append(verb) or 0)
+    assert main(command.split()) == 0 and len(called) == 1
 
 
 def test_version_flag(capsys):
     with pytest.raises(SystemExit):
-        cli.main(["--version"])
+        main(["--version"])
     assert capsys.readouterr().out == f"monarch-titan {mt.__version__}\n"
 
 

@@ -16,7 +16,7 @@ from monarch_titan.control.events import Event, ObserverFailed, OuterStep, RunFi
 from monarch_titan.control.folder.healthy_steps import HealthySteps
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import shared_files
-from monarch_titan.secret_values import fully_redacted, redacted
+from monarch_titan.runtime.secret_values import fully_redacted, redacted
 
 EVENTS = "events.jsonl"
 

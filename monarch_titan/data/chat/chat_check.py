@@ -11,8 +11,8 @@ import json
 from collections import Counter
 from collections.abc import Iterable
 
-from monarch_titan.data.chat.chat_rows import Chat
 from monarch_titan.data.chat.chats import ChatTokenizer, LabelledChat, label_chat
+from monarch_titan.data.chat_rows import Chat
 from monarch_titan.data.documents import CHAT_TEMPLATE, MAX_BROKEN_SHARE, MAX_WARNINGS, Document, ReadOptions, Unusable
 
 CHECKED_ROWS = 1000

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from monarch_titan.data.chat.chat_rows import Chat
-from monarch_titan.data.chat.messages import ASSISTANT, CALLS, COMMON_ROLES, REASONING, Message, as_function, parsed
+from monarch_titan.data.chat_rows import Chat
+from monarch_titan.data.messages import ASSISTANT, CALLS, COMMON_ROLES, REASONING, Message, as_function, parsed
 
 INLINE_REASONING = re.compile(r"\s*<think>(.*?)</think>\n*", re.DOTALL)
 

@@ -15,8 +15,8 @@ from dataclasses import replace
 from typing import Any, NamedTuple, TypeAlias
 
 from monarch_titan.data.chat.chat_forms import with_function
-from monarch_titan.data.chat.chat_rows import Chat
-from monarch_titan.data.chat.messages import ASSISTANT, CALLS, REASONING, Message
+from monarch_titan.data.chat_rows import Chat
+from monarch_titan.data.messages import ASSISTANT, CALLS, REASONING, Message
 
 PREFIX = "940571382607"
 MARK = re.compile(PREFIX + r"(\d{8})")

@@ -25,9 +25,9 @@ import numpy
 from monarch_titan.data.chat.chat_answers import Unfit, earlier_answers, last_turn
 from monarch_titan.data.chat.chat_forms import forms, with_inline_reasoning, with_separate_reasoning
 from monarch_titan.data.chat.chat_marks import NO_MESSAGE, PREFIX, MarkedChat, Span, Text, unmarked, unmarked_spans
-from monarch_titan.data.chat.chat_rows import Chat
-from monarch_titan.data.chat.messages import ASSISTANT, CALLS, REASONING, REASONING_KEYS, is_trained
+from monarch_titan.data.chat_rows import Chat
 from monarch_titan.data.documents import ANSWER_MARK, CHAT_TEMPLATE, MAX_WARNINGS, ReadOptions, Unusable
+from monarch_titan.data.messages import ASSISTANT, CALLS, REASONING, REASONING_KEYS, is_trained
 from monarch_titan.errors import ConfigError, reason_of
 
 IGNORED = -100

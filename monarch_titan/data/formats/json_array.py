@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 
+from monarch_titan.data.content import PART, Content
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
     Block,
@@ -16,7 +17,6 @@ from monarch_titan.data.documents import (
     parse_json_line,
 )
 from monarch_titan.data.files import File, suffixes
-from monarch_titan.data.formats.content import PART, Content
 from monarch_titan.data.formats.text_formats import JSON_BLOCK, require_usable_row
 
 OPENING = re.compile(rb"(?:\xef\xbb\xbf)?\s*\[\s*(?=\{)")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from monarch_titan.data.content import UTF_8, Content
 from monarch_titan.data.documents import (
     CHUNK,
     CONTEXT,
@@ -14,7 +15,6 @@ from monarch_titan.data.documents import (
     read_text,
 )
 from monarch_titan.data.files import File
-from monarch_titan.data.formats.content import UTF_8, Content
 
 BEFORE = 2**11
 AFTER = 2**12

@@ -10,8 +10,7 @@ import itertools
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from monarch_titan.data.chat.chat_rows import CHAT_FIELDS, MESSAGE_LISTS
-from monarch_titan.data.chat.messages import parsed
+from monarch_titan.data.chat_rows import CHAT_FIELDS, MESSAGE_LISTS
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
     Block,
@@ -23,6 +22,7 @@ from monarch_titan.data.documents import (
     too_long,
 )
 from monarch_titan.data.files import File, first_bytes
+from monarch_titan.data.messages import parsed
 from monarch_titan.errors import reason_of
 
 

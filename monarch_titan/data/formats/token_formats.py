@@ -17,7 +17,7 @@ import numpy
 
 from monarch_titan.data.documents import TOKEN_BYTES, Block, DataFile, Document, ReadOptions, Unusable
 from monarch_titan.data.files import LLM_C_HEADER, LLM_C_TYPES, File, first_bytes
-from monarch_titan.data.formats.open_files import OpenFile
+from monarch_titan.data.open_files import OpenFile
 from monarch_titan.errors import ConfigError
 
 BLOCK_DOCUMENTS = 1024

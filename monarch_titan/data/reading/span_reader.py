@@ -17,8 +17,8 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from monarch_titan.data.content import Content
 from monarch_titan.data.documents import CHUNK, Block, Chunks, Document, FileChunks, TextChunk
-from monarch_titan.data.formats.content import Content
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.positions import NOT_BEGUN, Cursor, Place, Span
 from monarch_titan.data.reading.long_documents import chunks_of

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Self
 
+from monarch_titan.data.content import UTF_8
 from monarch_titan.data.documents import (
     TO_CHANGE_DATA,
     Block,
@@ -31,7 +32,6 @@ from monarch_titan.data.documents import (
 )
 from monarch_titan.data.files import File, fingerprint
 from monarch_titan.data.formats import table_formats, text_formats
-from monarch_titan.data.formats.content import UTF_8
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.formats.rows import is_chat, open_rows
 from monarch_titan.data.selection.ambiguity import refusal

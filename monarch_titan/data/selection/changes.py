@@ -7,9 +7,9 @@ import os
 from collections import defaultdict
 from dataclasses import dataclass, replace
 
+from monarch_titan.data.content import bom_encoding
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
 from monarch_titan.data.files import File, first_bytes
-from monarch_titan.data.formats.content import bom_encoding
 from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.formats.rows import first_row, is_chat
 from monarch_titan.data.positions import Division

@@ -8,11 +8,11 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
+from monarch_titan.launch.agents.host_network import HostNetwork
 from monarch_titan.launch.agents.host_table import HostTable, Slot
 from monarch_titan.launch.agents.job_queue import JobQueue
 from monarch_titan.launch.agents.lending import Lending
 from monarch_titan.launch.agents.moves import until_move
-from monarch_titan.launch.network.host_network import HostNetwork
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import first_result
 

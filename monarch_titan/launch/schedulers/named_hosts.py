@@ -16,8 +16,8 @@ from typing import BinaryIO
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import HostUnreachable, JobEnded, job_log
 from monarch_titan.runtime.files import read_tail
+from monarch_titan.runtime.secret_values import fully_redacted
 from monarch_titan.runtime.timeouts import SSH_RECONNECT_SECONDS
-from monarch_titan.secret_values import fully_redacted
 
 COPY_SECONDS = 0.2
 """How long the last words of a command that has exited may take to reach the log."""

@@ -18,13 +18,13 @@ from monarch_titan.checkpoints.bucket.objects import check_url
 from monarch_titan.checkpoints.folder.files import MODELS
 from monarch_titan.errors import ConfigError, message_of, reason_of
 from monarch_titan.options.given import at_least, lookup, positive, require
-from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
 from monarch_titan.titan.hf.transformers_config import class_name
 from monarch_titan.titan.user_code.inspection import builds_stock, inspecting
+from monarch_titan.upstream.stock import is_stock
 
 FLOAT8_BLOCK = 128
 """Elements per FP8 scale."""

@@ -14,7 +14,6 @@ from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.options.given import is_within, lookup
-from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.contract import TrainerConfig, blocks_of
@@ -28,6 +27,7 @@ from monarch_titan.titan.model.trained_model import RECORD, adapter_scales, chan
 from monarch_titan.titan.saving.checkpoint_reader import Reader, has_installed_layout, written_by
 from monarch_titan.titan.saving.stored_weights import have_equal_values, optimized_weights, trained_weights
 from monarch_titan.titan.user_code.inspection import InspectionFailed, has_own_setup, inspecting
+from monarch_titan.upstream.stock import is_stock
 
 FLOATS = ("F16", "BF16", "F32", "F64")
 

@@ -32,7 +32,6 @@ from monarch_titan.checkpoints.folder.files import PARTIAL, read_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
-from monarch_titan.stock import is_stock
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import transformers_unpatched
 from monarch_titan.titan.contract import blocks_of
@@ -64,6 +63,7 @@ from monarch_titan.titan.saving.stored_weights import optimized_weights
 from monarch_titan.titan.text.local_text import SPECIAL_INPUTS
 from monarch_titan.titan.text.tokenizer import tokenizer_config
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
+from monarch_titan.upstream.stock import is_stock
 
 logger = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from monarch_titan.stock import users_methods
 from monarch_titan.titan import installed
 from monarch_titan.titan.stepping.warm_up import replaced
+from monarch_titan.upstream.stock import users_methods
 
 ROUTING_BIAS = r"\.expert_bias_E$"
 """The pattern of the routers' bias buffer, which keeps float32 even if the model cannot be built to list buffers."""

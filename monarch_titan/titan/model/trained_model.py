@@ -17,13 +17,13 @@ from torchtitan.config import Configurable
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.stock import has_released_name, is_stock_module
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.hf.backend import is_backend
 from monarch_titan.titan.hf.hugging_face import write_json
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
 from monarch_titan.titan.hf.transformers_config import SWIGLU_LIMIT, try_describe
+from monarch_titan.upstream.stock import has_released_name, is_stock_module
 
 RECORD = "trained_model"
 """The key among a checkpoint's options."""

@@ -16,7 +16,7 @@ from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime import shared_files
 from monarch_titan.titan import moves
-from monarch_titan.titan_releases import BY_MINOR
+from monarch_titan.upstream.titan_releases import BY_MINOR
 
 VERSION = "torchtitan_version"
 """The key, recorded with the options, of TorchTitan's minor version. Checkpoints of 0.3 do not have it."""

@@ -20,12 +20,12 @@ from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.manifest import ListedSource, read_manifest
 from monarch_titan.data.sources import Configured, configured
 from monarch_titan.errors import ConfigError
-from monarch_titan.stock import is_running
 from monarch_titan.stored.indexed_corpus import IndexedCorpus
 from monarch_titan.stored.numbered_documents import NumberedDocuments
 from monarch_titan.stored.text_dataset import UpgradingTextDataset
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import special_ids
+from monarch_titan.upstream.stock import is_running
 
 # These keys are recorded with a checkpoint's options.
 MANIFEST = "data_manifest"

@@ -14,13 +14,14 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
-from monarch_titan import plugin, upstream
+from monarch_titan import upstream
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.options.sections import SECTIONS
-from monarch_titan.stock import OWN_PACKAGE, is_stock, is_stock_module, package_of
+from monarch_titan.runtime import entry_point
 from monarch_titan.titan import compat
 from monarch_titan.titan.user_code import live_folder, tree
 from monarch_titan.titan.user_code.patches import LIBRARIES, is_installed, users_attributes
+from monarch_titan.upstream.stock import OWN_PACKAGE, is_stock, is_stock_module, package_of
 
 T = TypeVar("T")
 
@@ -157,7 +158,7 @@ class UserModule:
     def expect_replica(self, hosts: int | None, procs_per_host: int | None) -> None:
         """Set the sizes that later imports and calls see. If both are unknown, the code keeps its own defaults."""
         self.sizes = {}
-        if (hosts or procs_per_host) and not plugin.is_rank():
+        if (hosts or procs_per_host) and not entry_point.is_rank():
             ranks = (hosts or 1) * (procs_per_host or 1)
             self.sizes = dict(zip(SIZES, map(str, (ranks, ranks, procs_per_host or 1, hosts or 1)), strict=True))
 
@@ -168,7 +169,7 @@ class UserModule:
             stack.enter_context(reading_variables(self.name, self.variables, {}))
             if self.run_folder is not None:
                 stack.enter_context(live_folder.kept(self.run_folder))
-            if not (plugin.ends_with_its_run or package_of(self.name) in (*LIBRARIES, OWN_PACKAGE)):
+            if not (entry_point.ends_with_its_run or package_of(self.name) in (*LIBRARIES, OWN_PACKAGE)):
                 stack.callback(self._note_changes, users_attributes())
             missing = {name: value for name, value in STAND_INS.items() if name not in os.environ}
             try:

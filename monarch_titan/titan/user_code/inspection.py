@@ -9,8 +9,8 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.runtime.import_path import imported
-from monarch_titan.stock import is_stock, is_stock_module
 from monarch_titan.titan.compat import owner
+from monarch_titan.upstream.stock import is_stock, is_stock_module
 
 
 class InspectionFailed(ConfigError):

@@ -16,10 +16,9 @@ from typing import Any
 
 import cloudpickle
 
-from monarch_titan import plugin
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.runtime import entry_point
 from monarch_titan.runtime.import_path import path_of
-from monarch_titan.stock import is_stock, is_stock_module
 from monarch_titan.titan.user_code import tree
 from monarch_titan.titan.user_code.calls import Call, Reference, Variables, origin_of, results_for, user_module
 from monarch_titan.titan.user_code.patches import (
@@ -33,6 +32,7 @@ from monarch_titan.titan.user_code.patches import (
 )
 from monarch_titan.titan.user_code.program_changes import further_changes
 from monarch_titan.titan.user_code.settings import torch_settings
+from monarch_titan.upstream.stock import is_stock, is_stock_module
 
 UNSENT = (
     "your program's change to {} cannot be sent to the ranks: make it in the module or the function that [torchtitan] "
@@ -59,7 +59,7 @@ class Program:
 
     @classmethod
     def running(cls, config: Any) -> Program:
-        is_users = not plugin.ends_with_its_run
+        is_users = not entry_point.ends_with_its_run
         frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code.co_name == "<module>"]
         unfinished = {*PROGRAM, *(str(frame.f_globals.get("__name__")) for frame in frames)}
         libraries = modules_in(*LIBRARIES)

@@ -9,8 +9,15 @@ import sys
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from monarch_titan.stock import BASE_OF_LAYERS, file_of, has_released_name, is_stock_module, package_of, users_modules
 from monarch_titan.titan.user_code.rebinding import rebound
+from monarch_titan.upstream.stock import (
+    BASE_OF_LAYERS,
+    file_of,
+    has_released_name,
+    is_stock_module,
+    package_of,
+    users_modules,
+)
 
 LIBRARIES = ("torch", "torchtitan", "torchtitan_recipes")
 """The packages that are searched for patches."""

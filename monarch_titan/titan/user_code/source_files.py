@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.frozen_sources import Sources
-from monarch_titan.stock import OWN_PACKAGE, file_of, is_stock, is_stock_module, package_of
+from monarch_titan.runtime.frozen_sources import Sources
 from monarch_titan.titan.user_code import tree
 from monarch_titan.titan.user_code.patches import LIBRARIES, PROGRAM, is_installed
+from monarch_titan.upstream.stock import OWN_PACKAGE, file_of, is_stock, is_stock_module, package_of
 
 MOST_ENTRIES = 10_000
 """The files and folders that are looked at outside of packages. A working folder may also have millions with data."""

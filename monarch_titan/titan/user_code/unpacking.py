@@ -17,7 +17,6 @@ from typing import Any
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
-from monarch_titan.stock import package_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.user_code import live_folder, tree
@@ -26,6 +25,7 @@ from monarch_titan.titan.user_code.calls import RANKS, SIZES, Variables, belongs
 from monarch_titan.titan.user_code.packing import UNSENT, Packed, Program
 from monarch_titan.titan.user_code.patches import LIBRARIES, Patch, find_patches, find_replacements
 from monarch_titan.titan.user_code.settings import apply_settings, torch_settings
+from monarch_titan.upstream.stock import package_of
 
 logger = logging.getLogger(__name__)
 

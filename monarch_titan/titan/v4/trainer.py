@@ -33,7 +33,6 @@ from torchtitan.observability.sdc_replayer import SDCReplayMismatch
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import derive
-from monarch_titan.stock import users_methods
 from monarch_titan.titan import moves
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.compat import read_whole_mxfp4_tensors
@@ -64,6 +63,7 @@ from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 from monarch_titan.titan.v4.from_v3.positions import accept_positions_of_0_3
 from monarch_titan.titan.v4.muon_config import use_muon
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
+from monarch_titan.upstream.stock import users_methods
 
 __all__ = ["Adapter", "Checkpointer", "Trainer", "add_lora", "canonical_fqn", "init_optim_state", "prepare"]
 

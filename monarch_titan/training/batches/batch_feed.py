@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from monarch_titan import titan, upstream
-from monarch_titan.training.progress import Progress
+from monarch_titan.rank.progress import Progress
 
 
 @dataclass(frozen=True, slots=True)

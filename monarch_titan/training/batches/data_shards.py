@@ -14,15 +14,15 @@ import torch
 
 from monarch_titan import upstream
 from monarch_titan.control.events import BatchesSkipped, DataWarning, RowsLeftOut
+from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.data_position import Batches, Position
+from monarch_titan.rank.progress import Phase
+from monarch_titan.rank.randomness import random_state, set_random_state
+from monarch_titan.rank.tensors import on_all_ranks
 from monarch_titan.titan.contract import BuildShard
 from monarch_titan.titan.text.local_text import places_between
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.batch_feed import Draws
-from monarch_titan.training.batches.data_position import Batches, Position
-from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.progress import Phase
-from monarch_titan.training.state.randomness import random_state, set_random_state
-from monarch_titan.training.tensors import on_all_ranks
 
 logger = logging.getLogger(__name__)
 

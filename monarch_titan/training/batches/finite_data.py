@@ -15,14 +15,14 @@ from typing import Any
 
 from monarch_titan import titan
 from monarch_titan.errors import ConfigError
+from monarch_titan.rank.clock import Clock
+from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.data_position import CommittedBatches
+from monarch_titan.rank.parts import Part, Use
 from monarch_titan.titan.text.local_text import data_layout
-from monarch_titan.training.batches.data_position import CommittedBatches
 from monarch_titan.training.batches.data_shards import Loaders
 from monarch_titan.training.batches.one_pass import OnePass
 from monarch_titan.training.batches.replica_data import SharedData, TrainStep
-from monarch_titan.training.clock import Clock
-from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.state.parts import Part, Use
 
 TOO_LITTLE_DATA = "dataloader.infinite must be true if the data does not fill one step of a replica, got false."
 TOO_LITTLE_LEFT = (

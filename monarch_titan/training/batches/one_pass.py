@@ -19,10 +19,10 @@ import torch.distributed as dist
 
 from monarch_titan import titan
 from monarch_titan.control.events import DataLeft, StepPadded
+from monarch_titan.rank.clock import Clock
+from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.tensors import rank_count
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.training.clock import Clock
-from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.tensors import rank_count
 
 logger = logging.getLogger(__name__)
 

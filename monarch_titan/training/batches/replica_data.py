@@ -14,11 +14,11 @@ import torch.distributed as dist
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import read_positions
 from monarch_titan.control.reports import OuterStepCommitted, ShardOpened
-from monarch_titan.training.batches.data_position import Batches, CommittedBatches, Position, Shards
+from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.data_position import Batches, CommittedBatches, Position, Shards
+from monarch_titan.rank.parts import Part, Use, pickled
+from monarch_titan.rank.progress import TimeCategory
 from monarch_titan.training.batches.data_shards import Loaders
-from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.progress import TimeCategory
-from monarch_titan.training.state.parts import Part, Use, pickled
 
 TrainStep: TypeAlias = Callable[[Iterator[Any]], None]
 """TorchTitan's ``train_step``."""

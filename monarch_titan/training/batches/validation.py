@@ -18,15 +18,15 @@ import torch.distributed as dist
 
 from monarch_titan.control.events import ValidationSkipped
 from monarch_titan.errors import one_line
-from monarch_titan.stock import has_released_name, users_methods
+from monarch_titan.quorum.manager import ReplicaManager
+from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.tensors import from_all_ranks, rank_count
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.stepping.warm_up import replaced
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.trainer import BaseAdapter
 from monarch_titan.training.batches.data_shards import LockstepConfig, WrappedConfig
-from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.tensors import from_all_ranks, rank_count
+from monarch_titan.upstream.stock import has_released_name, users_methods
 
 AROUND_LOOP = "_monarch_titan"
 """The attribute of a validator with the function that runs TorchTitan's loop."""

@@ -9,12 +9,12 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 from monarch_titan import titan
-from monarch_titan.control.batch_checks import FIRST
-from monarch_titan.stock import is_stock
+from monarch_titan.controller.batch_checks import FIRST
+from monarch_titan.rank.randomness import random_state, set_random_state
+from monarch_titan.training.adapter import Rank
 from monarch_titan.training.batches.batch_feed import Draws
-from monarch_titan.training.rank import Rank
-from monarch_titan.training.state.randomness import random_state, set_random_state
-from monarch_titan.training.user_loop.code_checks import NO_POSITION, READS_AHEAD, fingerprint
+from monarch_titan.training.code_checks import NO_POSITION, READS_AHEAD, fingerprint
+from monarch_titan.upstream.stock import is_stock
 
 PROBED_STEPS = 2
 

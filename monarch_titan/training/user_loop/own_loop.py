@@ -8,8 +8,8 @@ import itertools
 from collections.abc import Generator
 from types import CodeType
 
-from monarch_titan.training.clock import Clock
-from monarch_titan.training.user_loop.code_checks import LATE_COUNT, CodeChecks
+from monarch_titan.rank.clock import Clock
+from monarch_titan.training.code_checks import LATE_COUNT, CodeChecks
 
 
 class OwnCount:

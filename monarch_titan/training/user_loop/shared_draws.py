@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Literal, TypeAlias
 
-from monarch_titan.training.state.randomness import Randomness
+from monarch_titan.rank.randomness import Randomness
 
 Place: TypeAlias = Literal["after an update", "between steps", "before a batch", "after a batch"]
 

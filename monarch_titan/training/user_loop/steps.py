@@ -19,15 +19,15 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from monarch_titan import titan
+from monarch_titan.rank.parts import Part, Use
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
-from monarch_titan.stock import code_in, is_running, names_in
+from monarch_titan.training import code_checks
+from monarch_titan.training.adapter import Rank
 from monarch_titan.training.batches.batch_feed import BatchFeed
-from monarch_titan.training.rank import Rank
-from monarch_titan.training.state.parts import Part, Use
-from monarch_titan.training.user_loop import code_checks
 from monarch_titan.training.user_loop.batch_checks import UsersBatches
 from monarch_titan.training.user_loop.own_loop import OwnCount, sets_step_from_loop
 from monarch_titan.training.user_loop.shared_draws import SharedDraws
+from monarch_titan.upstream.stock import code_in, is_running, names_in
 
 
 class _Ended(BaseException):

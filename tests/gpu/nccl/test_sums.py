@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from monarch_titan.gpu_check.nccl import new_store
-from monarch_titan.training.sync.process_groups import member_name
+from monarch_titan.rank.process_groups import member_name
 from tests.simulators.cuda.rocm_faults import BEHAVIOURS
 from tests.support.nccl import failures, in_one_process, side_streams
 from tests.support.nccl.failures import LIMIT_SECONDS, Failure

@@ -7,7 +7,7 @@ import sys
 import pytest
 from torchtitan.components.data.text_datasets import DATASETS
 
-from monarch_titan import cli
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import Metrics, Step
 from tests.support import ROOT
 from tests.support.runs.harness import TrainingRun
@@ -33,8 +33,8 @@ def test_functions_are_valid(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(DATASETS, "questions", DATASETS["c4"])  # so that the example's entry is removed afterwards
-    assert cli.main(["validate", "my.toml"]) == 0
-    assert cli.main(["validate", "own.toml"]) == 0
+    assert main(["validate", "my.toml"]) == 0
+    assert main(["validate", "own.toml"]) == 0
     assert "cannot be trained" not in capsys.readouterr().out
     del sys.modules["my_job"], sys.modules["my_configs"]
 

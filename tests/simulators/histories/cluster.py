@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 import cloudpickle
 
-from monarch_titan.actors.rank_runner import RankRunner
 from monarch_titan.control.causes import Kind
 from monarch_titan.control.contracts import Allocation, Failure, Leave
 from monarch_titan.control.events import SpareReady
 from monarch_titan.control.strikes import Strikes
 from monarch_titan.host.services import HostServer
+from monarch_titan.plugin.run import build_controller
+from monarch_titan.replica.rank_runner import RankRunner
 from monarch_titan.resume.run_checkpoints import RunCheckpoints
-from monarch_titan.run import build_controller
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import CAUSE_SECONDS, HEARTBEAT_SECONDS
 from monarch_titan.snapshots.store import Store

@@ -30,10 +30,10 @@ from monarch_titan.control.events import (
     Step,
 )
 from monarch_titan.errors import RunFailed
-from monarch_titan.prepare import prepare
-from monarch_titan.training.state import rejoin
-from monarch_titan.training.sync.comparison import StateDamaged
-from monarch_titan.training.sync.quorum import StateIsWrong
+from monarch_titan.plugin.prepare import prepare
+from monarch_titan.quorum.comparison import StateDamaged
+from monarch_titan.quorum.manager import StateIsWrong
+from monarch_titan.training.recovery import rejoin
 from tests.simulators.histories import seams, tally
 from tests.simulators.histories.cluster import Cluster, Watcher
 from tests.simulators.histories.faults import Strikes, Triggers

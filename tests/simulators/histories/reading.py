@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import numpy
 
-from monarch_titan.training.tensors import local
+from monarch_titan.rank.tensors import local
 from monarch_titan.training.trainer import rank_of
 
 WEIGHTS = 2048

@@ -52,7 +52,7 @@ def network_of(cluster):
         {
             "monarch_titan.snapshots.connection.socket": sockets,
             "monarch_titan.host.services.socket": sockets,
-            "monarch_titan.training.state.server.select": SimpleNamespace(poll=Poll, POLLIN=select.POLLIN),
+            "monarch_titan.quorum.state_server.select": SimpleNamespace(poll=Poll, POLLIN=select.POLLIN),
             "torchft.ProcessGroupGloo": functools.partial(Gloo, network),
             "torchft.manager.ManagerServer": functools.partial(Manager, network),
             "torchft.manager.ManagerClient": lambda name, **_: network.managers[name],
@@ -64,14 +64,15 @@ def network_of(cluster):
 
 def full_gpus():
     """Sum gradients in place, and pass an outer state in host memory one tensor at a time. Each tensor is a bucket."""
-    sync = "monarch_titan.training.sync"
     return _patched(
         {
-            f"{sync}.headroom.Headroom.allows_overlap": lambda *_: False,
-            f"{sync}.headroom.Headroom.fits_now": lambda *_: False,
-            f"{sync}.synchronous.buckets._layers": lambda _, parameters: [[index] for index in range(len(parameters))],
-            f"{sync}.synchronous.buckets.MIN_NUMEL": 1,
-            f"{sync}.outer.state.PIECE": 100,
+            "monarch_titan.quorum.headroom.Headroom.allows_overlap": lambda *_: False,
+            "monarch_titan.quorum.headroom.Headroom.fits_now": lambda *_: False,
+            "monarch_titan.synchronous.buckets._layers": lambda _, parameters: [
+                [index] for index in range(len(parameters))
+            ],
+            "monarch_titan.synchronous.buckets.MIN_NUMEL": 1,
+            "monarch_titan.diloco.state.PIECE": 100,
         }
     )
 

@@ -9,7 +9,7 @@ import sysconfig
 from dataclasses import fields, is_dataclass
 
 from monarch_titan import titan
-from monarch_titan.commands import trial
+from monarch_titan.cli import trial
 from monarch_titan.config.loader import load
 from monarch_titan.titan import installed
 

@@ -4,10 +4,10 @@ import asyncio
 from collections import Counter
 from unittest import mock
 
-from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import OuterStep, Restarted, Step
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.control.resizing import Resizing
+from monarch_titan.controller.controller import Controller
+from monarch_titan.controller.resizing import Resizing
 from monarch_titan.errors import RunFailed
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.tasks import cancel

@@ -33,16 +33,16 @@ from monarch_titan.estimate import overheads
 from monarch_titan.estimate.host import usual_free_bytes
 from monarch_titan.estimate.job import measure
 from monarch_titan.estimate.throughput import capacity
+from monarch_titan.quorum.state_server import MANAGER, StateServer
+from monarch_titan.rank.context import Assignment
+from monarch_titan.rank.parts import Use
+from monarch_titan.rank.tensors import local
 from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.synchronous.overlap import Overlap
 from monarch_titan.titan import compat, installed
-from monarch_titan.training.checkpoints.background import BackgroundSaves
-from monarch_titan.training.context import Assignment
 from monarch_titan.training.loop import Loop
-from monarch_titan.training.state.copies import Copies
-from monarch_titan.training.state.parts import Use
-from monarch_titan.training.state.server import MANAGER, StateServer
-from monarch_titan.training.sync.synchronous.overlap import Overlap
-from monarch_titan.training.tensors import local
+from monarch_titan.training.recovery.copies import Copies
+from monarch_titan.training.saving.background import BackgroundSaves
 from monarch_titan.training.trainer import rank_of
 from tests.simulators.accelerator import device
 from tests.simulators.accelerator.group import HollowGroup

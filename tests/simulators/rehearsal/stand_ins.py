@@ -13,13 +13,13 @@ from torch.nn.attention.flex_attention import AuxOutput
 
 from monarch_titan import titan, upstream
 from monarch_titan.float8 import kernels, ops
-from monarch_titan.stock import is_stock
+from monarch_titan.quorum.buffer import SumBuffer
+from monarch_titan.quorum.manager import NEEDS_STATE
+from monarch_titan.rank import process_groups
+from monarch_titan.rank.process_groups import member_name
 from monarch_titan.training import assembly
-from monarch_titan.training.checkpoints import files, save
-from monarch_titan.training.sync import process_groups
-from monarch_titan.training.sync.buffer import SumBuffer
-from monarch_titan.training.sync.process_groups import member_name
-from monarch_titan.training.sync.quorum import NEEDS_STATE
+from monarch_titan.training.saving import files, save
+from monarch_titan.upstream.stock import is_stock
 from tests.simulators.accelerator.group import HollowGroup
 from tests.support.comparisons.float8_numbers import CAPABILITY
 

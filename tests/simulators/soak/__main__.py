@@ -31,7 +31,7 @@ from monarch_titan.control.events import (
     Restarted,
     SourceUsed,
 )
-from monarch_titan.control.slow import replacement, stragglers
+from monarch_titan.controller import replacement, stragglers
 from monarch_titan.host.forkserver import ForkServer
 from tests.simulators.soak import mutations, process
 from tests.simulators.soak.play import Player

@@ -28,8 +28,8 @@ from monarch_titan.checkpoints.folder.files import RankManifest, manifest_path, 
 from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.runtime import tasks
-from monarch_titan.training.checkpoints.files import MAX_SHARES, Activity, Item, Saver, Shares, discard
-from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
+from monarch_titan.training.saving.files import MAX_SHARES, Activity, Item, Saver, Shares, discard
+from monarch_titan.training.saving.manifest_writer import Capture, ManifestWriter
 
 REPLICAS = 16
 LONGEST_WAIT, STALL, HUNG = 0.4, 0.5, 120.0

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 
-from monarch_titan.control.restart import Restart
-from monarch_titan.training.clock import Clock
-from monarch_titan.training.rank import Rank
-from monarch_titan.training.state.server import StateServer
-from monarch_titan.training.sync.quorum import ReplicaManager
+from monarch_titan.controller.restart import Restart
+from monarch_titan.quorum.manager import ReplicaManager
+from monarch_titan.quorum.state_server import StateServer
+from monarch_titan.rank.clock import Clock
+from monarch_titan.training.adapter import Rank
 
 VARIABLE = "MONARCH_TITAN_SOAK_WITHOUT"
 

@@ -24,10 +24,10 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.folder.requests import Refused
 from monarch_titan.errors import RunFailed
+from monarch_titan.plugin.run import build_controller
 from monarch_titan.resume.data import list_data
 from monarch_titan.resume.previous import saved_run
 from monarch_titan.resume.run_checkpoints import RunCheckpoints
-from monarch_titan.run import build_controller
 from monarch_titan.titan import installed
 from tests.simulators.soak import audit
 from tests.simulators.soak.cluster import Cluster

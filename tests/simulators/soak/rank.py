@@ -22,25 +22,26 @@ import torch
 import torchtitan.trainer
 
 from monarch_titan import upstream
-from monarch_titan.actors.rank_runner import RankRunner
 from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.control.contracts import Failure, Launch, Leave, WindowLimit
 from monarch_titan.control.events import SpareReady
+from monarch_titan.quorum import peer_status
+from monarch_titan.quorum.buffer import SumBuffer
+from monarch_titan.quorum.exchange import Exchange
+from monarch_titan.quorum.manager import ReplicaManager
+from monarch_titan.rank.parts import StateTable, Use
+from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.replica.rank_runner import RankRunner
 from monarch_titan.snapshots.memory import Memory
+from monarch_titan.synchronous import buckets
+from monarch_titan.synchronous.overlap import Overlap
 from monarch_titan.titan import installed
 from monarch_titan.training.batches.finite_data import FiniteData
 from monarch_titan.training.batches.replica_data import SharedData
 from monarch_titan.training.callbacks import Callbacks
-from monarch_titan.training.checkpoints import checkpointer, files
 from monarch_titan.training.loop import Loop
-from monarch_titan.training.state import peer_status, recovery, rejoin
-from monarch_titan.training.state.parts import StateTable, Use
-from monarch_titan.training.state.writer import SnapshotWriter
-from monarch_titan.training.sync.buffer import SumBuffer
-from monarch_titan.training.sync.exchange import Exchange
-from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.sync.synchronous import buckets
-from monarch_titan.training.sync.synchronous.overlap import Overlap
+from monarch_titan.training.recovery import recovery, rejoin
+from monarch_titan.training.saving import checkpointer, files
 from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories.reading import read
 from tests.simulators.soak import mutations

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 import monarch_titan as mt
-from monarch_titan.training.sync.exchange import Exchange
+from monarch_titan.quorum.exchange import Exchange
 from monarch_titan.training.trainer import rank_of
 
 WAIT_SECONDS = 90

@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 import monarch_titan as mt
-from monarch_titan.training.tensors import local
+from monarch_titan.rank.tensors import local
 from monarch_titan.training.trainer import rank_of
 
 CALLBACK = f"{__name__}.Damage"

@@ -20,12 +20,12 @@ import torch
 
 from monarch_titan import upstream
 from monarch_titan.control.events import LighthouseStarted, ReplicaStarted, from_json
+from monarch_titan.diloco.fragments import Fragment
+from monarch_titan.diloco.state import OuterState
 from monarch_titan.float8.fsdp import Message
+from monarch_titan.rank.process_groups import AbortableGloo, AbortableNCCL
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.training.checkpoints import save
-from monarch_titan.training.sync.outer.fragments import Fragment
-from monarch_titan.training.sync.outer.state import OuterState
-from monarch_titan.training.sync.process_groups import AbortableGloo, AbortableNCCL
+from monarch_titan.training.saving import save
 from tests.support.clusters.network import INTERFACE
 from tests.support.titan import rows_of
 

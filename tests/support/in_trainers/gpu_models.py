@@ -15,12 +15,12 @@ import torch
 from setproctitle import getproctitle
 
 from monarch_titan import config_registry, titan, upstream
+from monarch_titan.diloco import state
+from monarch_titan.quorum.headroom import Headroom
+from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.callbacks import Callback
-from monarch_titan.training.sync.headroom import Headroom
-from monarch_titan.training.sync.outer import state
-from monarch_titan.training.sync.quorum import ReplicaManager
 
 _patches = contextlib.ExitStack()
 

@@ -13,10 +13,10 @@ import torch.distributed.checkpoint as dcp
 
 import monarch_titan as mt
 from monarch_titan.checkpoints.folder.files import RankManifest
+from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.snapshots import rdma, transfer
 from monarch_titan.snapshots.memory import Memory
-from monarch_titan.training.checkpoints import files
-from monarch_titan.training.sync.outer.fragments import Fragment
+from monarch_titan.training.saving import files
 from tests.support.patches import before
 from tests.support.stores import until
 

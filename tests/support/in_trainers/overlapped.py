@@ -6,9 +6,9 @@ from pathlib import Path
 import torch
 
 import monarch_titan as mt
+from monarch_titan.synchronous import buckets
 from monarch_titan.titan import installed
 from monarch_titan.titan.trainer import adapter_of
-from monarch_titan.training.sync.synchronous import buckets
 from tests.support.in_trainers.faulty import FaultyDataLoader
 from tests.support.runs import small
 

@@ -10,7 +10,7 @@ import torch
 from torchtitan.trainer import Trainer
 
 import monarch_titan as mt
-from monarch_titan.training.tensors import digest, local
+from monarch_titan.rank.tensors import digest, local
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.support.titan import core, current_step
 

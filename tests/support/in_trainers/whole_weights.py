@@ -6,7 +6,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 import monarch_titan as mt
-from monarch_titan.training.tensors import sharded
+from monarch_titan.rank.tensors import sharded
 
 CALLBACK = f"{__name__}.WholeWeights"
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from monarch_titan.gpu_check.nccl import new_store
-from monarch_titan.training.sync.process_groups import member_name
+from monarch_titan.rank.process_groups import member_name
 from tests.simulators.cuda.rocm_faults import BEHAVIOURS
 from tests.support.nccl.peers import (
     CONNECTING,

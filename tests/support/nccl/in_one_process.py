@@ -18,7 +18,7 @@ from monarch_titan.estimate.rates import Rates
 from monarch_titan.gpu_check import nccl
 from monarch_titan.gpu_check.host import HostCheck
 from monarch_titan.launch.local import local_devices
-from monarch_titan.training.sync.process_groups import AbortableNCCL, MemberLost, QuorumPeers, member_name
+from monarch_titan.rank.process_groups import AbortableNCCL, MemberLost, QuorumPeers, member_name
 
 TIMEOUT, PEER = timedelta(seconds=30), member_name(1, 0)
 

@@ -28,8 +28,8 @@ from monarch_titan import upstream
 from monarch_titan.control.events import WRONG_SUM
 from monarch_titan.float8 import collectives
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
-from monarch_titan.training.sync.process_groups import QuorumPeers, process_group
-from monarch_titan.training.sync.synchronous import buckets
+from monarch_titan.rank.process_groups import QuorumPeers, process_group
+from monarch_titan.synchronous import buckets
 from tests.simulators.cuda.build import environment
 from tests.simulators.cuda.rocm_faults import BEHAVIOURS
 from tests.support.nccl.sums import LAYER_NUMEL, MODEL_NUMEL, Manager, Steps, outer_sum

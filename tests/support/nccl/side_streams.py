@@ -12,11 +12,11 @@ from unittest import mock
 import torch
 
 from monarch_titan.gpu_check.nccl import new_store
+from monarch_titan.quorum import sum_check
+from monarch_titan.rank.process_groups import AbortableNCCL, QuorumPeers
+from monarch_titan.rank.tensors import on_side_stream, queue_on_side_stream
 from monarch_titan.runtime import tasks
-from monarch_titan.training.sync import sum_check
-from monarch_titan.training.sync.process_groups import AbortableNCCL, QuorumPeers
-from monarch_titan.training.sync.synchronous import buckets
-from monarch_titan.training.tensors import on_side_stream, queue_on_side_stream
+from monarch_titan.synchronous import buckets
 from tests.support.nccl.peers import OVERLAPPED, start_default_group
 from tests.support.nccl.sums import LAYER_NUMEL, MODEL_NUMEL, Manager, Steps
 

@@ -9,11 +9,11 @@ from datetime import timedelta
 import torch
 from torch.distributed.fsdp import fully_shard
 
-from monarch_titan.training.sync.buffer import SumBuffer
-from monarch_titan.training.sync.exchange import Exchange, has_error_feedback
-from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.sync.synchronous.overlap import Overlap
-from monarch_titan.training.tensors import local
+from monarch_titan.quorum.buffer import SumBuffer
+from monarch_titan.quorum.exchange import Exchange, has_error_feedback
+from monarch_titan.quorum.manager import ReplicaManager
+from monarch_titan.rank.tensors import local
+from monarch_titan.synchronous.overlap import Overlap
 
 LAYERS = 4
 LAYER_NUMEL = 20_011

@@ -14,7 +14,7 @@ from monarch_titan.float8.counters import counter
 from monarch_titan.float8.fsdp import install
 from monarch_titan.float8.token_exchange import exchange
 from monarch_titan.options.sections import Float8Comm
-from monarch_titan.training.tensors import local, sharded
+from monarch_titan.rank.tensors import local, sharded
 
 RANKS = 4
 FP32 = MixedPrecisionPolicy()

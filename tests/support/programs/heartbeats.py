@@ -18,11 +18,11 @@ upstream.set_monarch_environment(forks=True)
 
 from monarch.actor import concurrent_endpoint, this_host  # noqa: E402
 
-from monarch_titan.actors import hangs  # noqa: E402
-from monarch_titan.actors.trainer import Setup, TrainerActor  # noqa: E402
 from monarch_titan.control.recovery import RecoveryPolicy  # noqa: E402
+from monarch_titan.rank.progress import Progress  # noqa: E402
+from monarch_titan.replica import hangs  # noqa: E402
+from monarch_titan.replica.trainer import Setup, TrainerActor  # noqa: E402
 from monarch_titan.runtime.rotation import Log  # noqa: E402
-from monarch_titan.training.progress import Progress  # noqa: E402
 
 
 def heap_bytes() -> int:

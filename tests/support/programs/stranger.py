@@ -14,10 +14,10 @@ from datetime import timedelta
 
 from torchft.coordination import LighthouseClient, ManagerClient
 
-from monarch_titan.actors.relay import run_tls
 from monarch_titan.control.copies import StoreAddress
 from monarch_titan.launch.agents import certificates
 from monarch_titan.launch.network.probe import Probe
+from monarch_titan.replica.relay import run_tls
 from monarch_titan.snapshots.connection import connect
 
 SECONDS = 2

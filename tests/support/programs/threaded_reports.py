@@ -11,7 +11,7 @@ upstream.set_monarch_environment(forks=True)
 
 from monarch.actor import Channel, endpoint, this_host  # noqa: E402
 
-from monarch_titan.actors.trainer import Setup, TrainerActor  # noqa: E402
+from monarch_titan.replica.trainer import Setup, TrainerActor  # noqa: E402
 
 
 class SlowToPickle(int):

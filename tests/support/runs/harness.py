@@ -15,7 +15,6 @@ from typing import TypeVar
 
 import psutil
 
-from monarch_titan import versions
 from monarch_titan.control.events import (
     Event,
     LighthouseStarted,
@@ -27,6 +26,7 @@ from monarch_titan.control.events import (
     from_json,
 )
 from monarch_titan.monitor.chaos_verdict import Soak, Verdict
+from monarch_titan.upstream import versions
 from tests.support.runs import machine
 from tests.support.runs.warm import NAMESPACE, PATH, warmed
 

@@ -13,8 +13,8 @@ from torchtitan.training_engine import TrainingEngine
 
 from monarch_titan import MonarchTrainer
 from monarch_titan.options.sections import Base
+from monarch_titan.rank.tensors import local
 from monarch_titan.titan import moves
-from monarch_titan.training.tensors import local
 from tests.integration import tiny
 from tests.support.runs import small
 

@@ -10,18 +10,11 @@ import sys
 import time
 from types import SimpleNamespace
 
-import monarch_titan.host.preload  # the CPU device, before anything of TorchTitan
-
 # isort: split
 import torchtitan.trainer
 
-import monarch_titan.api
-import monarch_titan.cli
-import monarch_titan.config.loader
-import monarch_titan.monitor.report
-import monarch_titan.monitor.terminal  # noqa: F401
 from monarch_titan import upstream
-from monarch_titan.control.resizing import Resizing
+from monarch_titan.controller.resizing import Resizing
 from monarch_titan.gpu_check import devices, runs
 from monarch_titan.host import forkserver, watchdog
 from monarch_titan.launch.agents import job_queue

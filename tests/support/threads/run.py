@@ -18,7 +18,6 @@ from unittest import mock
 
 import torch
 
-from monarch_titan.actors import rank_runner
 from monarch_titan.checkpoints.bucket.transfers import Transfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
 from monarch_titan.checkpoints.folder.files import FileDamaged
@@ -26,7 +25,8 @@ from monarch_titan.checkpoints.folder.last_success import LastSuccess
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, OuterStep, Quorum, ReplicaFinished, ReplicaLeft, ReplicaLost, RunEnding
 from monarch_titan.control.reports import Report
-from monarch_titan.prepare import prepare
+from monarch_titan.plugin.prepare import prepare
+from monarch_titan.replica import rank_runner
 from monarch_titan.runtime.tasks import alongside
 from monarch_titan.titan import installed
 from monarch_titan.training.trainer import rank_of

@@ -62,8 +62,11 @@ def used(adapter):
     places = {}
     package = ROOT / "monarch_titan"
     # Other folders get no object of TorchTitan's but the configuration.
-    folders = (package / "titan", package / "training", package / "float8", package / "upstream")
-    for file in [*(file for folder in folders for file in sorted(folder.rglob("*.py"))), package / "titan_releases.py"]:
+    folders = [
+        package / name
+        for name in ("titan", "training", "diloco", "synchronous", "quorum", "rank", "float8", "upstream")
+    ]
+    for file in (file for folder in folders for file in sorted(folder.rglob("*.py"))):
         path = file.relative_to(ROOT)
         if any(re.fullmatch(r"v\d+", part) and part != adapter for part in path.parts):
             continue

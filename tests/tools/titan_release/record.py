@@ -10,8 +10,9 @@ import lzma
 from collections import defaultdict
 from pathlib import Path
 
-from monarch_titan import stock, titan
+from monarch_titan import titan
 from monarch_titan.errors import one_line
+from monarch_titan.upstream import stock
 from tests.tools.titan_release import names, values
 from tests.tools.titan_release.stock import trains_in_its_own_way
 

@@ -7,7 +7,7 @@ import json
 
 from packaging.requirements import Requirement
 
-from monarch_titan.stock import RECORD, Release, file_hash, method_hash, module_of
+from monarch_titan.upstream.stock import RECORD, Release, file_hash, method_hash, module_of
 
 
 def libraries():
@@ -23,7 +23,7 @@ def trains_in_its_own_way(module, file):
 
 
 def installed_release():
-    from monarch_titan.training.checkpoints.user_classes import WRITERS, ReplicaCheckpoints
+    from monarch_titan.training.saving.user_classes import WRITERS, ReplicaCheckpoints
 
     writers = [method_hash(getattr(ReplicaCheckpoints, name)) for name in WRITERS]
     release = Release(libraries=libraries(), stock={}, others={}, writers=writers)

@@ -39,24 +39,24 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.options.sections import Monarch
+from monarch_titan.quorum.sync import Sync
+from monarch_titan.rank.clock import Clock
+from monarch_titan.rank.parts import StateTable
+from monarch_titan.rank.progress import Phase
+from monarch_titan.rank.randomness import random_state, set_random_state
+from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.memory import Mapping
 from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from monarch_titan.training.batches.replica_data import ReplicaData
-from monarch_titan.training.checkpoints import background, files
-from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
-from monarch_titan.training.checkpoints.background import CheckpointContents, failure_reason
-from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
-from monarch_titan.training.checkpoints.recorder import Recorder
-from monarch_titan.training.clock import Clock
-from monarch_titan.training.progress import Phase
-from monarch_titan.training.state.copies import Copies
-from monarch_titan.training.state.parts import StateTable
-from monarch_titan.training.state.randomness import random_state, set_random_state
-from monarch_titan.training.state.writer import SnapshotWriter
-from monarch_titan.training.sync.base import Sync
+from monarch_titan.training.recovery.copies import Copies
+from monarch_titan.training.saving import background, files
+from monarch_titan.training.saving import checkpointer as training_checkpoints
+from monarch_titan.training.saving.background import CheckpointContents, failure_reason
+from monarch_titan.training.saving.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.saving.recorder import Recorder
 from tests.support.checkpoints import save
 from tests.support.stores import context_of, until
 from tests.support.titan import MINOR, by_release

@@ -8,7 +8,7 @@ from monarch_titan.checkpoints.bucket.objects import BLOCK_BYTES, MAX_PARTS, blo
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
-from monarch_titan.prepare import prepare
+from monarch_titan.plugin.prepare import prepare
 from tests.support.titan import says
 
 

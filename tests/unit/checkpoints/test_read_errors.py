@@ -10,14 +10,14 @@ from monarch_titan.checkpoints.bucket.layout import Index
 from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import CheckpointSaved, Resumed, RunStarted
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.agents.ownership import claim
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files, timeouts
 from monarch_titan.runtime.shared_files import Unreadable
-from monarch_titan.training.checkpoints import background
+from monarch_titan.training.saving import background
 from tests.simulators.nfs.imitation import Imitation
 from tests.support import RELEASED_RUNS
 from tests.support.buckets import Folder, name_of

@@ -8,7 +8,7 @@ import tomli
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.convert import convert
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from monarch_titan import cli
-from monarch_titan.commands.arguments import GROUPS
+from monarch_titan.cli.arguments import GROUPS
+from monarch_titan.cli.main import _parser, main
 from monarch_titan.config.checks import check_here
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import mixture_notes
@@ -58,25 +58,25 @@ def test_local_gpu_is_recognized_by_name_and_memory(monkeypatch, name, gibibytes
 @pytest.mark.parametrize(("gpu", "line"), [(None, "add monarch.target_gpu="), ("H200", "fits in H200")])
 def test_validate_uses_the_local_gpu_or_names_the_option(monkeypatch, capsys, gpu, line):
     monkeypatch.setattr("monarch_titan.estimate.throughput.local_gpu", lambda: gpu)
-    assert cli.main(["validate", "llama3_debug"]) == 0
+    assert main(["validate", "llama3_debug"]) == 0
     assert line in capsys.readouterr().out
 
 
 def test_help_lists_each_command_once_and_its_examples_parse():
-    parser = cli._parser()
+    parser = _parser()
     assert sorted(re.findall(r"^  ([a-z]+)  ", parser.format_help(), re.MULTILINE)) == sorted(parser.commands)
     for names, example in GROUPS.values():
         assert parser.parse_args(shlex.split(example)).command.__name__ in names.split()
 
 
 def test_validate_counts_a_missing_dataset_as_refused(capsys, tmp_path):
-    assert cli.main(["validate", "llama3_debug", f"dataloader.dataset_path={tmp_path}/missing"]) == 2
+    assert main(["validate", "llama3_debug", f"dataloader.dataset_path={tmp_path}/missing"]) == 2
     assert "1 refused" in capsys.readouterr().out
 
 
 def test_validate_names_the_sync_method_and_suggests_local_text(capsys, tmp_path):
     (tmp_path / "a.txt").write_text("text")
-    cli.main(["validate", "llama3_debug", "dataloader.dataset=c4_test", f"dataloader.dataset_path={tmp_path}"])
+    main(["validate", "llama3_debug", "dataloader.dataset=c4_test", f"dataloader.dataset_path={tmp_path}"])
     output = capsys.readouterr().out
     assert "replicas sync with diloco every 20 steps" in output and 'set it to "local_text"' in output
 

@@ -10,9 +10,9 @@ import tomlkit
 import yaml
 from omegaconf import OmegaConf
 
-from monarch_titan.commands.validate import validate_options
-from monarch_titan.config import recipes
+from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.loader import find, load
+from monarch_titan.config.recipes import composition
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup
@@ -57,7 +57,7 @@ WRONG = {
 @pytest.fixture(autouse=True)
 def _folder_and_variables(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv(recipes.VARIABLE, raising=False)
+    monkeypatch.delenv(composition.VARIABLE, raising=False)
     monkeypatch.setenv("MT_NUMBER", "4")
     monkeypatch.setenv("MT_SECRET", SECRET)
 

@@ -11,14 +11,15 @@ import pytest
 import torchtitan.config
 
 import monarch_titan as mt
-from monarch_titan import prepare, titan
+from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.commands.validate import validate_options
+from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import REPLACED, require_same_code, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Monarch
+from monarch_titan.plugin import prepare
 from monarch_titan.titan import installed
 from monarch_titan.training.callbacks import build_callbacks
 from tests.support.programs import own_jobs

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan import titan, upstream
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.published import COPIES, REMAT

@@ -11,7 +11,7 @@ import pytest
 import torchtitan.config
 
 import monarch_titan as mt
-from monarch_titan import api, plugin, titan
+from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.config.checks import check
 from monarch_titan.config.copies import copy_tree
@@ -32,7 +32,9 @@ from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.config.writer import to_toml
 from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import Base, FaultTolerance
-from monarch_titan.prepare import prepare
+from monarch_titan.plugin import api
+from monarch_titan.plugin.prepare import prepare
+from monarch_titan.runtime import entry_point
 from monarch_titan.titan import installed
 from tests.support.published import save_model
 
@@ -184,7 +186,9 @@ def test_copy_runs_no_constructor_and_keeps_objects_and_aliases():
 
 
 def test_torchrun_gets_the_defaults_but_keeps_checkpoints_seed_and_routers():
-    config = plugin.resolve_for_torchrun(changed(loaded({"torchtitan.routing": "auto"}), {"monarch.scheduler": "ssh"}))
+    config = entry_point.resolve_for_torchrun(
+        changed(loaded({"torchtitan.routing": "auto"}), {"monarch.scheduler": "ssh"})
+    )
     options = installed.titan_options(config)
     assert config.torchtitan.tokenization == "transformers"
     assert (options.checkpoints, options.seed, config.torchtitan.routing) == (False, None, "auto")

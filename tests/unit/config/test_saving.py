@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.commands.demo import demo_config
-from monarch_titan.commands.trial_folder import trial_folder
+from monarch_titan.cli.demo import demo_config
+from monarch_titan.cli.trial_folder import trial_folder
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.resolve import resolve
 from monarch_titan.errors import ConfigError

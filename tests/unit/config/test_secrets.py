@@ -13,9 +13,7 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from monarch_titan import secret_values
-from monarch_titan.actors.rank_runner import cause_of
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import find, load
 from monarch_titan.config.writer import load_for_export, to_toml
 from monarch_titan.errors import ConfigError
@@ -24,6 +22,8 @@ from monarch_titan.launch.schedulers.ssh import Ssh
 from monarch_titan.options import schedulers
 from monarch_titan.options.given import lookup
 from monarch_titan.options.overlay import expressible, field_types
+from monarch_titan.replica.rank_runner import cause_of
+from monarch_titan.runtime import secret_values
 from monarch_titan.titan import installed
 
 SECRET = "made-up/4711 it's"

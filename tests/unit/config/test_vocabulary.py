@@ -14,8 +14,8 @@ from monarch_titan.checkpoints.bucket.download import StoredStep
 from monarch_titan.checkpoints.folder.choice import NEW_RUN
 from monarch_titan.checkpoints.folder.files import read_manifest
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.cli import main
-from monarch_titan.commands.validate import validate_options
+from monarch_titan.cli.main import main
+from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.vocabulary import require_same_vocabulary, use_trained_tokenizer
 from monarch_titan.config.writer import to_toml

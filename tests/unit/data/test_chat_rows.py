@@ -9,8 +9,8 @@ import pytest
 
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.formats import json_array
+from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.data.selection.inventory import take_inventory
 from monarch_titan.data.sources import configured
 from tests.support.chats import write_rows
 from tests.support.published import turns

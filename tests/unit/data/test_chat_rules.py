@@ -10,8 +10,8 @@ from unittest import mock
 import pytest
 import transformers
 
-from monarch_titan.data.chat.chat_rows import Chat, read_chat
 from monarch_titan.data.chat.chats import IGNORED, label_chat
+from monarch_titan.data.chat_rows import Chat, read_chat
 from monarch_titan.data.documents import Unusable
 from tests.support.chats import LAST_TURN, PLAIN, PROMPT, tokenizer
 from tests.support.published import save_model, turns

@@ -13,14 +13,14 @@ from torch.utils.data import DataLoader
 from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.vocabulary import template_notes
 from monarch_titan.data.chat.chats import IGNORED, answer_ends, label_chat
 from monarch_titan.data.documents import Chat, ReadOptions, Unusable, parse_json_line
+from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.reading.packing import padding_of
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.data.selection.inventory import take_inventory
 from monarch_titan.data.selection.manifest import write_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import CHANGED_CHATS, list_data, local_sources

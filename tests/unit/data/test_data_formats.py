@@ -18,9 +18,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from monarch_titan.data import content
 from monarch_titan.data.documents import TextChunk
-from monarch_titan.data.formats import content, text_formats, token_formats
-from monarch_titan.data.formats.open_files import OpenFile
+from monarch_titan.data.formats import text_formats, token_formats
+from monarch_titan.data.open_files import OpenFile
 from monarch_titan.data.reading.dealers import Pieces
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.estimate.diloco_cost import fit, in_muloco, measurements, nearest, worth
 from tests.support import ROOT
 

@@ -21,17 +21,17 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard
 
 from monarch_titan.config.loader import load
+from monarch_titan.diloco.fragments import Fragment
+from monarch_titan.diloco.outer_optimizer import outer_optimizer
+from monarch_titan.diloco.state import OuterState
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import memory, throughput
 from monarch_titan.estimate.job import measure, render
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
+from monarch_titan.quorum import sum_check
 from monarch_titan.titan import installed
 from monarch_titan.titan.model import model_size
 from monarch_titan.titan.model.model_parts import local
-from monarch_titan.training.sync import sum_check
-from monarch_titan.training.sync.outer.fragments import Fragment
-from monarch_titan.training.sync.outer.outer_optimizer import outer_optimizer
-from monarch_titan.training.sync.outer.state import OuterState
 from tests.support.outer_steps import pseudo_gradient
 from tests.support.titan import by_release, mesh_state, model_of, optim, optimizers, says, set_option
 

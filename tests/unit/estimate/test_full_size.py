@@ -10,16 +10,17 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from monarch_titan import prepare, titan, upstream
+from monarch_titan import titan, upstream
 from monarch_titan.checkpoints.folder.files import PACKAGE_VERSION, write_options
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
-from monarch_titan.config.recipes import available, compose
+from monarch_titan.config.recipes.composition import available, compose
 from monarch_titan.config.writer import to_toml
 from monarch_titan.estimate.plan import Assumptions, plan
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY
 from monarch_titan.gpu_check import devices
+from monarch_titan.plugin import prepare
 from monarch_titan.resume.checks import changed_options, upgrade_notes
 from monarch_titan.titan import installed
 from tests.support import ROOT

@@ -4,7 +4,7 @@ import gzip
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from tests.support.data_files import jsonl, numbered
 
 

@@ -8,7 +8,7 @@ import re
 import numpy as np
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.estimate import repairs
 from monarch_titan.estimate.repairs import best_extra, staffed_share
 

@@ -10,7 +10,7 @@ import pytest
 from omegaconf import DictConfig
 
 import monarch_titan as mt
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.estimate.overheads import count_exchange
 from monarch_titan.estimate.plan import Assumptions

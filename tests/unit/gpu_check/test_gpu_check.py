@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from monarch_titan import cli
+from monarch_titan.cli.main import main
 from monarch_titan.float8 import ops, reference
 from monarch_titan.float8.format import Format, Layout
 from monarch_titan.gpu_check import devices, float8_kernels
@@ -54,7 +54,7 @@ def test_only_slow_gpus_are_measured_again():
 
 
 def test_a_host_without_gpus_is_a_one_line_error(capsys):
-    assert cli.main(["check"]) == 2
+    assert main(["check"]) == 2
     assert capsys.readouterr().err.startswith("monarch-titan: error: this host must have a GPU that torch ")
 
 

@@ -12,11 +12,11 @@ import pytest
 import torch
 
 import monarch_titan as mt
-from monarch_titan import prepare
 from monarch_titan.float8 import ops, reference
 from monarch_titan.gpu_check import quick
 from monarch_titan.host.host_check import FLOAT8_COMM, KERNELS, GpuCheck, _probe, identity, unmet_requirement
 from monarch_titan.launch.contracts import HOST_NAME
+from monarch_titan.plugin import prepare
 from tests.support import ROOT
 
 

@@ -34,7 +34,7 @@ _train()
 
 @contextlib.contextmanager
 def rank(log: Path, depth: int = 0) -> Generator[int]:
-    command = [sys.executable, "-c", f"exec(compile({RANK!r}, 'actors/trainer.py', 'exec'))", str(depth)]
+    command = [sys.executable, "-c", f"exec(compile({RANK!r}, 'replica/trainer.py', 'exec'))", str(depth)]
     with (
         log.open("a", encoding="utf-8") as file,
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=file) as process,
@@ -54,7 +54,7 @@ def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("depth", [0, 150])
 def test_frozen_rank_logs_its_current_stack(tmp_path: Path, depth: int) -> None:
     log = tmp_path / "rank_0.log"
-    log.write_text('Thread 1 (most recent call first):\n  File "actors/trainer.py", line 1 in _train\n')
+    log.write_text('Thread 1 (most recent call first):\n  File "replica/trainer.py", line 1 in _train\n')
     with rank(log, depth) as pid:
         (found,) = dump_stacks([pid])
     assert compare({0: found})[1].startswith("it was in frozen (trainer.py:")

@@ -7,13 +7,13 @@ from unittest.mock import patch
 import pytest
 from packaging.specifiers import SpecifierSet
 
-from monarch_titan import versions
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.float8 import compiled
 from monarch_titan.gpu_check.check import rocm_findings, variable_findings
 from monarch_titan.launch import gpu_variables
 from monarch_titan.launch.gpu_variables import CUDA, HIP, ROCR, VARIABLES, set_gpu_environment
 from monarch_titan.launch.local import Devices
+from monarch_titan.upstream import versions
 from tests.support import ROOT
 from tests.support.interpreter import python
 

@@ -23,7 +23,7 @@ from kubernetes.client import (
 )
 from kubernetes.client.exceptions import ApiException
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.notes import scheduler_notes
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.contracts import CommandFailed, JobEnded

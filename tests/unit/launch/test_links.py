@@ -14,8 +14,8 @@ import pytest
 from monarch_titan.control.data_interface import CHOICE_FILE, GLOO_INTERFACE, data_address, select_gloo_interface
 from monarch_titan.gpu_check.cluster import link_findings
 from monarch_titan.host.probe_server import ProbeServer
+from monarch_titan.launch.agents import host_network
 from monarch_titan.launch.agents.ready_host import Host
-from monarch_titan.launch.network import host_network
 from monarch_titan.launch.network.data_network import Network, fastest
 from monarch_titan.launch.network.interfaces import Interface, NoInterface, initial_interface, is_network
 from monarch_titan.launch.network.links import MAX_ROUNDS, LinkReport, LinkTest, hosts_to_exclude, rounds

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.config.paid_gpus import idle_gpu_notes
 from monarch_titan.config.resolve import resolve

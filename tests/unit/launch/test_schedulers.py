@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch import launcher
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint

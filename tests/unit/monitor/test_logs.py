@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import ReplicaStarted, to_json
 from monarch_titan.monitor import event_file, logs
 from tests.support.faulty_run import START, run_with_a_fault

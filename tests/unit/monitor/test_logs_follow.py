@@ -7,7 +7,7 @@ import io
 import pytest
 from rich.console import Console
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import ReplicaLeft, to_json
 from monarch_titan.monitor import logs
 from monarch_titan.monitor.summary import RunSummary

@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 from playwright.sync_api import expect
 
-from monarch_titan import cli
+from monarch_titan.cli.main import main
 from monarch_titan.control import events
 from monarch_titan.control.folder import requests
 from tests.support import outlier_run
@@ -50,7 +50,7 @@ def saved(tmp_path, page):
 
     def saved(run):
         write(tmp_path, run)
-        assert cli.main(["report", str(tmp_path), "-o", str(tmp_path / "report.html")]) == 0
+        assert main(["report", str(tmp_path), "-o", str(tmp_path / "report.html")]) == 0
         page.goto((tmp_path / "report.html").as_uri())
         return page
 
@@ -137,7 +137,7 @@ def test_many_replicas_have_names(saved):
 
 def test_no_page_is_written_for_no_run(tmp_path):
     write(tmp_path, [])
-    assert cli.main(["report", str(tmp_path), "-o", str(tmp_path / "report.html")]) == 2
+    assert main(["report", str(tmp_path), "-o", str(tmp_path / "report.html")]) == 2
     assert not (tmp_path / "report.html").exists()
 
 

@@ -24,7 +24,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.folder.event_log import ObserverWarning
 from monarch_titan.monitor.trackers import LOSS, Tracker
-from monarch_titan.training.rank import Rank
+from monarch_titan.training.adapter import Rank
 from tests.support.faulty_run import START, run_with_a_fault, with_a_repeat
 from tests.support.outlier_run import left_out, undone, with_averaged_gradients
 from tests.support.trackers import configured, curves

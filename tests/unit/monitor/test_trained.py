@@ -8,7 +8,7 @@ import re
 import pytest
 from rich.console import Console
 
-from monarch_titan import cli
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import Event, RunFinished
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
@@ -137,7 +137,7 @@ def test_other_dataloader_is_said_to_leave_data_if_it_does(run, lengths, is_left
 def test_status_knows_whether_the_run_is_alive(run, capsys):
     assert "its controller was killed" in trained(run, CHECKPOINTS, ends=False)
     with requests.lock_folder(run.folder):
-        assert cli.main(["status", str(run.folder)]) == 0
+        assert main(["status", str(run.folder)]) == 0
     output = capsys.readouterr().out
     assert "running after" in output and "killed" not in output and "To resume" not in output
 
@@ -149,5 +149,5 @@ def test_reader_who_cannot_ask_a_controller_on_another_host_is_not_told_that_it_
     trained(run, CHECKPOINTS, ends=False)
     monkeypatch.setattr(requests.lock, "has_ended", lambda folder: False)
     monkeypatch.setattr(requests, "takes_probe", refuse)
-    assert cli.main(["status", str(run.folder)]) == 0
+    assert main(["status", str(run.folder)]) == 0
     assert "it still runs, or its controller was killed" in " ".join(capsys.readouterr().out.split())

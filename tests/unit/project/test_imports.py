@@ -25,15 +25,12 @@ PACKAGE = ROOT / "monarch_titan"
 
 RANK = {folder: rank for rank, folders in enumerate(LAYERS) for folder in folders}
 
+FOR_CONTROL = ("monarch_titan.control", "monarch_titan.runtime", "monarch_titan.errors", "psutil")
+
 # Folder -> the only packages and modules it may import besides the standard library.
 CONFINED = {
-    "control": (
-        "monarch_titan.control",
-        "monarch_titan.runtime",
-        "monarch_titan.errors",
-        "monarch_titan.secret_values",
-        "psutil",
-    ),
+    "controller": ("monarch_titan.controller", *FOR_CONTROL),
+    "control": FOR_CONTROL,
     "runtime": ("monarch_titan.runtime",),
 }
 
@@ -62,7 +59,7 @@ def layer_of(name: str) -> str:
 @dataclass(frozen=True)
 class Module:
     name: str
-    """Below monarch_titan: ``actors.trainer``."""
+    """Below monarch_titan: ``replica.trainer``."""
     tree: ast.Module
 
     @property
@@ -208,7 +205,7 @@ def torchtitan_keys(module: Module) -> list[str]:
 
 
 def questions_about_the_release(module: Module) -> list[str]:
-    """Uses of the functions that tell which release is installed. ``versions.py`` defines them."""
+    """Uses of the functions that tell which release is installed. ``upstream/versions.py`` defines them."""
     attributes = (ast.unparse(node) for node in module.nodes if isinstance(node, ast.Attribute))
     asks = r"(versions\.torchtitan|titan\.moves|(titan|installed)\.version$)"
     return [name for name in (*attributes, *module.imports()) if re.search(asks, name)]
@@ -316,4 +313,4 @@ def test_host_agent_loads_neither_torch_nor_monarch():
 
 
 def test_importing_the_package_loads_neither_torch_nor_monarch():
-    assert loaded_by("monarch_titan, monarch_titan.cli, monarch_titan.config.loader") == []
+    assert loaded_by("monarch_titan, monarch_titan.cli.main, monarch_titan.config.loader") == []

@@ -8,7 +8,7 @@ import types
 
 import pytest
 
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import flash_attention_notes
 from monarch_titan.estimate.job import gpu_warnings

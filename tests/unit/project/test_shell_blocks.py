@@ -2,7 +2,7 @@
 
 import pytest
 
-from monarch_titan import cli
+from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import to_toml
@@ -25,12 +25,12 @@ def load_commands(tmp_path, monkeypatch):
         write_toml(tmp_path, block)
         for words in block.commands():
             for program in {"monarch-titan", "monarch_titan"} & set(words[:-1]):
-                cli.main([word for word in words[words.index(program) + 1 :] if word != "$@"])
+                main([word for word in words[words.index(program) + 1 :] if word != "$@"])
 
     write_inputs(tmp_path)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(cli, "guarded", load_only)
+    monkeypatch.setattr("monarch_titan.cli.main.guarded", load_only)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     return load_commands
 

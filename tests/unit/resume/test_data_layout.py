@@ -13,7 +13,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.resume.files import SavedFiles
 from monarch_titan.resume.previous import saved_run
 from monarch_titan.titan.checks.checkpoint_checks import recorded
-from monarch_titan.training.checkpoints.rank_layout import RankLayout
+from monarch_titan.training.saving.rank_layout import RankLayout
 from tests.support import RELEASED_RUNS
 from tests.support.checkpoints import resume_point, save
 from tests.support.runs.released import unpack

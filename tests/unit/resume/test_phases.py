@@ -9,11 +9,11 @@ import pytest
 import monarch_titan as mt
 from monarch_titan.checkpoints.folder.choice import newest
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import Resumed
 from monarch_titan.errors import ConfigError
-from monarch_titan.finished import AlreadyFinished
-from monarch_titan.prepare import prepare
+from monarch_titan.plugin.finished import AlreadyFinished
+from monarch_titan.plugin.prepare import prepare
 from tests.support.threads.actions import kill
 from tests.support.threads.model import batch
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS

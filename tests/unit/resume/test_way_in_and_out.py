@@ -7,7 +7,7 @@ import pytest
 import torch.distributed.checkpoint as dcp
 
 from monarch_titan.checkpoints.folder.files import is_borrowed
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, Restarted, Resumed
 from monarch_titan.errors import ConfigError

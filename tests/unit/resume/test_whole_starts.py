@@ -12,7 +12,7 @@ import pytest
 
 from monarch_titan.checkpoints.folder import files as checkpoint_files
 from monarch_titan.checkpoints.folder.files import FileDamaged, read_manifest, read_manifests, verified
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.control.events import (
     CheckpointDamaged,
     DownloadStarted,
@@ -23,7 +23,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.resume.run import SavedRun
-from monarch_titan.training.checkpoints import verification
+from monarch_titan.training.saving import verification
 from tests.support.buckets import damage, steps_in
 from tests.support.checkpoints import flip, save
 from tests.support.threads.actions import fall_behind, kill

@@ -14,7 +14,7 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.data.selection.manifest import read_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
-from monarch_titan.prepare import prepare
+from monarch_titan.plugin.prepare import prepare
 from monarch_titan.resume.branch import branch
 from monarch_titan.resume.checks import changed_options, upgrade_notes
 from monarch_titan.resume.data import list_data

@@ -8,7 +8,7 @@ import pytest
 
 from monarch_titan import titan
 from monarch_titan.config.loader import find, load_given
-from monarch_titan.config.recipes import available
+from monarch_titan.config.recipes.composition import available
 from monarch_titan.config.writer import load_for_export, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import measure

@@ -20,7 +20,7 @@ from monarch_titan.checkpoints.folder.choice import newest_step_dir
 from monarch_titan.checkpoints.folder.files import step_folder
 from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.checkpoints.folder.retention import retire
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config import writer
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from monarch_titan import titan
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from tests.support import ROOT

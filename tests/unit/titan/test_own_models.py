@@ -9,12 +9,12 @@ import torch
 import torch.distributed.checkpoint as dcp
 import transformers
 
-from monarch_titan.commands.validate import validate_options
+from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.plan import Assumptions, plan
-from monarch_titan.prepare import prepare
+from monarch_titan.plugin.prepare import prepare
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.compat import owner, transformers_unpatched

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from monarch_titan.checkpoints.folder.files import write_options
-from monarch_titan.commands.validate import validate_options
+from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import find, load
 from monarch_titan.errors import ConfigError

@@ -22,7 +22,7 @@ from torchtitan.trainer import Trainer
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.late_sources import LateSources
+from monarch_titan.runtime.late_sources import LateSources
 from monarch_titan.titan import compat, installed
 from monarch_titan.titan.user_code import packing
 from monarch_titan.titan.user_code.agreement import OwnValues, RankValues, Value

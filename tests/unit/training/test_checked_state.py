@@ -5,9 +5,9 @@ import torch
 
 from monarch_titan.control.events import WRONG_SUM, CopyRestored, OuterStep, OutlierFound, ReplicaFailed, WriteFailed
 from monarch_titan.float8 import ops
-from monarch_titan.training.sync.comparison import StateDamaged
-from monarch_titan.training.sync.frozen import Frozen
-from monarch_titan.training.sync.quorum import TooManyFailedCommits
+from monarch_titan.quorum.comparison import StateDamaged
+from monarch_titan.quorum.frozen import Frozen
+from monarch_titan.quorum.manager import TooManyFailedCommits
 from monarch_titan.training.trainer import rank_of
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.runs.harness import load_checkpoint
@@ -82,8 +82,8 @@ def test_wrong_pseudo_gradient_is_computed_again(run):
 @pytest.mark.parametrize("mode", [DILOCO, SYNCHRONOUS])
 def test_float8_kernel_that_halves_each_sum_is_named(run, mode, monkeypatch):
     unpack = ops.unpack_out
-    monkeypatch.setattr("monarch_titan.training.sync.quorum.FAILURE_REPORT_SECONDS", 0)
-    monkeypatch.setattr("monarch_titan.training.sync.sum_check.BLOCK", 4)  # most of this model gets no gradient
+    monkeypatch.setattr("monarch_titan.quorum.manager.FAILURE_REPORT_SECONDS", 0)
+    monkeypatch.setattr("monarch_titan.quorum.sum_check.BLOCK", 4)  # most of this model gets no gradient
     monkeypatch.setattr(ops, "unpack_out", lambda wire, out, element: (unpack(wire, out, element), out.mul_(0.5)))
     with pytest.raises(
         TooManyFailedCommits, match=r"FP8 kernels may be wrong: set float8_comm\.between_replicas = false"

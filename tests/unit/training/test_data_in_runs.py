@@ -12,8 +12,8 @@ from monarch_titan.control.reports import (
     ShardOpened,
 )
 from monarch_titan.errors import ConfigError
+from monarch_titan.rank import data_position
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.training.batches import data_position
 from monarch_titan.training.trainer import rank_of
 from tests.support.threads.actions import fall_behind, kill, kill_for
 from tests.support.threads.model import batch

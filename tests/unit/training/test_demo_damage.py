@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import torch
 
-from monarch_titan.training.outliers.demo import Damage
+from monarch_titan.training.demo_damage import Damage
 from tests.support.made_events import STARTED, fold
 
 

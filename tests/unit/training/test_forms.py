@@ -9,7 +9,7 @@ import pytest
 
 from monarch_titan.control.events import CodeWarning, OuterStep, ReplicaFinished
 from monarch_titan.errors import ConfigError, RunFailed
-from monarch_titan.training.tensors import digest
+from monarch_titan.rank.tensors import digest
 from tests.support.parity import forms, kit, patterns
 from tests.support.threads.actions import kill
 from tests.support.threads.run import ThreadedRun

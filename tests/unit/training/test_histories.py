@@ -10,7 +10,6 @@ import sys
 
 import pytest
 
-from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import (
     OuterStep,
     OutlierFound,
@@ -24,14 +23,15 @@ from monarch_titan.control.events import (
     SourceUsed,
 )
 from monarch_titan.control.recovery import Action
-from monarch_titan.control.restart import Restart
+from monarch_titan.controller.end_barrier import EndBarrier
+from monarch_titan.controller.restart import Restart
+from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.training.batches.data_position import Batches, Shards
-from monarch_titan.training.missed_steps import MissedSteps
-from monarch_titan.training.outliers.guard import OutlierGuard
-from monarch_titan.training.outliers.response import Response
-from monarch_titan.training.sync.outer.fragments import Fragment
-from monarch_titan.training.sync.process_groups import QuorumPeers, member_numbers
+from monarch_titan.quorum.outlier_guard import OutlierGuard
+from monarch_titan.quorum.outliers.response import Response
+from monarch_titan.rank.data_position import Batches, Shards
+from monarch_titan.rank.missed_steps import MissedSteps
+from monarch_titan.rank.process_groups import QuorumPeers, member_numbers
 from tests.simulators.histories.generate import draw
 from tests.simulators.histories.history import ALL, Fault, FaultHistory, Plant, Timing
 from tests.simulators.histories.oracle import Oracle
@@ -305,7 +305,7 @@ def test_healed_replica_has_its_full_weight_from_the_next_window_on(step):
 
 def keep_local_weights_of_the_peer(monkeypatch):
     monkeypatch.setattr(Fragment, "heal", Fragment.load_state_dict)
-    monkeypatch.setattr("monarch_titan.training.sync.outer.diloco.OuterSync._stand_ins", lambda _: {})
+    monkeypatch.setattr("monarch_titan.diloco.diloco.OuterSync._stand_ins", lambda _: {})
 
 
 def apply_each_delay(monkeypatch):
@@ -321,7 +321,7 @@ def stay_at_the_start_of_the_shard(monkeypatch):
 
 
 def commit_any_batches(monkeypatch):
-    monkeypatch.setattr("monarch_titan.training.sync.outer.diloco.OuterSync._can_commit_batches", lambda _: True)
+    monkeypatch.setattr("monarch_titan.diloco.diloco.OuterSync._can_commit_batches", lambda _: True)
 
 
 def ignore_newer_checkpoints(monkeypatch):
@@ -329,7 +329,7 @@ def ignore_newer_checkpoints(monkeypatch):
 
 
 def write_into_complete_checkpoints(monkeypatch):
-    monkeypatch.setattr("monarch_titan.training.checkpoints.background.successor_of", lambda folder: folder)
+    monkeypatch.setattr("monarch_titan.training.saving.background.successor_of", lambda folder: folder)
 
 
 def help_no_peer_at_the_end(monkeypatch):

@@ -19,9 +19,9 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.reports import OuterStepCommitted, TrainerFinished, WindowTimed
 from monarch_titan.errors import ConfigError
+from monarch_titan.rank.global_request import GlobalRequest
+from monarch_titan.training.adapter import Rank
 from monarch_titan.training.loop import Loop
-from monarch_titan.training.rank import Rank
-from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.threads.actions import kill_for, request
@@ -181,7 +181,7 @@ def test_fixed_global_batch_of_a_model_without_tokens_counts_micro_batches(run, 
 
 def test_further_replica_gets_its_own_seed_and_all_get_the_timeouts_of_training(run, monkeypatch):
     calls = []
-    monkeypatch.setattr("monarch_titan.training.state.randomness._reseed", lambda *place: calls.append(place))
+    monkeypatch.setattr("monarch_titan.rank.randomness._reseed", lambda *place: calls.append(place))
     monkeypatch.setattr(Rank, "use_training_timeouts", lambda trainer: calls.append(trainer.step))
     run.train("training.steps=2")
     assert Counter(calls) == {(1, 0): 1, 1: 2}

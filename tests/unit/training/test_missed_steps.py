@@ -7,7 +7,7 @@ from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.events import CheckpointSaved, OutlierFound, ReplicaFailed, ReplicaFinished
 from monarch_titan.errors import ConfigError, RunFailed
-from monarch_titan.finished import AlreadyFinished
+from monarch_titan.plugin.finished import AlreadyFinished
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
 from tests.support.threads.actions import kill, kill_for, request, scale_second_moments, scale_weights
 from tests.support.threads.reference import Reference

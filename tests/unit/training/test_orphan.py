@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from monarch_titan.rank import context, progress
+from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.runtime.timeouts import ORPHAN_PEER_SECONDS
-from monarch_titan.training import context, progress
-from monarch_titan.training.context import ReplicaContext
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from torchtitan.trainer import Trainer
 from monarch_titan.control.events import CodeWarning, OuterStep, ReplicaFailed, ReplicaFinished, SourceUsed
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.titan.compat import owner
+from monarch_titan.training.code_checks import NO_LOSS
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
-from monarch_titan.training.user_loop.code_checks import NO_LOSS
 from monarch_titan.training.user_loop.own_loop import sets_step_from_loop
 from tests.support.threads import model
 from tests.support.threads.actions import fall_behind, kill, wait_until

@@ -10,14 +10,14 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan import titan
+from monarch_titan.diloco.fragments import Fragment
+from monarch_titan.diloco.state import OuterState
+from monarch_titan.quorum.outliers.meter import Drift, Meter, StepLoss
+from monarch_titan.quorum.outliers.rule import WindowStats
+from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.batches.data_shards import LockstepBatches
 from monarch_titan.training.batches.validation import NotValidated, Validations
-from monarch_titan.training.outliers.meter import Drift, Meter, StepLoss
-from monarch_titan.training.outliers.rule import WindowStats
-from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.outer.fragments import Fragment
-from monarch_titan.training.sync.outer.state import OuterState
 from tests.simulators.wires import Hub, together
 from tests.support.outer_steps import pseudo_gradient
 

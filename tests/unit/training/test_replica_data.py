@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from monarch_titan.training.batches.data_position import CommittedBatches
+from monarch_titan.rank.data_position import CommittedBatches
+from monarch_titan.rank.parts import StateTable, Use
 from monarch_titan.training.batches.replica_data import ReplicaData, SharedData
-from monarch_titan.training.state.parts import StateTable, Use
 from tests.support.checkpoints import save
 from tests.support.numbers import Numbers, load
 from tests.support.stores import context_of

@@ -17,9 +17,10 @@ from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tenso
 from torch.distributed.tensor.experimental._context_parallel._attention import _create_cp_block_mask
 from torch.distributed.tensor.placement_types import _StridedShard
 
-from monarch_titan import upstream, versions
+from monarch_titan import upstream
 from monarch_titan.titan.compat import fake_ranks
-from monarch_titan.titan_releases import RELEASES
+from monarch_titan.upstream import versions
+from monarch_titan.upstream.titan_releases import RELEASES
 
 
 def test_context_parallel_masks_come_in_blocks():
@@ -211,7 +212,7 @@ def test_changes_of_a_gradient_are_counted_but_not_under_a_public_name_or_throug
         for tensor in (torch.ones(2), sharded):
             before = upstream.changes_of(tensor)
             tensor.data.mul_(2)
-            assert upstream.changes_of(tensor) == before, "the checksums of training.sync.synchronous.overlap can go"
+            assert upstream.changes_of(tensor) == before, "the checksums of synchronous.overlap can go"
             tensor.mul_(2)
             assert upstream.changes_of(tensor) > before and not hasattr(tensor, "version")
 

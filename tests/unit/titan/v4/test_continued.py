@@ -12,7 +12,7 @@ from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import read_options, write_options
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.cli import main
+from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import load_for_export, to_toml
 from monarch_titan.control.events import Resumed, Step

@@ -14,7 +14,7 @@ from torchtitan.config.parallelism import ParallelismConfig
 from torchtitan.models import deepseek_v3, llama3
 from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 
-from monarch_titan.commands.validate import validate_options
+from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
@@ -24,7 +24,7 @@ from monarch_titan.titan.configuration.names import MICROBATCH, MICROBATCHES, OP
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
 from monarch_titan.titan.v4.models import CONTEXT
-from monarch_titan.titan_releases import RELEASES
+from monarch_titan.upstream.titan_releases import RELEASES
 from tests.tools.titan_release import record
 
 pytestmark = pytest.mark.slow

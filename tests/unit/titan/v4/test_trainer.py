@@ -15,13 +15,13 @@ from monarch_titan import ConfigError, MonarchTrainer
 from monarch_titan.config.loader import load
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
+from monarch_titan.rank.data_position import Batches
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.cpu import grouped_product
 from monarch_titan.titan.v4.models import CONTEXT
-from monarch_titan.training.batches.data_position import Batches
 from monarch_titan.training.trainer import monarch_trainer
 from tests.support.runs import own_engine, small
 

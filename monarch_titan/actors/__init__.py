@@ -1,1 +1,0 @@
-"""Monarch actors that start, watch and stop the processes of replicas. Importing them does not load torch."""

@@ -1,1 +1,0 @@
-"""The commands that ``cli.py`` dispatches to, and their argument parsing."""

@@ -1,0 +1,1 @@
+"""Composes recipes from YAML files with Hydra."""

@@ -1,1 +1,0 @@
-"""Slow replicas: their detection, the limits on their windows, and their replacement."""

@@ -1,0 +1,1 @@
+"""Decides when replicas start, restart and end. It needs only the standard library and psutil."""

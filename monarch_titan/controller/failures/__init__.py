@@ -1,0 +1,1 @@
+"""Decides who is to blame for a failure, and what follows from it."""

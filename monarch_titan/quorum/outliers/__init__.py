@@ -1,0 +1,1 @@
+"""Finds wrong but finite numbers: ``meter.py`` measures, and ``rule.py`` judges. ``outlier_guard.py`` acts."""

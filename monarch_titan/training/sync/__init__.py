@@ -1,1 +1,0 @@
-"""Synchronisation between replicas: the quorum, outer steps, averaged gradients and their exchange."""

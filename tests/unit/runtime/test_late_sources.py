@@ -1,0 +1,90 @@
+"""Each rank of a start imports the same code, however the user's code reaches it. A rank is a process here."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import ROOT
+
+RANK = """
+import pathlib, sys, zlib
+from monarch_titan.runtime.frozen_sources import Sources
+home = pathlib.Path.cwd()
+late = zlib.compress(b"VALUE = 'old'")
+files = {str(home / "mine.py"): zlib.compress((home / "mine.py").read_bytes())}
+Sources(files | {str(home / name): late for name in ("late.py", "folder/late.py")}).install(home.parent / "notes")
+import mine
+"""
+
+BY_PATH = """
+spec = importlib.util.spec_from_file_location("any_name", {!r})
+late = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(late)
+"""
+
+
+@pytest.fixture
+def home(tmp_path):
+    (tmp_path / "home").mkdir()
+    (tmp_path / "home/late.py").write_text("VALUE = 'old'")
+    return tmp_path / "home"
+
+
+def value_in_rank(home, code):
+    (home / "mine.py").write_text(f"import importlib.util, os, pathlib, subprocess, sys\n{code}\nprint(late.VALUE)")
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    command = [sys.executable, "-B", "-c", RANK]
+    return subprocess.check_output(command, cwd=home, env=environment, text=True, timeout=60).strip()
+
+
+@pytest.mark.parametrize("code", [BY_PATH.format("late.py"), "from folder import late", "os.system(':'); import late"])
+def test_edited_or_deleted_file_is_as_at_the_start(home, code):
+    (home / "late.py").write_text("VALUE = 'edited'")
+    os.utime(home / "late.py", (1, 1))
+    assert value_in_rank(home, code) == "old"
+
+
+@pytest.mark.parametrize("code", [BY_PATH.format("../late.py"), "sys.path.insert(0, '..'); import late"])
+def test_file_that_the_controller_has_not_seen_is_as_the_first_rank_has_found_it(home, code):
+    for value in ("first", "edited"):
+        (home.parent / "late.py").write_text(f"VALUE = {value!r}")
+        assert value_in_rank(home, code) == "first"
+
+
+@pytest.mark.parametrize(
+    "generate",
+    [
+        "pathlib.Path('late.py').write_text('VALUE = 7')",
+        "pathlib.Path('draft').write_text('VALUE = 7'); os.replace('draft', 'late.py')",
+        "subprocess.check_call('echo VALUE = 7 > late.py', shell=True)",
+        "subprocess.check_output('echo VALUE = 7 > late.py', shell=True)",
+        "subprocess.Popen('echo VALUE = 7 > late.py', shell=True).wait()",
+        "import pickle; pickle.loads(pickle.dumps(os.system))('echo VALUE = 7 > late.py')",
+    ],
+)
+def test_generated_file_is_imported_as_it_is_also_by_another_rank(home, generate):
+    assert value_in_rank(home, f"{generate}; import late") == value_in_rank(home, "import late") == "7"
+
+
+TRAINS = (
+    "import time; from monarch_titan.runtime.late_sources import LateSources; LateSources.trains_since = time.time()"
+)
+
+
+@pytest.mark.parametrize("before", ["pass", "import late"])
+def test_file_that_a_program_of_the_training_generates_is_imported_as_it_is_also_after_a_restart(home, before):
+    generate = "os.system('echo VALUE = 7 > late.py'); import late; importlib.reload(late)"
+    assert value_in_rank(home, f"{before}; {TRAINS}; {generate}") == value_in_rank(home, "import late") == "7"
+
+
+@pytest.mark.parametrize("restart", ["import late", f"{TRAINS}; import late"])
+def test_imported_file_that_is_edited_during_a_program_is_as_at_the_start_after_a_restart(home, restart):
+    code = f"import late; {TRAINS}; os.system('echo VALUE = 7 > late.py')"
+    assert value_in_rank(home, code) == value_in_rank(home, restart) == "old"
+
+
+def test_imported_file_that_a_rank_writes_changes_only_for_its_own_reload(home):
+    code = "import late; pathlib.Path('late.py').write_text('VALUE = 7'); importlib.reload(late)"
+    assert (value_in_rank(home, code), value_in_rank(home, "import late")) == ("7", "old")
