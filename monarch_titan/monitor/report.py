@@ -213,20 +213,21 @@ def _replicas(summary: RunSummary) -> Table:
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("failures", justify="right")
     table.add_column("recovery", justify="right", overflow="fold")
+    steps = trained_steps(summary)
     for replica in sorted(summary.replicas.values(), key=lambda replica: replica.replica):
         failures = replica.failures
         recovery = _recovery(failures, summary) if failures else "-"
-        table.add_row(*_cells(replica, summary), str(len(failures) or "-"), recovery)
+        table.add_row(*_cells(replica, summary, steps[replica.replica]), str(len(failures) or "-"), recovery)
     return table
 
 
-def _cells(replica: ReplicaSummary, summary: RunSummary) -> list[str | Text]:
+def _cells(replica: ReplicaSummary, summary: RunSummary, steps: int) -> list[str | Text]:
     state = summary.state_text(replica)
     return [
         str(replica.replica),
         Text(state, style=STATE_STYLES[replica.state] if state == replica.state.value else ""),
         str(replica.attempts),
-        str(trained_steps(summary, replica.replica)),
+        str(steps),
         str(replica.outer_steps),
         "-" if replica.loss is None else loss_text(replica.loss),
     ]

@@ -6,8 +6,8 @@ could report them.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -28,11 +28,25 @@ class _Gap(NamedTuple):
 
 @dataclass(slots=True)
 class _Shard:
-    batches: int | None = None
-    """The committed batches that are counted. None while the events have not told that position."""
-    reader: int | None = None
+    """The committed batches of a shard, by the replica that has read them."""
+
+    reader: int
+    """The last replica that has reported a window of it."""
+    first: int | None = None
+    """Its position at this start. None while the events have not told it."""
+    read: dict[int, StepTotals] = field(default_factory=dict)
+    skipped: dict[int, StepTotals] = field(default_factory=dict)
     gaps: dict[int, _Gap] = field(default_factory=dict)
     """Uncommitted gaps by their first batch, so that one which is read again counts once."""
+
+    @property
+    def counted(self) -> int:
+        """The position up to which its batches have a reader."""
+        return (self.first or 0) + sum(each.total for each in self.read.values())
+
+    def gaps_before(self, end: int) -> list[_Gap]:
+        counted = self.counted
+        return [gap for batch, gap in self.gaps.items() if counted <= batch < end]
 
 
 class _Window(NamedTuple):
@@ -61,16 +75,14 @@ class TrainedData:
         self._newest_commit = 0
         self._uncounted: int | None = None
         """The tokens of the batches before this start, once an event has told them."""
-        self._shards: dict[int, _Shard] = defaultdict(_Shard)
+        self._shards: dict[int, _Shard] = {}
+        self._positions: list[int] = []
+        """Shard -> its batches at the newest commit. Empty until that commit is reported."""
         self._commits = StepTotals()
         """The number of commits by their step."""
         self._tokens = StepTotals()
         """With their padding."""
         self._padding = StepTotals()
-        self._batches: dict[int, StepTotals] = {}
-        """Replica -> the batches that each of its ranks has trained."""
-        self._last_batches: dict[int, int] = {}
-        """Replica -> the batches of each of its ranks in its last outer step."""
         self._windows: dict[int, _Window] = {}
         self._idle_ranks: dict[int, int] = {}
         self._idle_since: int | None = None
@@ -108,10 +120,47 @@ class TrainedData:
         commit = self.first_commit + self._commits.up_to(up_to_step)
         return self._tokens.up_to(commit) - self._padding.up_to(commit)
 
-    def steps(self, replica: int, up_to_commit: int) -> int:
-        """Return the steps that a replica has trained in this start."""
-        batches = self._batches[replica].up_to(up_to_commit) if replica in self._batches else 0
-        return -(-batches // self._step_batches)
+    @property
+    def counts_steps(self) -> bool:
+        """Whether ``steps`` is known. Without outer steps, the only replica has trained every step."""
+        return self.is_known and self._has_outer_steps
+
+    def positions(self, up_to_commit: int, earlier: Sequence[int]) -> Sequence[int]:
+        """Return shard -> its batches at a commit, given those at the end of the ``earlier`` starts."""
+        if self._uncounted is None or up_to_commit <= self.first_commit:
+            return earlier
+        if self._positions and up_to_commit >= self._newest_commit:
+            return self._positions
+        return [
+            self._first_of(number, earlier) + sum(each.up_to(up_to_commit) for each in shard.read.values())
+            for number, shard in sorted(self._shards.items())
+        ]
+
+    def steps(self, up_to_commit: int, earlier: Sequence[int]) -> dict[int, int]:
+        """Return replica -> the steps that it has trained in this start, and those that no ``earlier`` one reported."""
+        if self._uncounted is None or up_to_commit <= self.first_commit:
+            return {}
+        batches: Counter[int] = Counter()
+        for number, position in enumerate(self.positions(up_to_commit, earlier)):
+            shard = self._shards[number]
+            counted = first = self._first_of(number, earlier)
+            if self._uncounted and number < len(earlier):  # the data goes on, and a dead controller misses reports
+                batches[number] += max(0, first - earlier[number])
+            for reader, read in shard.read.items():
+                counted += read.up_to(up_to_commit)
+                batches[reader] += read.up_to(up_to_commit) - shard.skipped[reader].up_to(up_to_commit)
+            if position > counted:  # its reader has failed between the commit and the report
+                batches[shard.reader] += position - counted - sum(gap.skipped for gap in shard.gaps_before(position))
+        return {replica: -(-count // self._step_batches) for replica, count in batches.items()}
+
+    def _first_of(self, number: int, earlier: Sequence[int]) -> int:
+        """Return a shard's position at this start. If nobody has reported a window of it, it has not moved."""
+        if (first := self._shards[number].first) is not None:
+            return first
+        return next((each[number] for each in (earlier, self._positions) if number < len(each)), 0)
+
+    def _shard(self, number: int) -> _Shard:
+        return self._shards.setdefault(number, _Shard(reader=number))
 
     def idles_long_at(self, step: int) -> bool:
         """Return whether ``has_idled_long`` becomes true with this step."""
@@ -127,6 +176,7 @@ class TrainedData:
             case events.Resumed():
                 self._resumed = event
                 self._uncounted = None
+                self._shards = {}
                 self._return_to(event)
                 self._commits.start = event.step
                 self._tokens.start = self._padding.start = self.first_commit
@@ -143,9 +193,9 @@ class TrainedData:
         if isinstance(event, events.Step | events.StepPadded):
             self.has_idled_long |= self.idles_long_at(event.step)
         if isinstance(event, events.Step | events.StepPadded | events.ReplicaFinished) and not self._has_outer_steps:
-            first = self._first_step * self._step_batches
             self._advance(event.step, event.step, (event.step - self.first_commit) * self._step_tokens)
-            self._commit(event.replica, event.step, self._shards[0], first, event.step * self._step_batches)
+            self._shard(0).first = self.first_commit * self._step_batches
+            self._count(self._shard(0), event.step * self._step_batches, event.step)
 
     def _follow_window(self, event: events.Event) -> None:
         match event:
@@ -167,10 +217,12 @@ class TrainedData:
         self._first_step = event.step
         self._newest_commit = self._commit_of(event)
         self._commits.forget_after(event.step)
-        for totals in (self._tokens, self._padding, *self._batches.values()):
+        self._positions = []
+        of_shards = (
+            each for shard in self._shards.values() for each in (*shard.read.values(), *shard.skipped.values())
+        )
+        for totals in (self._tokens, self._padding, *of_shards):
             totals.forget_after(self._newest_commit)
-        for shard in self._shards.values():
-            shard.batches = None
 
     @property
     def idle_replicas(self) -> list[int]:
@@ -181,7 +233,7 @@ class TrainedData:
         self.has_padding = True
         if event.tokens:
             first = event.first_batch if self._has_outer_steps else (event.step - 1) * self._step_batches
-            self._shards[event.shard].gaps[first] = _Gap(padding=event.tokens)
+            self._shard(event.shard).gaps[first] = _Gap(padding=event.tokens)
         self._idle_ranks[event.replica] = event.idle_ranks
         if 2 * sum(self._idle_ranks.values()) <= self._ranks:
             self._idle_since = None
@@ -189,7 +241,7 @@ class TrainedData:
             self._idle_since = event.step
 
     def _add_skip(self, event: events.BatchesSkipped) -> None:
-        shard = self._shards[event.shard]
+        shard = self._shard(event.shard)
         skipped = range(event.first_batch, event.first_batch + event.batches)
         shard.gaps = {first: gap for first, gap in shard.gaps.items() if first not in skipped}
         shard.gaps[event.first_batch] = _Gap(skipped=event.batches)
@@ -211,46 +263,44 @@ class TrainedData:
         return seen - first.participants * self._tokens_in(first.seen_batches[first.shard] - first.first_batch)
 
     def _add_outer_step(self, event: events.OuterStep) -> None:
-        if event.seen_batches and self._has_outer_steps:
-            seen = self._tokens_in(sum(event.seen_batches) - event.skipped_batches)
-            if self._uncounted is None:
-                self._uncounted = self._tokens_before(event, seen)
-            self._advance(event.outer_step, event.step, seen - self._uncounted)
-        if event.shard is not None and event.seen_batches and event.contributed:
-            self._last_batches[event.replica] = event.seen_batches[event.shard] - event.first_batch
-        if event.merged and not self._has_windows:
-            self._add_merged_steps(event)
+        if not (event.seen_batches and self._has_outer_steps):
             return
-        if event.shard is None or not event.seen_batches:
-            return
-        shard = self._shards[event.shard]
+        seen = self._tokens_in(sum(event.seen_batches) - event.skipped_batches)
+        if self._uncounted is None:
+            self._uncounted = self._tokens_before(event, seen)
+            for number in range(len(event.seen_batches)):
+                self._shard(number).first = None if self._uncounted else 0
+        self._advance(event.outer_step, event.step, seen - self._uncounted)
+        if event.outer_step == self._newest_commit:
+            self._positions = event.seen_batches
         # A replica that returns names its own shard, although a peer may have trained that window.
-        if event.contributed or shard.reader == event.replica:
-            self._commit(event.replica, event.outer_step, shard, event.first_batch, event.seen_batches[event.shard])
+        if event.shard is not None and (event.contributed or self._shards[event.shard].reader == event.replica):
+            self._add_window(event, self._shards[event.shard], event.seen_batches[event.shard])
+        if event.merged and not self._has_windows:  # synchronous steps alternate between a replica's shards
+            for number, shard in self._shards.items():
+                if shard.reader == event.replica and shard.first is not None:
+                    self._count(shard, event.seen_batches[number], event.outer_step, 1 + event.merged)
 
-    def _add_merged_steps(self, event: events.OuterStep) -> None:
-        """Count equal synchronous steps. They may have read several shards, of which the event names only the last."""
-        batches = (1 + event.merged) * self._last_batches.get(event.replica, self._step_batches)
-        self._add_batches(event.replica, event.outer_step, batches)
-        for shard in self._shards.values():
-            shard.batches = shard.reader = None
+    def _add_window(self, event: events.OuterStep, shard: _Shard, end: int) -> None:
+        if shard.first is None:
+            shard.first = event.first_batch
+        if not event.merged:  # what the last reader has not reported
+            self._count(shard, min(event.first_batch, end), event.outer_step - 1)
+        if end > shard.counted:
+            shard.reader = event.replica
+        self._count(shard, end, event.outer_step, 1 + event.merged)
 
-    def _commit(self, replica: int, commit: int, shard: _Shard, first: int, end: int) -> None:
-        """Count a shard up to the batch ``end``: from its last counted position or, without one, from ``first``."""
-        first = first if shard.batches is None else shard.batches
-        if end <= first:
+    def _count(self, shard: _Shard, end: int, commit: int, commits: int = 1) -> None:
+        """Give a shard's reader its batches up to ``end``, which some ``commits`` up to ``commit`` have trained."""
+        if (batches := end - shard.counted) <= 0:
             return
-        gaps = [gap for batch, gap in shard.gaps.items() if first <= batch < end]
+        gaps = shard.gaps_before(end)
         shard.gaps = {batch: gap for batch, gap in shard.gaps.items() if batch >= end}
-        shard.batches = end
-        shard.reader = replica
         self._padding.add(commit, sum(gap.padding for gap in gaps))
-        self._add_batches(replica, commit, end - first - sum(gap.skipped for gap in gaps))
-
-    def _add_batches(self, replica: int, commit: int, batches: int) -> None:
-        totals = self._batches.setdefault(replica, StepTotals())
-        totals.start = self.first_commit
-        totals.add(commit, batches)
+        for by_reader, amount in ((shard.read, batches), (shard.skipped, sum(gap.skipped for gap in gaps))):
+            totals = by_reader.setdefault(shard.reader, StepTotals())
+            totals.add(commit - commits, 0)  # or the commits since its last window would get a share
+            totals.add(commit, amount)
 
     def _tokens_in(self, batches: int) -> int:
         return batches * self._step_tokens // self._step_batches

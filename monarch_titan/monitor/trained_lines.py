@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import sys
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from monarch_titan.checkpoints.folder.run_record import RunRecord
@@ -26,18 +27,25 @@ def _spans(run: RunState) -> list[tuple[RunState, int]]:
     return spans[::-1]
 
 
-def trained_steps(run: RunState, replica: int) -> int:
-    """Return a replica's steps that are in the weights. Where the events do not tell, all steps count."""
-    reached = run.replicas[replica].step
+def trained_steps(run: RunState) -> dict[int, int]:
+    """Return replica -> its steps that are in the weights. Where the events do not tell, all steps count.
+
+    With a fixed global batch, a step that has a peer's batches too counts as more than one.
+    """
     if not run.trained.is_known:
-        return reached
-    steps = run.parts[0].resumed
-    last_commit = sys.maxsize
-    for start, end in reversed(_spans(run)):
-        steps += start.trained.steps(replica, last_commit) if start.trained.is_known else end - start.resumed
-        last_commit = min(last_commit, start.trained.first_commit)
-    taken = max(reached + run.replicas[replica].repeated_steps, run.resumed + run.repeated_before)
-    return min(steps, taken)  # with a fixed global batch, a step may have a peer's batches too
+        return {number: each.step for number, each in run.replicas.items()}
+    later_commits = [*(start.trained.first_commit for start in run.parts[1:]), sys.maxsize]
+    last_commits = [*itertools.accumulate(reversed(later_commits), min)][::-1]
+    steps: Counter[int] = Counter(dict.fromkeys(run.replicas, run.parts[0].resumed))
+    positions: Sequence[int] = ()
+    for (start, end), last_commit in zip(_spans(run), last_commits, strict=True):
+        if start.trained.counts_steps:
+            steps.update(start.trained.steps(last_commit, positions))
+            positions = start.trained.positions(last_commit, positions)
+        else:
+            steps.update(dict.fromkeys(run.replicas, end - start.resumed))
+            positions = ()
+    return steps
 
 
 def _counted_spans(run: RunState) -> list[tuple[RunState, int]]:
@@ -107,7 +115,7 @@ def _causes(run: RunState) -> Iterator[str]:
         yield f"the run ended at step {run.step}"
     if not run.data_ended and any(start.trained.has_padding for start in starts):
         yield "steps were padded where data ran short"
-    behind = {number for number in run.replicas if trained_steps(run, number) < run.step}
+    behind = {number for number, steps in trained_steps(run).items() if number in run.replicas and steps < run.step}
     replicas = [each for start in starts for each in start.replicas.values() if each.replica in behind]
     # In one pass, the batches that a replica misses are trained later.
     if not run.data_ended:

@@ -52,6 +52,8 @@ class HealthySteps:
         self._steps: dict[int, OuterStep] = {}
         """Replica -> its last outer step, if nothing has disturbed the run since."""
         self._held: dict[int, list[Quorum | OuterStep]] = {}
+        self._readers: dict[int | None, int] = {}
+        """Shard -> the last replica that has a line with it."""
 
     def lines_for(self, event: Event) -> list[Event]:
         """Return the events to write now."""
@@ -86,6 +88,7 @@ class HealthySteps:
             self._steps.pop(event.replica, None)
         elif isinstance(event, OuterStep) and event.committed:
             self._steps[event.replica] = event
+            self._readers[event.shard] = event.replica
         else:  # readers take each replica's next outer step for the end of a failure or an outage
             self._quorums.clear()
             self._steps.clear()
@@ -109,4 +112,5 @@ class HealthySteps:
         taken, before = (each.step + each.repeated_steps for each in (step, last))
         follows = (taken, step.outer_step) == (before + 1, last.outer_step + 1)
         same = ("participants", "weight", "skipped_batches")  # the shard changes at each step while a peer is away
-        return follows and all(getattr(step, name) == getattr(last, name) for name in same)
+        is_reader = self._readers.get(step.shard) == step.replica
+        return follows and is_reader and all(getattr(step, name) == getattr(last, name) for name in same)

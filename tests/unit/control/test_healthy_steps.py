@@ -75,8 +75,12 @@ def test_long_file_does_not_count_repeated_steps_twice(path, monkeypatch):
 
 
 def test_replica_that_takes_turns_with_two_shards_is_healthy(path):
-    write(path, [replace(each, shard=each.step % 2) if isinstance(each, OuterStep) else each for each in HEALTHY])
+    def shard(step):
+        return 3 if step.replica == 0 and step.step % 2 else step.replica
+
+    write(path, [replace(each, shard=shard(each)) if isinstance(each, OuterStep) else each for each in HEALTHY])
     assert len(read(path)) < len(HEALTHY) / 6
+    assert any(isinstance(each, OuterStep) and each.shard == 3 for each in read(path)), "the report needs its reader"
 
 
 def test_lines_come_at_a_checkpoint_and_each_minute_whatever_the_interval(path):

@@ -119,7 +119,7 @@ def test_merged_windows_of_many_replicas_have_the_same_figures(tmp_path, monkeyp
 
     def figures(events):
         run = fold(*events)
-        replicas = [(each.outer_steps, trained_steps(run, number)) for number, each in run.replicas.items()]
+        replicas = [(each.outer_steps, trained_steps(run)[number]) for number, each in run.replicas.items()]
         return run.notes, run.tokens, replicas, run.all_hours().rows(), run.checkpoints.complete
 
     assert figures(merged) == figures(every) and len(fold(*every).failures) == 2

@@ -16,6 +16,7 @@ from monarch_titan.monitor.history import PageData
 from monarch_titan.monitor.prometheus import RunMetrics
 from monarch_titan.monitor.report import print_report, read_run
 from monarch_titan.monitor.terminal import frame
+from monarch_titan.monitor.trained_lines import trained_steps
 from tests.simulators.histories.generate import draw
 from tests.simulators.histories.play import play
 from tests.support.made_events import fold
@@ -24,8 +25,16 @@ from tests.support.trackers import configured, curves
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank", "one_core")]
 
 BATCH_TOKENS = 2
-SEEDS = {14: "restarts after repeated steps", 18: "synchronous", 27: "fragments and resumes", 58: "resumes"}
-"""A count of each replica's own windows is wrong in these. ``MONARCH_TITAN_HISTORIES`` adds that many more."""
+SEEDS = {
+    13: "synchronous, with a fixed global batch and shards that are taken over",
+    14: "restarts after repeated steps",
+    18: "synchronous",
+    19: "a restart from before the first windows of added replicas",
+    26: "a lost report, and swapped shards",
+    27: "fragments and resumes",
+    58: "resumes",
+}
+"""A count of each replica's own reports is wrong in these. ``MONARCH_TITAN_HISTORIES`` adds that many more."""
 MORE = range(1000, 1000 + int(os.environ.get("MONARCH_TITAN_HISTORIES", "0")))
 
 
@@ -80,6 +89,8 @@ def test_views_agree_with_each_other_and_with_the_weights(seed, tmp_path, monkey
         page = history.page(tmp_path)
         report = printed(lambda console, run=history.summary: print_report(console, run, tmp_path, whole=True))
         assert page["tokens"] == number(re.search(r"([\d,]+) tokens trained", report)[1]) == tokens
+        if any(isinstance(event, Step) for event in last):  # or only a killed controller was told of the last steps
+            assert sum(trained_steps(history.summary).values()) * live.started.step_batches == result.batches
         assert page["overall_speed"] == pytest.approx(live.tokens_per_second, rel=0.01)
         assert f"{page['overall_speed']:,.0f} tokens/s overall" in report
         assert page["failure_count"] == tracked["replicas/failures"] and f" {page['failure_count']} failure" in report
