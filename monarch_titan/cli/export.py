@@ -42,7 +42,7 @@ from monarch_titan.titan.user_code.inspection import inspecting
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from monarch_titan.titan.hf.export import Export
+    from monarch_titan.titan.export import Export
 
 COMPARING = "Comparing the checkpoint with its checksums"
 
@@ -162,7 +162,7 @@ def _export_url(url: str, options: argparse.Namespace) -> None:
     """Export a step in a bucket. Its small files decide whether the large ones are downloaded."""
     with importing_libraries():
         from monarch_titan.checkpoints.bucket.download import download_weights
-        from monarch_titan.titan.hf.export import weight_files
+        from monarch_titan.titan.export import weight_files
 
     plans: dict[Path, Export] = {}
 
@@ -198,7 +198,7 @@ def _require_whole(checkpoint: Path, name: str, average: str) -> None:
 def _verify(checkpoint: Path, average: str) -> list[RankManifest]:
     """Verify the files that an export reads, and the sizes of the others. Raises CheckpointCorrupt."""
     with upstream.quiet_libraries(), importing_libraries():
-        from monarch_titan.titan.hf.export import weight_files
+        from monarch_titan.titan.export import weight_files
 
     verified(checkpoint, read=lambda name: not is_large(name))  # these tell where the weights are
     return verified(checkpoint, read=weight_files(checkpoint, average).__contains__)
@@ -224,7 +224,7 @@ def _exportable(file: Path, checkpoint: Path | None) -> Any:
     shared_files.read_file(file)  # outlasts a short error
     with upstream.quiet_libraries(), importing_libraries():
         config = load_for_export(file, checkpoint)
-    from monarch_titan.titan.hf.export import require_exportable
+    from monarch_titan.titan.export import require_exportable
 
     require_exportable(config)
     return config
@@ -234,7 +234,7 @@ def _exportable(file: Path, checkpoint: Path | None) -> Any:
 def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: argparse.Namespace) -> Export:
     """Describe the export of a checkpoint from its small files. Raises ConfigError if it is impossible."""
     from monarch_titan.stored.options import step_options
-    from monarch_titan.titan.hf.export import INSTEAD, Export
+    from monarch_titan.titan.export import INSTEAD, Export
 
     trained = step_options(checkpoint)
     start = dataclasses.replace(config.torchtitan.start, eos_of_model=trained[EOS_OF_MODEL])
@@ -252,7 +252,7 @@ def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: ar
 
 def _carry_out(model: Export, name: str) -> None:
     """Export a verified checkpoint, and report the result."""
-    from monarch_titan.titan.model.trained_model import RECORD
+    from monarch_titan.titan.model_record import RECORD
 
     if RECORD not in read_options(model.checkpoint):
         assumed = "the model is taken from config.toml, which lacks any change that a program has made in Python"

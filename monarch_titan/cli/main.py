@@ -19,7 +19,7 @@ from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.cli.arguments import (
     PROGRAM,
     GroupedParser,
@@ -44,6 +44,8 @@ from monarch_titan.cli.runs import add_run_commands
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.titan import installed
+from monarch_titan.titan.compat import install_cpu_device
+from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.upstream import versions
 
 if TYPE_CHECKING:
@@ -317,7 +319,7 @@ def chaos(options: argparse.Namespace) -> int:
         titan_options = installed.titan_options(config)
         with previous_of(config) as previous:
             if previous.step:
-                option = installed.option_name("checkpoint.folder") if titan_options.bucket else "dump_folder"
+                option = option_name("checkpoint.folder") if titan_options.bucket else "dump_folder"
                 rule = "have no checkpoints, from which chaos would resume"
                 location = titan_options.bucket or config.dump_folder
                 raise ConfigError.must(option, rule, f"{location!r} with one of step {previous.step}")
@@ -356,7 +358,7 @@ def completion(options: argparse.Namespace) -> int:
 def _train_as_rank(options: argparse.Namespace) -> int:
     """Train as one of torchrun's ranks."""
     with importing_libraries():
-        titan.install_cpu_device()  # before TorchTitan is imported
+        install_cpu_device()  # before TorchTitan is imported
         installed.compat().start_logging()
     from monarch_titan.config.origins import options_set
     from monarch_titan.config.saving import needs_checkpoints

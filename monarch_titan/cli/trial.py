@@ -14,15 +14,14 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.events import Step, to_json
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.gpu_check.gradients import save_gradients
 from monarch_titan.gpu_check.runs import LocalJob
 from monarch_titan.plugin.api import train
-from monarch_titan.titan import installed
-from monarch_titan.titan.compat import plain_trainer
+from monarch_titan.titan import bases, installed
+from monarch_titan.titan.compat import install_cpu_device, plain_trainer
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -52,7 +51,7 @@ def _train_alone(config: MonarchTrainer.Config) -> None:
     folder = Path(config.dump_folder)
     installed.trainer().prepare(config)
     trainer = plain_trainer(config)
-    parts = titan.Adapter(trainer, is_plain=True)
+    parts = bases.Adapter(trainer, is_plain=True)
     if os.environ["RANK"] == "0":
         folder.mkdir(parents=True, exist_ok=True)
         parts.logger = _StepEvents(RunFolder(folder).events, options.step_batch * options.seq_len)
@@ -73,7 +72,7 @@ def train_here(config: MonarchTrainer.Config) -> None:
 
 
 def main(layers: str, recipe: str, *options: str) -> None:
-    titan.install_cpu_device()
+    install_cpu_device()
     train_here(LocalJob(int(layers), recipe, options).config())
 
 

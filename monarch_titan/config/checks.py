@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import cloudpickle
 import torch
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config.mounts import check_mount
 from monarch_titan.control.faults import KINDS, Fault
@@ -36,6 +36,13 @@ from monarch_titan.resume.data import list_data, local_sources
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import check_schedule
+from monarch_titan.titan.checks.muon_checks import check_muon
+from monarch_titan.titan.checks.wrong_training import check_attention, check_new_run
+from monarch_titan.titan.configuration.names import option_name
+from monarch_titan.titan.hf.published_weights import check_published
+from monarch_titan.titan.model.lora import check_lora
+from monarch_titan.titan.model.matrices import block_matrices
+from monarch_titan.titan.rules.common_rules import check_ids, check_test_data
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 from monarch_titan.training import callbacks
 
@@ -67,14 +74,14 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
     """
     _check_monarch(config)
     installed.rules().check_training(config)
-    titan.check_published(config)
-    titan.check_lora(config)
-    titan.check_attention(config)
+    check_published(installed.titan_options(config))
+    check_lora(installed.titan_options(config))
+    check_attention(config)
     _check_fault_tolerance(config)
     _check_skip_data(config)
     installed.parallelism().check_parallelism(config)
     if config.torchtitan.optimizer == "muon":
-        titan.check_muon(config)
+        check_muon(config)
     if config.fault_tolerance.outer_optimizer.orthogonalize:
         _check_orthogonalize(config)
     check_float8_comm(config)
@@ -87,7 +94,7 @@ def check_outcome(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
     """Raise ConfigError for a start that would succeed, but leave no model or a useless one."""
     check_schedule(config)
     if not previous.step:
-        titan.check_new_run(config)
+        check_new_run(config)
     check_mount(config)
 
 
@@ -123,9 +130,9 @@ def check_here(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *
         installed.rules().check_converters_here(config)
     installed.rules().check_tokenizer(config)
     if not previous.step:  # an update of transformers must not stop a resumed run
-        titan.check_ids(config)
+        check_ids(config)
     if scheduler == "local":
-        titan.check_test_data(config)
+        check_test_data(installed.titan_options(config))
     if create:
         check_dump_folder(config.dump_folder)
 
@@ -156,7 +163,7 @@ def _check_skip_data(config: MonarchTrainer.Config) -> None:
     options = installed.titan_options(config)
     require(len(skip) == 2 and min(skip) > 0, option, "be [step, steps to skip], both at least 1", skip)
     require(options.checkpoints, option, "be empty while checkpoints are off", skip)
-    rule = f"begin with {installed.option_name('checkpoint.load_step')} ({options.load_step})"
+    rule = f"begin with {option_name('checkpoint.load_step')} ({options.load_step})"
     require(options.load_step in (-1, skip[0]), option, rule, skip)
 
 
@@ -326,7 +333,7 @@ def _check_orthogonalize(config: MonarchTrainer.Config) -> None:
         rule = f"be below {limit:.2f} with {option} and this outer rate, or the updates grow without bound"
         require(alpha < limit, "fault_tolerance.fragment_update_alpha", rule, alpha)
     with contextlib.suppress(InspectionFailed), inspecting():  # a project's model may work only in a trainer
-        matrices = titan.block_matrices([installed.meta_model(config).whole])
+        matrices = block_matrices([installed.meta_model(config).whole])
         rule = "be false for a model that trains no matrix in a block named layers.N (LoRA's adapters do not count)"
         require(bool(matrices), option, rule, True)
 

@@ -9,7 +9,6 @@ import functools
 import math
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan
 from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.reading.sampling import Measured, measure, sequences_in
 from monarch_titan.data.reading.text_files import Corpus
@@ -18,6 +17,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import local_sources
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.stored_options import stored_value
+from monarch_titan.titan.rules.common_rules import build_tokenizer
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -92,7 +92,7 @@ class DataFit:
             if self.is_one_pass:
                 listed = ((sources[each.number], each) for each in inventory.manifest if each.number is not None)
                 corpora = [Corpus.of(source.path, source.options, each) for source, each in listed if each.entries]
-            if not corpora or (tokenizer := titan.build_tokenizer(config)) is None:
+            if not corpora or (tokenizer := build_tokenizer(config)) is None:
                 return []
             with readable(f"{section}.dataset_path"):
                 return [document for corpus in corpora for document in measure(corpus, tokenizer)]

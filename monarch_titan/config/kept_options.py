@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import EOS_OF_MODEL, read_options
 from monarch_titan.stored.options import step_options
@@ -26,6 +25,8 @@ def keep_options(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN,
     Args:
         routing: also decide that. Under torchrun, it follows checkpoints that ``previous`` does not know.
     """
+    from monarch_titan.titan.checks.routing_checks import first_routing
+
     trained = _trained_with(config, previous)
     stored = trained.get("torchtitan", {})
     start = dataclasses.replace(config.torchtitan.start, eos_of_model=trained.get(EOS_OF_MODEL, True))
@@ -35,7 +36,7 @@ def keep_options(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN,
         base.tokenization = stored.get("tokenization", "transformers")
         filled.append("tokenization")
     if routing and base.routing == "auto":
-        base.routing = stored.get("routing") or titan.first_routing(config)
+        base.routing = stored.get("routing") or first_routing(config)
         filled.append("routing")
     kept = [f'torchtitan.{name} = "torchtitan"' for name in filled if stored.get(name) == "torchtitan"]
     return [f"the run keeps {' and '.join(kept)}, with which it was trained"] if kept else []
@@ -43,12 +44,14 @@ def keep_options(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN,
 
 def _trained_with(config: MonarchTrainer.Config, previous: ResumePoint) -> dict[str, Any]:
     """Return the options of the step that a start resumes from, as far as they are known; empty for a new run."""
+    from monarch_titan.titan.model.routing import has_known_routers
+
     if previous.plain is None or not previous.step:
         return previous.options
     if read_options(previous.plain):  # a step of another run of ours, as the initial state
         return step_options(previous.plain)
     options = installed.titan_options(config)
-    base = {"routing": "torchtitan"} if titan.has_known_routers(options.model) else {}
+    base = {"routing": "torchtitan"} if has_known_routers(options.model) else {}
     if options.data.name != "local_text" and not config.torchtitan.model:  # either needs this package under torchrun
         base["tokenization"] = "torchtitan"
     return {"torchtitan": base}

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.config import legacy, published
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options
@@ -128,6 +128,9 @@ def load_given(given: SourcedValue) -> Loaded:
 
 
 def _loaded(given: SourcedValue) -> Loaded:
+    from monarch_titan.titan.checks.effects import options_without_effect
+    from monarch_titan.titan.checks.wrong_training import lacks_gradient_of_sinks
+
     reinterpreted = [item.note for _, item in leaves(given) if item.note]
     base = None
     if legacy.is_legacy(given):
@@ -150,7 +153,7 @@ def _loaded(given: SourcedValue) -> Loaded:
         settings = published.choose(given, build)
     base = base or _base_of(given)
     config = build(published.with_settings(given, settings) if settings else given, base)
-    if not config.torchtitan.attn_backend and titan.lacks_gradient_of_sinks(config):
+    if not config.torchtitan.attn_backend and lacks_gradient_of_sinks(config):
         settings.append(FLEX)
         chosen = published.with_settings(given, settings)
         config = build(chosen, base := _base_of(chosen))
@@ -160,7 +163,7 @@ def _loaded(given: SourcedValue) -> Loaded:
     for row in rows:
         follow_renaming(row.old, row.new)
     rows = [_with_lost_run(row, config.dump_folder) for row in rows]
-    rows = _not_applied(rows, titan.options_without_effect(config))
+    rows = _not_applied(rows, options_without_effect(config))
     started = copy_config(config, installed.titan_options(config).model)
     turn_on_checkpoints(started)
     return Loaded(config=config, rows=rows, notes=reinterpreted + notes(started), settings=settings)

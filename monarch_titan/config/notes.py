@@ -9,7 +9,7 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.config.paid_gpus import idle_gpu_notes
 from monarch_titan.config.timeouts import contradictions
 from monarch_titan.errors import ConfigError
@@ -17,6 +17,7 @@ from monarch_titan.launch.schedulers import kubernetes, skypilot
 from monarch_titan.options.given import lookup
 from monarch_titan.options.schedulers import Slurm
 from monarch_titan.titan import installed
+from monarch_titan.titan.hf.published_weights import published_notes
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -33,6 +34,8 @@ RANKS_PER_CORE = 4
 
 def notes(config: MonarchTrainer.Config) -> list[str]:
     """Return all notes on a configuration."""
+    from monarch_titan.titan.checks.effects import unmet_choices
+
     unused = [
         f"float8_comm.{path} has no effect here: {reason}"
         for path, reason in installed.titan_options(config).unused_float8_paths.items()
@@ -40,13 +43,13 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
     return [
         *installed.release_notes(),
         *unused,
-        *(f"{option} has no effect here: {reason}" for option, reason in titan.unmet_choices(config).items()),
+        *(f"{option} has no effect here: {reason}" for option, reason in unmet_choices(config).items()),
         *no_checkpoint_notes(config),
         *sync_delay_notes(config),
         *loss_notes(config),
         *installed.rules().notes(config),
         *flash_attention_notes(config),
-        *titan.published_notes(config),
+        *published_notes(installed.titan_options(config)),
         *download_notes(config),
         *dataset_notes(config),
         *validation_notes(config),
@@ -69,8 +72,8 @@ def flash_attention_notes(config: MonarchTrainer.Config) -> list[str]:
     """
     import torch
 
-    from monarch_titan.titan.checks.common_rules import uses_varlen
     from monarch_titan.titan.checks.wrong_training import has_flash_attention
+    from monarch_titan.titan.rules.common_rules import uses_varlen
 
     options = installed.titan_options(config)
     target = (config.monarch.target_gpu or "").lower()
@@ -191,6 +194,7 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note with the cost of gloo, if replicas with GPUs use it."""
     from monarch_titan.estimate import overheads
     from monarch_titan.estimate.rates import Rates
+    from monarch_titan.titan.model.model_size import parameter_counts
 
     section = config.fault_tolerance
     options = installed.titan_options(config)
@@ -199,7 +203,7 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
     if options.offloads or section.replicas_per_region or overheads.exchange(config, 0).backend != "gloo":
         return []
     try:
-        parameters, _ = titan.parameter_counts(installed.meta_model(config).whole)
+        parameters, _ = parameter_counts(installed.meta_model(config).whole)
     except (ConfigError, AssertionError, ValueError):  # the checks report it
         return []
     exchange = overheads.exchange(config, parameters // config.monarch.ranks_per_replica)

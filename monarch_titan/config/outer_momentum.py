@@ -11,7 +11,6 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
@@ -48,15 +47,17 @@ def drop_outer_momentum(config: MonarchTrainer.Config, chosen: Collection[str], 
 
 def _tunes_weights(config: MonarchTrainer.Config) -> bool:
     """Return whether a new run begins with a model that was trained elsewhere, or is a later phase of such a run."""
-    if (weights := titan.initial_weights(config)) is None:
+    from monarch_titan.titan.saving.stored_weights import is_trained
+
+    if (weights := installed.titan_options(config).initial_weights) is None:
         return False
     folder = Path(weights)
     if stored := read_config(folder / CONFIG):
         return _is_tuned_without_momentum(stored)
     if RunFolder.of_step_dir(folder) is not None:  # a run's last model
         return False
-    loading = installed.checkpoint_format(config).options
-    return loading.initial_load_in_hf or (loading.initial_load_model_only and titan.is_trained(weights))
+    loading = installed.titan_options(config).checkpointer
+    return loading.initial_load_in_hf or (loading.initial_load_model_only and is_trained(weights))
 
 
 def _is_tuned_without_momentum(stored: dict[str, Any]) -> bool:

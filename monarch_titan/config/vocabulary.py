@@ -7,7 +7,6 @@ import dataclasses
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.assets import ASSETS, TOKENIZER, saved_assets
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG
@@ -17,12 +16,13 @@ from monarch_titan.resume.earlier_starts import recorded_model
 from monarch_titan.resume.previous import run_folder
 from monarch_titan.stored.step import vocabulary_checksum
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.hf import hub
-from monarch_titan.titan.hf.assets import replace_lost_files, tokenizer_files
 from monarch_titan.titan.hf.hugging_face import tokenizer_settings
-from monarch_titan.titan.hf.vocabulary import Vocabulary
+from monarch_titan.titan.text.assets import replace_lost_files, tokenizer_files
 from monarch_titan.titan.text.tokenizer import configured_template, vocabulary_source
+from monarch_titan.titan.text.vocabulary import Vocabulary
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -111,14 +111,14 @@ def _of_checkpoint(config: MonarchTrainer.Config, previous: ResumePoint) -> _Tra
 
 
 def _of_initial_weights(config: MonarchTrainer.Config) -> _Trained | None:
-    if named := titan.initial_weights(config):  # TorchTitan loads these with any tokenizer
+    if named := installed.titan_options(config).initial_weights:  # TorchTitan loads these with any tokenizer
         folder = Path(named)
         source = saved_assets(folder, TOKENIZER) or named_tokenizer(folder / CONFIG) or folder
         return _Trained(weights=f"the initial weights {named!r}", source=str(source))
     base = config.torchtitan
     if not base.model or base.train_from_scratch:
         return None
-    options = f"{installed.option_name('checkpoint.initial_load_path')} and initial_load_in_hf"
+    options = f"{option_name('checkpoint.initial_load_path')} and initial_load_in_hf"
     remedy = f"leave it out or, to replace the vocabulary on purpose, name the weights with {options}"
     return _Trained(weights=f"the initial weights {base.model!r}", source=str(hub.model_folder(base)), remedy=remedy)
 

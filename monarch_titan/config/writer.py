@@ -12,7 +12,6 @@ from typing import Any
 
 import tomli
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, saved_assets
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG
@@ -80,6 +79,8 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
     Args:
         part: the folder of a step, whose small files replace those that the options name.
     """
+    from monarch_titan.titan.text.assets import use_own_folder
+
     given = with_overrides(_without_unset_variables(with_bases(path)), ())
     comments = _replaced(config_text(path))
     if "tokenizer" in comments:
@@ -99,7 +100,7 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
             require_exportable_release(part)
         raise
     if saved_assets(part, TOKENIZER) is not None:
-        titan.use_own_folder(config, named_tokenizer(path))
+        use_own_folder(config, named_tokenizer(path))
     return config
 
 
@@ -135,6 +136,8 @@ def to_toml(config: Any) -> str:
     from ``[torchtitan]``. A component whose class was replaced in Python cannot be expressed, so a comment names it.
     A value that may be a secret is written as its reference to an environment variable.
     """
+    from monarch_titan.titan.model.trained_model import own_parts
+
     chosen = config.torchtitan
     base = base_config(chosen) if chosen.config or chosen.flavor or chosen.model else None
     replaced: list[str] = []
@@ -142,7 +145,7 @@ def to_toml(config: Any) -> str:
         installed.options().match_components(base, config)
         ours = installed.titan_options(config)
         named = installed.titan_options(base)
-        if ours.model_name != named.model_name or titan.own_parts(ours.model) != titan.own_parts(named.model):
+        if ours.model_name != named.model_name or own_parts(ours.model) != own_parts(named.model):
             replaced.append(ours.model_option)
         if path_of(owner(type(config))) != path_of(owner(type(base))):
             replaced.append("trainer")

@@ -49,7 +49,6 @@ from typing import Any
 import torch
 from torch.distributed import ReduceOp
 
-from monarch_titan import titan
 from monarch_titan.control.copies import MEMORY_SHARE
 from monarch_titan.diloco.differing_edits import MembersEdits
 from monarch_titan.diloco.float_buffers import FloatBuffers
@@ -80,6 +79,7 @@ from monarch_titan.rank.weight_edits import WeightEdits
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.snapshot import identity
 from monarch_titan.titan import installed
+from monarch_titan.titan.model.matrices import block_matrices
 
 SYNC = "sync"
 """Name of the part with the outer state in a checkpoint."""
@@ -180,7 +180,7 @@ class OuterSync(PeerSync):
         self.fragments = [Fragment(state) for state in self._states]
         self._orthogonalizers: dict[Fragment, Orthogonalizer] = {}
         if config.outer_optimizer.orthogonalize:
-            matrices = titan.block_matrices(model_parts)
+            matrices = block_matrices(model_parts)
             for fragment, group in zip(self.fragments, groups, strict=True):
                 self._orthogonalizers[fragment] = Orthogonalizer(
                     group, matrices, config.outer_optimizer.orthogonal_gain

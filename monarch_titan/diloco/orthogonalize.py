@@ -27,10 +27,11 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.diloco.whole_matrices import Axes, axes_of, divide_work, map_whole, stack_shape
 from monarch_titan.quorum.outliers.rule import OVERFLOW
 from monarch_titan.rank.tensors import PIECE, largest_element, rank_count
+from monarch_titan.titan.model.matrices import Fused, orthogonal
 
 ROUNDING = 1.01
 """Covers the conversion to bfloat16."""
@@ -42,7 +43,7 @@ class Kind:
 
     rows: int
     columns: int
-    fused: titan.Fused | None
+    fused: Fused | None
     axes: Axes
 
     @property
@@ -61,9 +62,9 @@ class Kind:
 
 
 def kinds_of(
-    parameters: Sequence[tuple[str, torch.Tensor]], matrices: Mapping[str, titan.Fused | None]
+    parameters: Sequence[tuple[str, torch.Tensor]], matrices: Mapping[str, Fused | None]
 ) -> dict[Kind, list[int]]:
-    """Return the indices of the parameters of each kind. ``matrices`` is the result of ``titan.block_matrices``."""
+    """Return the indices of the parameters of each kind. ``matrices`` is the result of ``block_matrices``."""
     kinds: dict[Kind, list[int]] = {}
     for index, (name, parameter) in enumerate(parameters):
         if name in matrices and parameter.numel():
@@ -85,7 +86,7 @@ class Orthogonalizer:
     def __init__(
         self,
         parameters: Sequence[tuple[str, torch.Tensor]],
-        matrices: Mapping[str, titan.Fused | None],
+        matrices: Mapping[str, Fused | None],
         gain: float,
     ) -> None:
         self._kinds = kinds_of(parameters, matrices)
@@ -128,7 +129,7 @@ class Orthogonalizer:
             for part, result in zip(together, stack, strict=True):
                 part.copy_(result)
 
-    def _change_whole(self, fused: titan.Fused | None, matrices: torch.Tensor) -> torch.Tensor:
+    def _change_whole(self, fused: Fused | None, matrices: torch.Tensor) -> torch.Tensor:
         self._note_largest(1, matrices)
         if fused is None:
             matrices = equalized(matrices, self._gain)
@@ -146,7 +147,7 @@ class Orthogonalizer:
 
 def equalized(matrices: torch.Tensor, gain: float) -> torch.Tensor:
     """Apply the module's formula to each matrix of (count, rows, columns)."""
-    direction = titan.orthogonal(matrices)
+    direction = orthogonal(matrices)
     overlap = (direction * matrices).sum((1, 2), keepdim=True, dtype=torch.float32)
     square = direction.square().sum((1, 2), keepdim=True, dtype=torch.float32)
     norm = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True, dtype=torch.float32)
@@ -159,5 +160,5 @@ def _ratio(part: torch.Tensor, whole: torch.Tensor) -> torch.Tensor:
     return part / whole.where(whole > 0, 1.0)  # a replica without a weight has only zeros
 
 
-def _row_dim(fused: titan.Fused | None) -> int:
+def _row_dim(fused: Fused | None) -> int:
     return fused.row_dim if fused else -2

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.formats import format_error
@@ -26,6 +26,7 @@ from monarch_titan.estimate.host import Host, count_host, gib, usual_free_bytes
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.runtime.plurals import plural
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.user_code.inspection import InspectionFailed, builds_stock, inspecting
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
     from monarch_titan.estimate.memory import Memory
     from monarch_titan.estimate.orthogonalizing import Orthogonalizing
-    from monarch_titan.titan.model.model_parts import BaseMetaModel
+    from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel
     from monarch_titan.training.trainer import MonarchTrainer
 
 GIB = 2**30
@@ -140,6 +141,8 @@ def measure(config: MonarchTrainer.Config, host_bytes: float | None = None) -> E
     Raises ConfigError if the degrees do not fit the model, or if TorchTitan rejects the configuration. For a model
     that cannot be counted, that is an InspectionFailed.
     """
+    from monarch_titan.titan.model.model_size import parameter_counts
+
     installed.parallelism().check_parallelism(config)
     if not (options := installed.titan_options(config)).is_language_model:
         raise InspectionFailed.must("torchtitan.config", "give a language model to be measured", options.model_name)
@@ -153,7 +156,7 @@ def measure(config: MonarchTrainer.Config, host_bytes: float | None = None) -> E
             groups.append(_rank_group(model, rank_model, free))
     dims = model.dims
     host = count_host(config, [group.memory for group in groups], free)
-    parameters, active = titan.parameter_counts(model.whole)
+    parameters, active = parameter_counts(model.whole)
     return Estimate(
         num_replicas=config.monarch.num_replicas,
         hosts_per_replica=config.monarch.hosts_per_replica,
@@ -233,12 +236,12 @@ def check_disk(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
     folder = Path(config.dump_folder).absolute()
     disk = shutil.disk_usage(next(each for each in (folder, *folder.parents) if os.path.isdir(each)))
     if disk.total and disk.free < needed:  # some network file systems report no size
-        ways = f"choose another disk, or keep no model with {installed.option_name('checkpoint.enable')} = false"
+        ways = f"choose another disk, or keep no model with {option_name('checkpoint.enable')} = false"
         rule = f"have room for a checkpoint of at least {needed / GIB:,.1f} GiB"
         raise ConfigError.must("dump_folder", rule, f"{config.dump_folder!r} with {disk.free / GIB:,.1f} GiB: {ways}")
 
 
-def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel, host_bytes: float) -> RankGroup:
+def _rank_group(model: BaseMetaModel, rank_model: RankModel, host_bytes: float) -> RankGroup:
     from monarch_titan.estimate import orthogonalizing
     from monarch_titan.estimate.memory import bucket_sizes, exchanged_numel, rank_memory
 
@@ -306,7 +309,7 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
         gathered.insert(0, 'parallelism.fsdp_reshard_after_forward = "default"')
     full = options.recomputed == 1
     tokens = [f"smaller {options.batch_option}"] if options.local_batch > 1 else []
-    tokens += ["more parallelism.context_parallel_degree", f"smaller {installed.option_name('training.seq_len')}"]
+    tokens += ["more parallelism.context_parallel_degree", f"smaller {option_name('training.seq_len')}"]
     fragments = [] if fault_tolerance.semi_sync_method != "diloco" else ["more fault_tolerance.num_fragments"]
     on_host = ['fault_tolerance.outer_state = "auto"'] if fault_tolerance.outer_state == "gpu" else []
     return {

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from monarch_titan import titan
 from monarch_titan.control.copies import MEMORY_SHARE, SLOTS
 from monarch_titan.diloco.outer_optimizer import is_custom
 from monarch_titan.estimate import orthogonalizing
@@ -36,7 +35,7 @@ from monarch_titan.quorum.headroom import AMPLE_SHARE, USABLE_SHARE
 from monarch_titan.rank.tensors import PIECE
 from monarch_titan.synchronous import buckets
 from monarch_titan.titan import installed
-from monarch_titan.titan.model.model_parts import local
+from monarch_titan.titan.model.model_parts import RankModel, local
 from monarch_titan.training.recovery.snapshot_sizes import outer_sizes
 
 if TYPE_CHECKING:
@@ -124,7 +123,7 @@ class Memory:
         return sum(self.state.values()) + sum(self.training.values()) - self.apart
 
 
-def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, host_bytes: float) -> Memory:
+def rank_memory(config: MonarchTrainer.Config, rank_model: RankModel, host_bytes: float) -> Memory:
     """Count the bytes of one rank, whose host has ``host_bytes`` free."""
     section = config.fault_tolerance
     if not section.enable or installed.titan_options(config).offloads:
@@ -154,7 +153,7 @@ def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, host
     )
 
 
-def _synchronous(config: MonarchTrainer.Config, rank_model: titan.RankModel, usable: float, on_host: float) -> Memory:
+def _synchronous(config: MonarchTrainer.Config, rank_model: RankModel, usable: float, on_host: float) -> Memory:
     memory = _memory(config, rank_model, overlaps=False)
     sizes = bucket_sizes(config, rank_model)
     all_buckets = FP32 * sum(sizes)
@@ -169,7 +168,7 @@ def _synchronous(config: MonarchTrainer.Config, rank_model: titan.RankModel, usa
     )
 
 
-def _memory(config: MonarchTrainer.Config, rank_model: titan.RankModel, *, overlaps: bool) -> Memory:
+def _memory(config: MonarchTrainer.Config, rank_model: RankModel, *, overlaps: bool) -> Memory:
     """Count the bytes of a rank that keeps its whole state on the GPU, unless it offloads."""
     parameters = list(_parameters(rank_model))
     buffers = [buffer for module in rank_model.modules for buffer in module.buffers()]
@@ -244,7 +243,7 @@ def exchanged_numel(config: MonarchTrainer.Config, parameters: Iterable[tuple[st
     return sum(local(parameter).numel() for _, parameter in parameters if _is_exchanged(config, parameter))
 
 
-def bucket_sizes(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> list[int]:
+def bucket_sizes(config: MonarchTrainer.Config, rank_model: RankModel) -> list[int]:
     """Return the elements of each bucket in which replicas sum a rank's gradients, if they do."""
     if not config.fault_tolerance.enable or config.fault_tolerance.semi_sync_method != "none":
         return []
@@ -252,7 +251,7 @@ def bucket_sizes(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> 
     return [bucket.numel for bucket in buckets.divide(rank_model.modules, trained)]
 
 
-def _parameters(rank_model: titan.RankModel) -> Iterator[tuple[str, torch.Tensor]]:
+def _parameters(rank_model: RankModel) -> Iterator[tuple[str, torch.Tensor]]:
     for module in rank_model.modules:
         yield from module.named_parameters()
 
@@ -276,7 +275,7 @@ def _exchange_bytes(config: MonarchTrainer.Config, parameters: list[tuple[str, t
     return exchange
 
 
-def _fsdp_buffers(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> dict[str, int]:
+def _fsdp_buffers(config: MonarchTrainer.Config, rank_model: RankModel) -> dict[str, int]:
     """Return the bytes of gathered parameters, unreduced gradients and FP8 buffers.
 
     FSDP prefetches one unit, so two are gathered at a time, in addition to units that are not resharded. The backward

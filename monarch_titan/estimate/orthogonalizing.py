@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from monarch_titan import titan
 from monarch_titan.diloco.orthogonalize import kinds_of
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY, MATMUL_EFFICIENCY, NETWORK_EFFICIENCY, Gpu
 from monarch_titan.titan import installed
-from monarch_titan.titan.model.model_parts import local
+from monarch_titan.titan.model.matrices import block_matrices, orthogonal_flops
+from monarch_titan.titan.model.model_parts import RankModel, local
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -47,7 +47,7 @@ class Orthogonalizing:
         return products + passes + self.sent / wire
 
 
-def count(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> Orthogonalizing:
+def count(config: MonarchTrainer.Config, rank_model: RankModel) -> Orthogonalizing:
     """Count a rank's work, which is none without the option. Fragments are assumed to have equal parts of each kind."""
     section = config.fault_tolerance
     if not (section.enable and section.outer_optimizer.orthogonalize):
@@ -58,7 +58,7 @@ def count(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> Orthogo
     elements = 0
     sent = 0
     at_once = 0
-    for kind, indices in kinds_of(parameters, titan.block_matrices(rank_model.modules)).items():
+    for kind, indices in kinds_of(parameters, block_matrices(rank_model.modules)).items():
         shards = [local(parameters[index][1]) for index in indices]
         matrices = sum(len(kind.stack_of(shard)) for shard in shards)
         fragments = max(1, min(section.num_fragments, len(indices)))
@@ -67,7 +67,7 @@ def count(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> Orthogo
         in_a_fragment = math.ceil(matrices / fragments / ranks)
         own = fragments * in_a_fragment
         size = kind.rows * kind.columns
-        flops += own * sum(map(titan.orthogonal_flops, kind.shapes))
+        flops += own * sum(map(orthogonal_flops, kind.shapes))
         elements += own * size
         sent += 2 * len(sharding) * BF16 * own * size
         sent += len(replicating) * FP32 * sum(shard.numel() for shard in shards)

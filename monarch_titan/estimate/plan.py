@@ -7,7 +7,6 @@ import functools
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import diloco_cost, overheads, repairs
 from monarch_titan.estimate.formats import format_error
@@ -310,12 +309,14 @@ def other_method(config: MonarchTrainer.Config, job: Plan) -> Plan | None:
 
 
 def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -> Plan:
+    from monarch_titan.titan.model import model_size
+
     estimate = measure(config)
     monarch = config.monarch
     section = config.fault_tolerance
     rates = assumed.rates
     with inspecting("the speed of this model cannot be estimated"):
-        model = titan.costs(estimate.model)
+        model = model_size.costs(estimate.model)
         replica_layout = layout(config, estimate)
     replicas = monarch.num_replicas
     sync_steps = 1 if section.semi_sync_method == "none" else section.sync_steps

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.checkpoints.folder import users_files
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.files import CONFIG
@@ -61,7 +61,9 @@ from monarch_titan.runtime.timeouts import LOCK_SECONDS, REPEAT_SECONDS
 from monarch_titan.stored.config import config_text, is_stored, read_as_written
 from monarch_titan.stored.step import needs_shared_config
 from monarch_titan.titan import installed
-from monarch_titan.titan.hf.assets import copy_assets_to_run
+from monarch_titan.titan.checks.checkpoint_checks import keep_config_of_older_release
+from monarch_titan.titan.checks.weight_checks import first_weights
+from monarch_titan.titan.text.assets import copy_assets_to_run
 from monarch_titan.titan.text.tokenizer import is_stock
 from monarch_titan.titan.user_code.calls import keeping_run_folder
 from monarch_titan.training.trainer import MonarchTrainer
@@ -236,7 +238,7 @@ def _write_files(config: MonarchTrainer.Config, folder: RunFolder, point: Resume
     if point.step and point.plain is not None:
         point = borrow(config, folder, point)
     elif point.step:
-        point = replace(point, notes=[*point.notes, *titan.keep_config_of_older_release(folder)])
+        point = replace(point, notes=[*point.notes, *keep_config_of_older_release(folder)])
     keep_first_model(config, folder, point)
     copy_assets_to_run(config, folder)
     # Check the files that were just copied. The user's may have changed during a long download.
@@ -352,7 +354,7 @@ def host_requirements(config: MonarchTrainer.Config, data: RunData, previous: Re
     if options.data.name != "local_text" and os.path.exists(options.data.path or ""):
         dataset_path = options.data.path  # one of TorchTitan's datasets, read from disk
     tokenizer = None if is_stock(config) else options.tokenizer_folder  # else hosts read the copy in dump_folder
-    paths = [*data.first_files, dataset_path, tokenizer, titan.first_weights(config, previous), previous.plain]
+    paths = [*data.first_files, dataset_path, tokenizer, first_weights(config, previous), previous.plain]
     float8 = config.float8_comm
     sends_float8 = float8.all_gather or float8.reduce_scatter or float8.between_replicas or float8.expert_dispatch
     kernels = {FLOAT8_EXPERTS: options.float8_experts, FLOAT8_COMM: sends_float8}

@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Generator
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
 from monarch_titan.config.checks import check, check_here, check_outcome
@@ -33,8 +32,11 @@ from monarch_titan.resume.previous import choose, looking_at
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.stored.config import with_version
 from monarch_titan.titan import installed
+from monarch_titan.titan.checks.end_tokens import check_end_tokens
+from monarch_titan.titan.checks.weight_checks import check_weights
+from monarch_titan.titan.export import is_exportable
 from monarch_titan.titan.hf import hub
-from monarch_titan.titan.hf.export import is_exportable
+from monarch_titan.titan.hf.published_weights import fetch_published, use_published_weights
 from monarch_titan.titan.user_code.packing import require_packable
 
 if TYPE_CHECKING:
@@ -115,7 +117,7 @@ class StartCheck:
         if not self._is_from_hub:
             first_model(config, saved.folder, point)
         require_same_code(self.checkpoint, self.text, saved.folder.config if saved.has_matching_config() else None)
-        titan.check_end_tokens(config, point, self.data.end_tokens)
+        check_end_tokens(config, point, self.data.end_tokens)
         self.is_exportable = is_exportable(config, self.notes, point)
 
     def _choose_size(self) -> None:
@@ -144,18 +146,18 @@ class StartCheck:
         config = self.config
         point = self.checkpoint
         if config.torchtitan.model and not (downloads or self._is_from_hub):
-            titan.use_published_weights(config)
-        titan.check_weights(config, point)
+            use_published_weights(installed.titan_options(config))
+        check_weights(config, point)
         check_here(config, point, create=allocates)
         check_memory(config)
         check_disk(config, point)
         if downloads and config.torchtitan.model:  # after the other checks, because it can take hours
-            titan.fetch_published(config)
-            titan.check_weights(config, point)
+            fetch_published(installed.titan_options(config))
+            check_weights(config, point)
         if self._is_from_hub:
             first_model(config, self._saved.folder, point)
             if downloads:
-                titan.check_end_tokens(config, point, self.data.end_tokens)
+                check_end_tokens(config, point, self.data.end_tokens)
 
     @property
     def all_notes(self) -> list[str]:

@@ -15,12 +15,12 @@ from collections.abc import Callable, Generator
 from dataclasses import replace
 from typing import Any, Protocol
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.run_record import MakeUp
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.rank.missed_steps import MAX_EMPTY_ENDS, MissedSteps, Window
 from monarch_titan.rank.parts import Part, Use, pickled
 from monarch_titan.titan.contract import TitanOptions
+from monarch_titan.titan.stepping.optimizers import rewind_schedules, scale_learning_rate
 
 
 class StepCounter(Protocol):
@@ -334,7 +334,7 @@ class Clock:
             self._go_back(steps)
         else:
             self._add_steps(steps)
-            titan.rewind_schedules(self._counter.lr_schedulers, steps)
+            rewind_schedules(self._counter.lr_schedulers, steps)
 
     def _add_steps(self, steps: int) -> None:
         self.added_steps += steps
@@ -352,12 +352,12 @@ class Clock:
         self.went_back = True
         self.save_step = None  # that number comes again, with other weights
         self._counter.step -= steps
-        titan.rewind_schedules(self._counter.lr_schedulers, steps)
+        rewind_schedules(self._counter.lr_schedulers, steps)
 
     def set_lr_factor(self, factor: float) -> None:
         """Scale the learning-rate schedule by ``factor``, which replaces any earlier one."""
         self.lr_factor = factor
-        titan.scale_learning_rate(self._counter.lr_schedulers, factor)
+        scale_learning_rate(self._counter.lr_schedulers, factor)
 
 
 def _postponed(request: GlobalRequest) -> GlobalRequest:

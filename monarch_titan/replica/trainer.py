@@ -139,9 +139,9 @@ class TrainerActor(Actor):
         self.setup.sources.install(RunFolder(self.setup.dump_folder).late_sources)
         import monarch_titan.host.preload  # noqa: F401
         from monarch_titan.titan.hf.hub_requests import share_hub_requests
+        from monarch_titan.titan.rank_setup import CodeUnfit, unpack
         from monarch_titan.titan.stepping.observability import limit_structured_log, number_traces_by
         from monarch_titan.titan.user_code.calls import ELASTIC
-        from monarch_titan.titan.user_code.unpacking import CodeUnfit, unpack
         from monarch_titan.training.trainer import rank_of
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:

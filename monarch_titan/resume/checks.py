@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import tomli
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint, replicas_to_load
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import is_within, with_source
@@ -30,6 +29,8 @@ from monarch_titan.stored.changes import (
 from monarch_titan.stored.config import parse_config, read_config
 from monarch_titan.stored.step import has_one_of_several_shards
 from monarch_titan.titan import installed
+from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes
+from monarch_titan.titan.checks.weight_checks import check_resumed, model_notes
 from monarch_titan.titan.configuration.names import everyday_name
 from monarch_titan.titan.configuration.stored_options import shared_options, with_items
 from monarch_titan.titan.saving.checkpoint_reader import Reader, is_of_installed_release
@@ -174,8 +175,8 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
     else:
         point = with_changes(config, saved, point)
         checkpoint = point.step_dirs[point.replicas[0]]
-        titan.check_resumed(config, checkpoint)
-        point = dataclasses.replace(point, notes=[*point.notes, *titan.model_notes(config, checkpoint)])
+        check_resumed(config, checkpoint)
+        point = dataclasses.replace(point, notes=[*point.notes, *model_notes(config, checkpoint)])
     keep_special_inputs(config, point)
     return point
 
@@ -200,12 +201,12 @@ def _require_whole_callback_states(config: MonarchTrainer.Config, point: ResumeP
 def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:
     """Adapt a checkpoint to the options that have changed, and to the replicas that start. Raises as ``adapt``."""
     previous = point.options
-    titan.check_changes(previous, config)
+    check_changes(previous, config)
     _require_whole_callback_states(config, point)
     replicas = replicas_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
     if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
         del replicas[1:]  # averaging gradients requires equal optimizer states, so the other replicas heal
-    notes = [*point.notes, *titan.change_notes(previous, config, point)]
+    notes = [*point.notes, *change_notes(previous, config, point)]
     return with_data_layout(dataclasses.replace(point, replicas=replicas, notes=notes), config, saved)
 
 

@@ -17,6 +17,7 @@ from monarch_titan.stored.config import config_text
 from monarch_titan.stored.options import step_options
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import EXCLUDED, schedule_options
+from monarch_titan.titan.configuration.names import option_name
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -50,7 +51,7 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     options = installed.titan_options(config)
     if not options.checkpoints:
         return OneTimeEffect()
-    loading = installed.checkpoint_format(config).options
+    loading = installed.titan_options(config).checkpointer
     given = _given(config) if (begun := config.torchtitan.start.record) is None else begun.one_time
     before = _record_of(point)
     spent = _spent(config, given, before, chosen)
@@ -65,10 +66,10 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     branch = f"monarch-titan branch {shlex.quote(options.bucket or config.dump_folder)} NEW_FOLDER"
     if spent:
         again = f"to reset that a second time, train a branch of the run: {branch}"
-        notes.append(f"{installed.option_name(EXCLUDED)} = {spent} has acted before step {point.step}: {again}")
+        notes.append(f"{option_name(EXCLUDED)} = {spent} has acted before step {point.step}: {again}")
     if given.load_step not in (-1, point.step) and point.step and given.load_step == before.one_time.load_step:
         loading.load_step = -1
-        option = f"{installed.option_name('checkpoint.load_step')} = {given.load_step}"
+        option = f"{option_name('checkpoint.load_step')} = {given.load_step}"
         again = f"to go back a second time, train a branch of the run: {branch} --step {given.load_step}"
         notes.append(f"{option} has acted before step {point.step}: {again}")
     goes_back = point.step in (given.load_step, *given.skip_data[:1])
@@ -99,7 +100,7 @@ def chosen_for_model(config: MonarchTrainer.Config) -> set[str]:
 
 
 def _given(config: MonarchTrainer.Config) -> OneTimeOptions:
-    loading = installed.checkpoint_format(config).options
+    loading = installed.titan_options(config).checkpointer
     return OneTimeOptions(
         load_step=loading.load_step,
         excluded=list(loading.exclude_from_loading),

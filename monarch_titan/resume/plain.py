@@ -15,6 +15,7 @@ from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.names import option_name
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -48,12 +49,12 @@ def _newer_of_both(
     # But TorchTitan's step 900 may also be from before the run, which was started from its step 400 on purpose. Taking
     # the higher number would then drop all that the run has trained.
     if not _continues(run, own.step, newest):
-        load_step = installed.option_name("checkpoint.load_step")
+        load_step = option_name("checkpoint.load_step")
         note = f"TorchTitan has saved the later {steps[newest]}: to resume from that, set {load_step} = {newest}"
         return replace(own, notes=[*own.notes, note])
     if _is_passed_over(config, steps[newest]):
         # That step cannot be resumed. Without a note, the run would silently repeat torchrun's steps.
-        advice = f"to begin with them, name it in {installed.option_name('checkpoint.initial_load_path')} of a new run"
+        advice = f"to begin with them, name it in {option_name('checkpoint.initial_load_path')} of a new run"
         note = f"TorchTitan's later {steps[newest]} has only weights, which are not loaded: {advice}"
         return replace(own, notes=[*own.notes, note])
     return ResumePoint(step=newest, plain=steps[newest], ignored=own.ignored)
@@ -120,7 +121,7 @@ def _is_passed_over(config: MonarchTrainer.Config, step: Path) -> bool:
     TorchTitan's last step is often such an export. A resume from it is refused, with the advice to set
     ``checkpoint.initial_load_path``. If we still chose that step, a user who follows the advice would be refused again.
     """
-    options = installed.checkpoint_format(config).options
+    options = installed.titan_options(config).checkpointer
     return is_model(step) and bool(options.initial_load_path or options.initial_load_in_hf)
 
 
@@ -128,7 +129,7 @@ def _whole_initial_state(config: MonarchTrainer.Config, new_run: ResumePoint) ->
     """Return the step in ``checkpoint.initial_load_path``, if more than its weights are loaded."""
     from monarch_titan.titan.saving.plain_step import StepEntries  # it imports torch
 
-    options = installed.checkpoint_format(config).options
+    options = installed.titan_options(config).checkpointer
     path = options.initial_load_path
     if not path or options.initial_load_model_only or "train_state" in options.exclude_from_loading:
         return new_run

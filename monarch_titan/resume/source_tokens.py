@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_record import SourceTokens
 from monarch_titan.data.reading.sampling import measure, sequences_in
@@ -16,6 +15,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import RunData, list_data, local_sources
 from monarch_titan.resume.one_time import set_record
 from monarch_titan.titan import installed
+from monarch_titan.titan.rules.common_rules import known_tokenizer
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -37,7 +37,7 @@ def tokens_in(config: MonarchTrainer.Config, source: Configured | None, listed: 
         return 0
     length = max(1, installed.titan_options(config).seq_len)
     try:
-        if (tokenizer := titan.known_tokenizer(config)) is None:
+        if (tokenizer := known_tokenizer(config)) is None:
             return 0
         with readable(source.options.option):
             documents = list(measure(Corpus.of(source.path, source.options, listed), tokenizer))

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint, move_aside, newest, steps_in
 from monarch_titan.checkpoints.folder.files import (
     BORROWED,
@@ -43,8 +42,7 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import link_folder, write_atomically
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.plain_checks import check_entries, check_version
-from monarch_titan.titan.configuration.names import MICROBATCH, STEP_BATCH
-from monarch_titan.titan.installed import option_name
+from monarch_titan.titan.configuration.names import MICROBATCH, STEP_BATCH, option_name
 from monarch_titan.titan.saving.plain_step import StepEntries
 from monarch_titan.training.saving.rank_layout import RankLayout
 from monarch_titan.training.saving.rank_values import DATALOADER
@@ -70,6 +68,8 @@ class CheckedStep:
 
 def check_step(config: MonarchTrainer.Config, folder: Path) -> CheckedStep:
     """Check that a configuration can resume from a step of TorchTitan's. Raises ConfigError."""
+    from monarch_titan.titan.checks.weight_checks import check_plain
+
     options = installed.titan_options(config)
     entries = StepEntries(folder)
     remedy = f"name an earlier step in {option_name('checkpoint.load_step')}"
@@ -88,7 +88,7 @@ def check_step(config: MonarchTrainer.Config, folder: Path) -> CheckedStep:
     if problem:
         raise ConfigError.must("dump_folder", rule, f"{str(folder)!r}, where {problem}: {remedy}")
     check_version(config, entries.keys())
-    titan.check_plain(config, folder)
+    check_plain(config, folder)
     # A user's dataloader may divide the data by itself, around one of TorchTitan's that has a single reader.
     positions = loaders if world_size_in(named_part(loaders)) == 1 else named_part(loaders)
     _require_same_readers(config, folder, positions)
@@ -123,7 +123,7 @@ def require_whole_initial_positions(config: MonarchTrainer.Config) -> None:
     options = installed.titan_options(config)
     if not (options.checkpoints and options.loads_data_position):
         return
-    loading = installed.checkpoint_format(config).options
+    loading = installed.titan_options(config).checkpointer
     folder = Path(loading.initial_load_path or "")
     if loading.initial_load_model_only or not (loading.initial_load_path and folder.is_dir() and read_options(folder)):
         return

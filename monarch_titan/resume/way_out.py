@@ -20,7 +20,7 @@ from monarch_titan.resume.data_layout import loader_states, merged
 from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft, note_handed_over
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime.files import link_or_copy, sync_paths
-from monarch_titan.titan.installed import option_name
+from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release, written_by
 from monarch_titan.titan.saving.plain_step import StepEntries
 from monarch_titan.training.saving.rank_values import DATALOADER, hash_of

@@ -1,7 +1,9 @@
-"""Records which attributes of an object are assigned, even to the values that they already have."""
+"""Records which attributes of an object are assigned, even to their present values, or assigns some for a block."""
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Generator
 from typing import Any
 
 
@@ -28,3 +30,16 @@ def watch(target: Watched, names: frozenset[str] = frozenset()) -> None:
 def assigned(target: object) -> frozenset[str] | None:
     """Return the attributes that were assigned since ``watch``, or None if the object is not watched."""
     return getattr(target, "_assigned", None)
+
+
+@contextlib.contextmanager
+def replaced(owner: Any, **values: Any) -> Generator[None]:
+    """Set attributes of an object for a block. Those that it did not have are removed afterwards."""
+    before = {name: vars(owner)[name] for name in values if name in vars(owner)}
+    vars(owner).update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            del vars(owner)[name]
+        vars(owner).update(before)

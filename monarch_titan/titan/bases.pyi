@@ -1,14 +1,15 @@
-"""The base classes as the type checker sees them: those of ``v4``. Nothing imports this module at run time.
+"""``bases.py`` as the type checker sees it: a base class must be one class, so these are those of ``v4``.
 
-A base class must be one class for the type checker. Its check of ``v3`` finds ``tests/tools/types_v3`` before this
-file.
+The check of ``v3`` finds ``tests/tools/types_v3`` before this file.
 """
 
 from dataclasses import dataclass
 
-from monarch_titan.titan.contract import Sections
+from monarch_titan.titan.config_type import TrainerConfig
 from monarch_titan.titan.v4 import trainer
+from monarch_titan.titan.v4.trainer import Adapter as Adapter
+from monarch_titan.titan.v4.trainer import Checkpointer as Checkpointer
 
 class Trainer(trainer.Trainer):
     @dataclass(kw_only=True, slots=True)
-    class Config(Sections, trainer.Trainer.Config): ...
+    class Config(TrainerConfig): ...

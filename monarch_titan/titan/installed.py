@@ -13,9 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.options.given import EVERYDAY
 from monarch_titan.titan import moves
-from monarch_titan.titan.configuration.names import current_name
 from monarch_titan.upstream import versions
 from monarch_titan.upstream.titan_releases import RELEASES, newest_for
 
@@ -24,7 +22,7 @@ if TYPE_CHECKING:
 
     from monarch_titan.options.given import OptionStatus, SourcedValue
     from monarch_titan.options.sections import Base
-    from monarch_titan.titan.contract import TitanOptions, TrainerConfig
+    from monarch_titan.titan.contract import Routers, TitanOptions, TrainerConfig
     from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel
 
 
@@ -86,11 +84,6 @@ def _require_adapter(fork: Path) -> None:
         raise ConfigError(f"the TorchTitan in {fork} {rule}; {problem}{remedy}") from error
 
 
-def option_name(option: str) -> str:
-    """Return the name that messages use for an option of TorchTitan 0.3: usually the installed version's."""
-    return option if version() == "v3" or option in EVERYDAY else current_name(option)
-
-
 def titan_options(config: Any) -> TitanOptions:
     """Return a view of TorchTitan's options in a ``MonarchTrainer.Config``."""
     if version() == "v3":
@@ -107,6 +100,15 @@ def meta_model(config: TrainerConfig) -> BaseMetaModel:
     else:
         from monarch_titan.titan.v4.meta_model import MetaModel
     return MetaModel(config)
+
+
+def model_to_train(config: TrainerConfig) -> Any:
+    """Return the configuration of the model to train, with its routers and LoRA adapters. ``config`` is unchanged."""
+    if version() == "v3":
+        from monarch_titan.titan.v3.model_to_train import model_to_train
+    else:
+        from monarch_titan.titan.v4.model_to_train import model_to_train
+    return model_to_train(config)
 
 
 class BaseConfigs(Protocol):
@@ -286,34 +288,6 @@ def muon_config() -> MuonConfig:
     return muon_config
 
 
-class Float8Dispatch(Protocol):
-    """The exchange of tokens with experts in FP8."""
-
-    OVERRIDE: str
-    """The entry of ``override.imports`` that replaces the token dispatchers."""
-
-
-def float8_dispatch() -> Float8Dispatch:
-    if version() == "v3":
-        from monarch_titan.titan.v3 import float8_dispatch
-    else:
-        from monarch_titan.titan.v4 import float8_dispatch
-    return float8_dispatch
-
-
-class Routers(Protocol):
-    """The configurations of routers, for ``titan/model/routing.py``, and of token dispatchers."""
-
-    def with_loss(self, router: Any, weight: float, step_tokens: int) -> Any:
-        """Return the router's configuration with an auxiliary loss that balances the experts' load."""
-
-    def use_sigmoid(self, router: Any) -> None:
-        """Replace softmax scores in place."""
-
-    def dispatcher_config(self, backend: str) -> type:
-        """Return the class of configuration for a ``torchtitan.moe_comm_backend``. Raises ValueError."""
-
-
 def routers() -> Routers:
     if version() == "v3":
         from monarch_titan.titan.v3 import routers
@@ -323,13 +297,10 @@ def routers() -> Routers:
 
 
 class Training(Protocol):
-    """The functions beside the trainer. ``titan.trainer.BaseAdapter`` is the contract of its adapter."""
+    """The functions beside the trainer. ``titan.base_adapter.BaseAdapter`` is the contract of its adapter."""
 
     def prepare(self, config: TrainerConfig) -> None:
         """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
-
-    def add_lora(self, model: Any, rank: int, alpha: float, layers: list[str]) -> Any:
-        """Return a model's configuration with adapters on some layers. The argument is changed."""
 
     def canonical_fqn(self, name: str, /) -> str:
         """Return a parameter's name without the segments that wrappers add."""
@@ -356,10 +327,6 @@ class CheckpointFormat(Protocol):
     @property
     def OPTIMIZER_PARTS(self) -> tuple[str, ...]:  # noqa: N802 (it is a constant)
         """The parts to exclude from loading in order to reset the optimizer."""
-
-    @property
-    def options(self) -> Any:
-        """The checkpointer's configuration."""
 
     @property
     def optimizing(self) -> list[Any]:

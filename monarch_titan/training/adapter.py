@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 import torch
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.control.copies import CopyLost, StateFault
 from monarch_titan.control.events import WriteFailed
 from monarch_titan.errors import CallbackFailed, one_line
@@ -35,12 +35,17 @@ from monarch_titan.rank.step_vote import StepVote
 from monarch_titan.rank.tensors import from_all_ranks, host_copies, local, on_all_ranks, persistent_buffers
 from monarch_titan.runtime.late_sources import LateSources
 from monarch_titan.runtime.wandb_variables import ORIGINS
-from monarch_titan.titan import installed
+from monarch_titan.titan import bases, installed
+from monarch_titan.titan.base_adapter import TITAN_STATES
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.checks.weight_checks import ONLY_A_PART, left_out, may_change_model
 from monarch_titan.titan.contract import BuildShard, TitanOptions, TrainerConfig
+from monarch_titan.titan.export import Export
 from monarch_titan.titan.model.precision import keep_precision
+from monarch_titan.titan.model_record import model_record
 from monarch_titan.titan.stepping.optimizers import ChangedOptions
-from monarch_titan.titan.trainer import TITAN_STATES
+from monarch_titan.titan.text.local_text import data_record, input_record
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.assembly import Components, build_loop
 from monarch_titan.training.batches.batch_feed import BatchFeed
 from monarch_titan.training.batches.data_shards import Loaders, first_batch, share_damage
@@ -87,7 +92,7 @@ class StepHooks(Protocol):
     def note_gradients(self) -> None: ...
 
 
-class Rank(titan.Adapter):
+class Rank(bases.Adapter):
     """One rank of a replica, in quorum with the same rank of the other replicas.
 
     It builds as much as possible before it needs to know its replica, so a spare is ready when a replica fails.
@@ -165,7 +170,7 @@ class Rank(titan.Adapter):
             if config.fault_tolerance.enable:
                 upstream.disable_nccl_monitor()
                 upstream.limit_nccl_connecting(config.fault_tolerance.process_group_timeout_ms / 1000)
-        with self.building(config), contextlib.ExitStack() as stack:
+        with self._recording(config), self.building(config), contextlib.ExitStack() as stack:
             if self.place is not None:
                 stack.callback(early_loads.reset, early_loads.set(lambda checkpoints: self._attach(checkpoints, None)))
             construct()
@@ -200,6 +205,19 @@ class Rank(titan.Adapter):
         if self.reports_loss():
             self.logger = CallbackLogger(self.logger, self.callbacks, self.progress)
         self.is_built = True
+
+    @contextlib.contextmanager
+    def _recording(self, config: TrainerConfig) -> Generator[None]:
+        """Gather what checkpoints record, before and after the trainer's constructor."""
+        self.recorded_options = recorded(config)
+        """The options to store with checkpoints. ``config`` itself changes during training."""
+        yield
+        options = installed.titan_options(config)
+        self.recorded_options |= model_record(options.model)
+        if isinstance(self.dataloader, LocalTextDataLoader):
+            self.recorded_options |= data_record(self.dataloader.texts)
+        self.recorded_options |= input_record(options, self.dataloader, self.tokenizer)
+        self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
 
     def _attach(self, checkpoints: ReplicaCheckpoints, changed_options: ChangedOptions | None) -> None:
         assert self.context is not None
@@ -506,7 +524,7 @@ class Rank(titan.Adapter):
             loading_times=self.metrics_processor.data_loading_times,
             checkpoints=self.replica_checkpoints,
             recorded_options=self.recorded_options,
-            exporter=self.prepare_export,
+            exporter=lambda step, folder: Export.at_end(self.config, step, folder, self.tokenizer),
             device=self.device,
             has_user_code=self.has_user_code,
             may_edit_weights=bool(self.methods or self.config.monarch.callbacks),
@@ -589,7 +607,7 @@ class Rank(titan.Adapter):
             if loop.context.idle:
                 self.one_pass.report_step(is_idle=True)
         else:
-            with clock.until_data_ends(titan.Trainer.DataExhausted):
+            with clock.until_data_ends(bases.Trainer.DataExhausted):
                 inner_step(self.steps.feed.own)
         if self.replica_checkpoints is not None:
             self.replica_checkpoints.expect_save()
@@ -677,7 +695,7 @@ class Rank(titan.Adapter):
         try:
             with self.one_pass.step(self.dataloader, shard, batches.start), self.ignoring_idle_ranks():
                 yield
-        except titan.Trainer.DataExhausted:
+        except bases.Trainer.DataExhausted:
             if self.loop is not None:
                 self.loop.data.note_end()
             raise
@@ -787,7 +805,7 @@ def _users_methods_below_ours(trainer: type) -> set[str]:
     we have combined with MonarchTrainer, an edited copy of TorchTitan, and a patch of TorchTitan's class.
     """
     classes = trainer.__mro__
-    below_ours = classes[classes.index(titan.Trainer) + 1 :]
+    below_ours = classes[classes.index(bases.Trainer) + 1 :]
     return {name for base in below_ours for name in users_methods(base)}
 
 

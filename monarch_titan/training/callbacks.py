@@ -14,7 +14,7 @@ from monarch_titan.rank.clock import Clock
 from monarch_titan.rank.parts import Part, Use
 from monarch_titan.rank.progress import Progress, TimeCategory
 from monarch_titan.runtime.import_path import imported, path_of
-from monarch_titan.titan.trainer import ADAPTER
+from monarch_titan.titan.base_adapter import ADAPTER
 from monarch_titan.training.recovery import pickles
 from monarch_titan.training.recovery.erased import LoadedState, hash_of_tensors
 from monarch_titan.upstream.stock import names_in, with_users_line

@@ -23,7 +23,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState
 from monarch_titan.control.reports import AtStep, BatchesLoaded, TrainerFinished
 from monarch_titan.options.sections import Monarch
@@ -38,6 +38,7 @@ from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.rank.tensors import digest, significant
 from monarch_titan.snapshots.host_memory import return_free_memory
 from monarch_titan.synchronous.gradients import NoGradients, StepSuperseded
+from monarch_titan.titan import bases
 from monarch_titan.training.batches.replica_data import ReplicaData, TrainStep
 from monarch_titan.training.recovery.copies import Copies
 from monarch_titan.training.recovery.healing import optimizer_tensors
@@ -122,7 +123,7 @@ class Loop:
         upstream.on_compilation(self.context.progress.note_compilation)
         with self.context.progress.step(), self._until_peers_leave():
             clock.begin_step()
-            with clock.until_data_ends(titan.Trainer.DataExhausted):
+            with clock.until_data_ends(bases.Trainer.DataExhausted):
                 self._train(train_step, batches)
                 self.context.note_work()
                 sync.count_steps(1, trained=not self.context.idle)

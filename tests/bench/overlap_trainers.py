@@ -19,7 +19,7 @@ from torch.distributed.fsdp import FSDPModule
 from monarch_titan import Callback
 from monarch_titan.config_registry import llama3_debug_diloco
 from monarch_titan.titan import installed
-from monarch_titan.titan.trainer import adapter_of
+from monarch_titan.titan.base_adapter import adapter_of
 from tests.bench.compare_peers import with_torchft
 from tests.support.in_trainers.networked import NetworkedTrainer, trained_by
 from tests.support.titan import model_of, shrink

@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 
 from monarch_titan.config_registry import llama3_debug_diloco
+from monarch_titan.titan import bases
 from tests.integration.tiny import shrink  # earlier checkouts define it in this module
 
 
@@ -77,7 +78,6 @@ def _noting(train):
 
 def _watch():
     """Note the longest call of each kind, and the longest gap of another thread while it is the innermost one."""
-    from monarch_titan import titan
     from monarch_titan.diloco.diloco import OuterSync
     from monarch_titan.quorum.state_server import StateServer
     from monarch_titan.rank.snapshot_writer import SnapshotWriter
@@ -113,7 +113,7 @@ def _watch():
             for name in during:
                 keep(f"gap {name}", time.monotonic() - begin - 0.005)
 
-    timed(titan.Trainer, "train_step", "a step, with the writing behind it")
+    timed(bases.Trainer, "train_step", "a step, with the writing behind it")
     timed(Copies, "between_steps", "the start of a copy")
     timed(SnapshotWriter, "before_update", "the optimizer's wait for a snapshot")
     timed(BackgroundSaves, "start", "the start of a checkpoint")

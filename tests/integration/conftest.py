@@ -6,11 +6,11 @@ from collections.abc import Generator
 
 import pytest
 
-from monarch_titan import titan
+from monarch_titan.titan.compat import install_cpu_device
 from tests.simulators.accelerator.__main__ import environment
 from tests.support.runs import warm
 
-titan.install_cpu_device()  # before a test imports TorchTitan
+install_cpu_device()  # before a test imports TorchTitan
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -7,11 +7,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from monarch_titan import titan
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import ReplicaFailed, RowsLeftOut, Step
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan.checks.weight_checks import check_resumed
 from monarch_titan.titan.configuration.names import RATE as LR
 from tests.support.published import reference_logits, save_model, titan_logits, titan_model, turns
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
@@ -67,7 +67,7 @@ def test_chats_with_lora_from_one_command(tmp_path):
         assert (reference_logits(folder) - trained).abs().max() < 1e-4
     assert (reference_logits(tmp_path / "source") - trained).abs().max() > 0.1
     last = run.folder / "replica_0/checkpoint/step-30"
-    titan.check_resumed(load(run.folder / "config.toml"), last)
+    check_resumed(load(run.folder / "config.toml"), last)
     for other in ("rank=0", "rank=8", "targets=[wo]"):
         with pytest.raises(ConfigError, match="must be that of the checkpoint"):
-            titan.check_resumed(load(run.folder / "config.toml", f"torchtitan.lora.{other}"), last)
+            check_resumed(load(run.folder / "config.toml", f"torchtitan.lora.{other}"), last)

@@ -10,8 +10,8 @@ import torch.distributed.checkpoint as dcp
 import transformers
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-from monarch_titan import titan
 from monarch_titan.titan import installed
+from monarch_titan.titan.checks.weight_checks import check_weights
 from tests.support.titan import by_release, logits
 
 SHAPE = {
@@ -108,10 +108,16 @@ def titan_model(config, checkpoint: Path | None = None) -> torch.nn.Module:
     if checkpoint is not None:
         dcp.load(weights := model.state_dict(), checkpoint_id=checkpoint, no_dist=True)
     else:
-        titan.check_weights(config)
+        check_weights(config)
         weights = view.published(model.state_dict())
-        dcp.load(weights, storage_reader=view.published_reader(view.options.initial_load_path), no_dist=True)
-        layout = by_release({}, {"is_quantized_layout": view.options.initial_load_in_hf_quantized})
+        dcp.load(
+            weights,
+            storage_reader=view.published_reader(installed.titan_options(config).checkpointer.initial_load_path),
+            no_dist=True,
+        )
+        layout = by_release(
+            {}, {"is_quantized_layout": installed.titan_options(config).checkpointer.initial_load_in_hf_quantized}
+        )
         weights = view.adapter().from_hf(weights, **layout)
     model.load_state_dict(weights)
     return model

@@ -10,14 +10,15 @@ import sys
 import pytest
 import torch.distributed as dist
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.checkpoints.bucket import objects, owner, transfers
 from monarch_titan.config.recipes import composition
 from monarch_titan.runtime import shared_files
+from monarch_titan.titan.compat import install_cpu_device
 from tests.simulators.object_store import ObjectStore
 from tests.support.stores import new_store  # noqa: F401
 
-titan.install_cpu_device()  # before a test imports TorchTitan
+install_cpu_device()  # before a test imports TorchTitan
 
 
 @pytest.fixture(autouse=True)

@@ -1,1 +1,1 @@
-"""Checks of options, checkpoints and weights that all versions of TorchTitan share."""
+"""Checks of a job against its checkpoint, its weights and its model, with the installed TorchTitan."""

@@ -24,9 +24,8 @@ from monarch_titan.options.given import lookup, require, with_source
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.stored.config import config_text, read_config
 from monarch_titan.titan import installed, moves
-from monarch_titan.titan.configuration.names import oldest_release_for
+from monarch_titan.titan.configuration.names import oldest_release_for, option_name
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.checkpoint_reader import kept_config, require_version
 from monarch_titan.titan.user_code.inspection import builds_stock
 from monarch_titan.version import VERSION
@@ -139,7 +138,7 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
     view = installed.checkpoint_format(config)
     view.check_changes(previous)
     current = recorded(config)
-    excluded = view.options.exclude_from_loading
+    excluded = installed.titan_options(config).checkpointer.exclude_from_loading
     if "dataloader" not in excluded:
         dataset = "dataloader.dataset"
         _require_same(dataset, previous.get(dataset), current[dataset], _from_beginning())
@@ -177,7 +176,7 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     ``previous`` and ``config`` are as in ``check_changes``.
     """
     view = installed.checkpoint_format(config)
-    excluded = view.options.exclude_from_loading
+    excluded = installed.titan_options(config).checkpointer.exclude_from_loading
     notes = [f"{part} is not loaded, and begins anew" for part in excluded if part != "lr_scheduler"]
     if "lr_scheduler" in excluded:
         options = installed.titan_options(config)

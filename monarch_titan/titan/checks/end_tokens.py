@@ -10,7 +10,6 @@ from pathlib import Path
 import torch
 from safetensors import SafetensorError, safe_open
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
@@ -20,6 +19,7 @@ from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.hugging_face import stop_tokens
 from monarch_titan.titan.hf.safetensors_folder import stored_tensors
 from monarch_titan.titan.model.trained_model import adapter_scales
+from monarch_titan.titan.rules.common_rules import build_tokenizer
 
 NORM = "model.norm.weight"
 WAYS = "start from an Instruct model, or train all weights with torchtitan.lora.rank=0"
@@ -32,8 +32,8 @@ def lora_warnings(config: TrainerConfig, end_tokens: set[int]) -> list[str]:
     """Return a warning if chats end their answers with tokens at which the model with adapters has never stopped."""
     if not (config.torchtitan.lora.rank or adapter_scales(installed.titan_options(config).model)):
         return []
-    tokenizer = titan.build_tokenizer(config)
-    folders = (titan.initial_weights(config), config.hf_assets_path)
+    tokenizer = build_tokenizer(config)
+    folders = (installed.titan_options(config).initial_weights, config.hf_assets_path)
     stops = (stop_tokens(Path(folder)) for folder in folders if folder)
     if not (unknown := end_tokens - next(filter(None, stops), {tokenizer.eos_id})):
         return []
@@ -57,7 +57,7 @@ def check_end_tokens(config: TrainerConfig, previous: ResumePoint, end_tokens: s
     chances = {token: highest_probability(rows, scale, token) for token in end_tokens if token < len(rows)}
     for token, chance in sorted(chances.items()):
         if chance < 0.5:
-            name = titan.build_tokenizer(config).id_to_token(token)
+            name = build_tokenizer(config).id_to_token(token)
             rule = f"be 0 for chats that end with {name}, which this model's output layer gives at most {chance:.0%}"
             raise ConfigError.must("torchtitan.lora.rank", rule, f"{rank}: LoRA freezes that layer, so {WAYS}")
 
@@ -77,7 +77,7 @@ def _output_layer(config: TrainerConfig) -> tuple[torch.Tensor, torch.Tensor] | 
     """Return the first weights of the output layer and its norm, if they are in safetensors on this host."""
     base = config.torchtitan
     is_published = base.model and not base.train_from_scratch
-    if not (folder := titan.initial_weights(config) or (is_published and hub.model_folder(base))):
+    if not (folder := installed.titan_options(config).initial_weights or (is_published and hub.model_folder(base))):
         return None
     try:
         files = {each.name: each.path for each in stored_tensors(Path(folder)) if not each.sharded}

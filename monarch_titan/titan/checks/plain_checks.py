@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import EXCLUDED, recorded
+from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.saving.checkpoint_reader import VERSION, require_version
 from monarch_titan.titan.user_code.inspection import builds_stock, has_own_overrides
 
@@ -38,17 +37,21 @@ def check_version(config: TrainerConfig, keys: list[str]) -> None:
 
 def check_entries(config: TrainerConfig, step: Path, keys: list[str]) -> None:
     """Raise ConfigError if a step lacks an entry that the job would load, apart from the weights."""
+    from monarch_titan.titan.text_loader import LocalTextDataLoader
+
     view = installed.checkpoint_format(config)
-    if not all(map(builds_stock, (config, view.options, *view.optimizing))) or has_own_overrides(config):
+    if not all(
+        map(builds_stock, (config, installed.titan_options(config).checkpointer, *view.optimizing))
+    ) or has_own_overrides(config):
         return
 
     def require(holds: bool, what: str, parts: tuple[str, ...]) -> None:
-        if not holds and parts[0] not in view.options.exclude_from_loading:
+        if not holds and parts[0] not in installed.titan_options(config).checkpointer.exclude_from_loading:
             remedy = f"use the options of the job that saved it, or set {option_name(EXCLUDED)} = {list(parts)}"
             raise ConfigError(f"{step} must have {what}, which this job loads, got none: {remedy}.")
 
     if builds_stock(loader := installed.titan_options(config).data.loader):
-        is_stateful = installed.version() == "v3" or isinstance(loader, titan.LocalTextDataLoader.Config)
+        is_stateful = installed.version() == "v3" or isinstance(loader, LocalTextDataLoader.Config)
         require((STATEFUL if is_stateful else GRAIN) in keys, "a position of this kind of dataloader", ("dataloader",))
     require(any(key.startswith("lr_scheduler.") for key in keys), "a learning-rate schedule", ("lr_scheduler",))
     states = {key.rpartition(".")[2] for key in keys if key.startswith("optimizer.")}

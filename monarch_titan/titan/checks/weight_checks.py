@@ -16,14 +16,15 @@ from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.options.given import is_within, lookup
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
+from monarch_titan.titan.checks.routing_checks import check_routing
+from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import TrainerConfig, blocks_of
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import read_json
 from monarch_titan.titan.hf.safetensors_folder import DOWN, SINGLE, Stored, indexed_names, stored_tensors
-from monarch_titan.titan.installed import option_name
-from monarch_titan.titan.model.lora import model_to_train
-from monarch_titan.titan.model.routing import check_routing
-from monarch_titan.titan.model.trained_model import RECORD, adapter_scales, changed_fields, model_record, own_parts
+from monarch_titan.titan.installed import model_to_train
+from monarch_titan.titan.model.trained_model import adapter_scales, own_parts
+from monarch_titan.titan.model_record import RECORD, changed_fields, model_record
 from monarch_titan.titan.saving.checkpoint_reader import Reader, has_installed_layout, written_by
 from monarch_titan.titan.saving.stored_weights import have_equal_values, optimized_weights, trained_weights
 from monarch_titan.titan.user_code.inspection import InspectionFailed, has_own_setup, inspecting
@@ -40,20 +41,12 @@ EMBEDDING = "model.embed_tokens.weight"
 ONLY_A_PART = "to load only some of the weights, save those apart (docs/reference/checkpoints.md, Initial weights)"
 
 
-def initial_weights(config: TrainerConfig) -> str | None:
-    """Return the folder or the URL of the weights that a run begins with, or None for random ones."""
-    if not installed.titan_options(config).checkpoints:
-        return None
-    checkpoint = installed.checkpoint_format(config).options
-    return checkpoint.initial_load_path or (config.hf_assets_path if checkpoint.initial_load_in_hf else None)
-
-
 def first_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> str | None:
     """Return the local folder from which a run started now would load its initial weights.
 
     Returns None if the weights are random, come from the run's checkpoint, or are at a URL that TorchTitan fetches.
     """
-    folder = initial_weights(config)
+    folder = installed.titan_options(config).initial_weights
     if folder is None or "://" in folder or previous.step:
         return None
     return folder
@@ -64,8 +57,12 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
     if (folder := first_weights(config, previous)) is None:
         return
     view = installed.checkpoint_format(config)
-    in_hf = view.options.initial_load_in_hf
-    option = option_name("checkpoint.initial_load_path") if view.options.initial_load_path else "hf_assets_path"
+    in_hf = installed.titan_options(config).checkpointer.initial_load_in_hf
+    option = (
+        option_name("checkpoint.initial_load_path")
+        if installed.titan_options(config).checkpointer.initial_load_path
+        else "hf_assets_path"
+    )
     if config.torchtitan.model and folder == config.hf_assets_path:
         option = "torchtitan.model"
     try:
@@ -211,7 +208,9 @@ def _differences(config: TrainerConfig, folder: str, *, in_hf: bool, is_resumed:
         yield from _dropped(config, trained_weights(reader.read_metadata()), expected, is_resumed=is_resumed)
         yield from _merged(model, reader, Path(folder), is_resumed=is_resumed)
     elif is_stock(type(view.adapter())):  # a project's adapter may leave tensors out on purpose
-        yield from _misread(Path(folder), expected, quantized=view.options.initial_load_in_hf_quantized)
+        yield from _misread(
+            Path(folder), expected, quantized=installed.titan_options(config).checkpointer.initial_load_in_hf_quantized
+        )
 
 
 def _dropped(

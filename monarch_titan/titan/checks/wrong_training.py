@@ -5,15 +5,16 @@ from __future__ import annotations
 import importlib.util
 from pathlib import Path
 
-from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import require
 from monarch_titan.titan import installed
-from monarch_titan.titan.checks.common_rules import uses_varlen
 from monarch_titan.titan.checks.weight_checks import may_change_model
+from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.hf.transformers_config import class_name
+from monarch_titan.titan.model.model_size import parameter_counts
+from monarch_titan.titan.rules.common_rules import uses_varlen
 from monarch_titan.titan.user_code.inspection import InspectionFailed, builds_stock
 
 FULL_SIZE = 10**8
@@ -55,10 +56,14 @@ def check_new_run(config: TrainerConfig) -> None:
 
 def _check_frozen_weights(config: TrainerConfig) -> None:
     base = config.torchtitan
-    if not base.lora.rank or titan.initial_weights(config) or (base.model and not base.train_from_scratch):
+    if (
+        not base.lora.rank
+        or installed.titan_options(config).initial_weights
+        or (base.model and not base.train_from_scratch)
+    ):
         return
     if not may_change_model(config):
-        weights = f"name trained ones in torchtitan.model or {installed.option_name('checkpoint.initial_load_path')}"
+        weights = f"name trained ones in torchtitan.model or {option_name('checkpoint.initial_load_path')}"
         raise ConfigError.must(
             "torchtitan.lora.rank", "be 0 if the frozen weights are random", f"{base.lora.rank}: {weights}"
         )
@@ -72,7 +77,7 @@ def _check_sample_corpus(config: TrainerConfig) -> None:
     if "debugmodel" in options.model_name:  # Qwen3's with experts has 316 million parameters
         return
     try:
-        parameters, _ = titan.parameter_counts(installed.meta_model(config).whole)
+        parameters, _ = parameter_counts(installed.meta_model(config).whole)
     except InspectionFailed:
         return
     if parameters >= FULL_SIZE:

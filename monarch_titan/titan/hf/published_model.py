@@ -14,9 +14,9 @@ from torchtitan.models.common.param_init import skip_param_init
 
 from monarch_titan.titan import moves
 from monarch_titan.titan.compat import FlavorParts
+from monarch_titan.titan.configuration.rope import rope_arguments
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.transformers_config import SWIGLU_LIMIT, moe_of, swiglu_of
-from monarch_titan.titan.model.rope import rope_arguments
 
 LATENT_EPS = 1e-6
 """Epsilon of the norms inside DeepSeek's attention, to which ``transformers`` does not apply ``rms_norm_eps``."""

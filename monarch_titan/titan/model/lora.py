@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -12,9 +13,7 @@ from torchtitan.models.common.moe import MoE
 
 from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import at_least, positive, require
-from monarch_titan.titan import installed
-from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.model.routing import with_routers
+from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.model.trained_model import adapter_scales
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 from monarch_titan.titan.user_code.tree import deep_copy
@@ -32,12 +31,12 @@ def _target(layer: str) -> str:
     return layer.rpartition(".")[2]
 
 
-def _replicated_targets(config: TrainerConfig) -> set[str]:
+def _replicated_targets(options: TitanOptions) -> set[str]:
     """Return the targets that tensor parallelism would not shard. TorchTitan's LoRA refuses them even on one rank."""
-    model = deep_copy(installed.titan_options(config).model)
+    model = deep_copy(options.model)
     if hasattr(model, "update_from_config"):  # it adds the sharding in TorchTitan 0.3
         with contextlib.suppress(InspectionFailed), inspecting():  # building the model reports the same error
-            model.update_from_config(config=config)
+            model.update_from_config(config=options.config)
     layers = set(_layers(model))
     linears = model.traverse(Linear.Config, recurse=True)
     return {_target(name) for name, linear, *_ in linears if name in layers and not _takes_adapter(linear)}
@@ -50,15 +49,18 @@ def _takes_adapter(linear: Any) -> bool:
     return sharding is None or sharding in [dense_param_placement(tp=spmd.S(dim)) for dim in (0, 1)]
 
 
-def model_to_train(config: TrainerConfig) -> Any:
-    """Return the configuration of the model to train, with its routers and LoRA adapters. ``config`` is unchanged."""
-    lora = config.torchtitan.lora
-    model = with_routers(config)
+def with_lora(options: TitanOptions, model: Any, add: Callable[[Any, int, float, list[str]], Any]) -> Any:
+    """Return the configuration of a model, or a duplicate with the adapters that the options ask for.
+
+    Args:
+        add: gets the duplicate, the rank, alpha and the names of the layers.
+    """
+    lora = options.config.torchtitan.lora
     if not lora.rank or adapter_scales(model):
         return model
-    targets = lora.targets or set(map(_target, _layers(model))) - _replicated_targets(config)
+    targets = lora.targets or set(map(_target, _layers(model))) - _replicated_targets(options)
     layers = [name for name in _layers(model) if _target(name) in targets]
-    return installed.trainer().add_lora(deep_copy(model), lora.rank, lora.alpha or 2.0 * lora.rank, layers)
+    return add(deep_copy(model), lora.rank, lora.alpha or 2.0 * lora.rank, layers)
 
 
 def freeze_routing_biases(model: torch.nn.Module) -> None:
@@ -70,10 +72,9 @@ def freeze_routing_biases(model: torch.nn.Module) -> None:
             moe.freeze_expert_bias = True  # the attribute of 0.4, which outer steps read
 
 
-def check_lora(config: TrainerConfig) -> None:
+def check_lora(options: TitanOptions) -> None:
     """Raise ConfigError for LoRA options that are invalid or cannot be applied to this model."""
-    lora = config.torchtitan.lora
-    options = installed.titan_options(config)
+    lora = options.config.torchtitan.lora
     rank = f"{OPTION}.rank"
     at_least(0, lora, OPTION, "rank")
     if not lora.rank:
@@ -83,7 +84,7 @@ def check_lora(config: TrainerConfig) -> None:
         positive(lora, OPTION, "alpha")
     require(not adapter_scales(options.model), rank, "be 0 for a model that has adapters already", lora.rank)
     require(not options.quantized, rank, "be 0 for a model with low-precision layers", lora.rank)
-    replicated = _replicated_targets(config)
+    replicated = _replicated_targets(options)
     names = sorted(set(map(_target, _layers(options.model))) - replicated)
     require(bool(names), rank, "be 0 for a model without linear layers in its blocks", lora.rank)
     for target in (each for each in lora.targets if each not in names):

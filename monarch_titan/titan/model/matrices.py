@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from monarch_titan.titan import compat
 
@@ -51,6 +50,8 @@ class Fused:
 
 def block_matrices(model_parts: Iterable[torch.nn.Module]) -> dict[str, Fused | None]:
     """Map the canonical name of each parameter that ``is_matrix`` to its layout, if it is fused."""
+    from torchtitan.components.checkpointer.utils import canonical_fqn
+
     found: dict[str, Fused | None] = {}
     for model in model_parts:
         qkv = fused_qkv([model])
@@ -61,6 +62,8 @@ def block_matrices(model_parts: Iterable[torch.nn.Module]) -> dict[str, Fused | 
 
 def fused_qkv(model_parts: Iterable[torch.nn.Module]) -> dict[str, Fused]:
     """Map the canonical name of each fused weight of query, key and value to its layout."""
+    from torchtitan.components.checkpointer.utils import canonical_fqn
+
     modules = (each for model in model_parts for each in model.named_modules())
     return {
         canonical_fqn(f"{name}.wqkv.weight"): _heads_of(module)
@@ -113,3 +116,9 @@ def orthogonal_flops(shape: Sequence[int]) -> float:
     """Return the FLOPs of ``orthogonal`` for a tensor of (..., rows, columns)."""
     short, long = sorted(shape[-2:])
     return ITERATIONS * math.prod(shape) * short * (4 + 2 * short / long)
+
+
+def muon_flops(model: torch.nn.Module) -> float:
+    """Return the FLOPs of Muon's step on an unsharded model."""
+    named = model.named_parameters()
+    return sum(orthogonal_flops(each.shape) for name, each in named if each.requires_grad and is_matrix(name, each))

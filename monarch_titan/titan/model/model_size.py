@@ -28,8 +28,8 @@ import torch
 from torch import nn
 
 from monarch_titan.titan.contract import Costs
+from monarch_titan.titan.model.matrices import muon_flops
 from monarch_titan.titan.model.model_parts import RankModel, axis_size, sharded_dim
-from monarch_titan.titan.stepping import muon
 from monarch_titan.titan.user_code.inspection import InspectionFailed
 
 OPTIMIZER_STATES = {"Adam": 2, "AdamW": 2, "DistMuon": 1}
@@ -225,7 +225,7 @@ def costs(model: Any) -> Costs:
         attention=0.0,
         between=HIDDEN_ACCESSES * len(layers) * model.lm_head.in_features,
         parameters=sum(parameter.numel() for parameter in model.parameters()),
-        muon=muon.operations(model),
+        muon=muon_flops(model),
     )
     for layer in layers:
         into_residual = {getattr(module, name, None) for module in layer.modules() for name in ("wo", "w2")}

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
+from torchtitan.components.checkpointer.utils import canonical_fqn
 
-from monarch_titan.titan import installed
-from monarch_titan.titan.stepping.warm_up import replaced
+from monarch_titan.runtime.assignments import replaced
 from monarch_titan.upstream.stock import users_methods
 
 ROUTING_BIAS = r"\.expert_bias_E$"
@@ -40,7 +40,7 @@ class Precision:
         self._in_float32 = {ROUTING_BIAS}
         for model in model_parts:
             buffers = model.named_buffers(remove_duplicate=False)
-            self._buffers.update(installed.trainer().canonical_fqn(name) for name, _ in buffers)
+            self._buffers.update(canonical_fqn(name) for name, _ in buffers)
             self._in_float32 |= _patterns(model, ALWAYS_FLOAT32, "_keep_in_fp32_modules_strict")
             if dtype == torch.float16:
                 self._in_float32 |= _patterns(model, NEVER_FLOAT16, "_keep_in_fp32_modules")

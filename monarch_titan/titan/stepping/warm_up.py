@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import copy
 import itertools
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 
+from monarch_titan.runtime.assignments import replaced
 from monarch_titan.titan.model.model_parts import local
 
 
@@ -19,19 +20,6 @@ class _PassEnded(Exception):
 
 def _end_pass() -> None:
     raise _PassEnded
-
-
-@contextlib.contextmanager
-def replaced(owner: Any, **values: Any) -> Generator[None]:
-    """Set attributes of an object for a block. Those that it did not have are removed afterwards."""
-    before = {name: vars(owner)[name] for name in values if name in vars(owner)}
-    vars(owner).update(values)
-    try:
-        yield
-    finally:
-        for name in values:
-            del vars(owner)[name]
-        vars(owner).update(before)
 
 
 def run_pass(adapter: Any, train_step: Callable[[Iterator[Any]], object], batch: Any) -> None:

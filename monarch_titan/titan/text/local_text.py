@@ -23,7 +23,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.stored.indexed_corpus import IndexedCorpus
 from monarch_titan.stored.numbered_documents import NumberedDocuments
 from monarch_titan.stored.text_dataset import UpgradingTextDataset
-from monarch_titan.titan import installed
+from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.hf.hugging_face import special_ids
 from monarch_titan.upstream.stock import is_running
 
@@ -147,12 +147,12 @@ def data_record(texts: LocalTextDataset) -> dict[str, Any]:
     return record | ({MANIFEST: texts.manifest} if texts.manifest else {})
 
 
-def input_record(config: Any, loader: Any, tokenizer: Any) -> dict[str, list[int]]:
+def input_record(options: TitanOptions, loader: Any, tokenizer: Any) -> dict[str, list[int]]:
     """Return the entry of a checkpoint's options with the special tokens at the start of the data, if known."""
     texts = getattr(loader, "texts", None)
     corpora = list(filter(None, texts.corpora)) if isinstance(texts, LocalTextDataset) else []
-    earlier = config.torchtitan.start.special_inputs
-    if earlier is None or not (corpora or installed.titan_options(config).data.name.startswith("c4")):
+    earlier = options.config.torchtitan.start.special_inputs
+    if earlier is None or not (corpora or options.data.name.startswith("c4")):
         return {}
     own = [each for each in corpora if isinstance(each, Corpus)]
     if getattr(tokenizer, "has_chat_template", False) and any(each.begins_with_chats() for each in own):

@@ -22,10 +22,6 @@ class CheckpointFormat:
         self._config = config
 
     @property
-    def options(self) -> Any:
-        return self._config.checkpoint
-
-    @property
     def optimizing(self) -> list[Any]:
         return [self._config.optimizer, self._config.lr_scheduler]
 
@@ -43,7 +39,9 @@ class CheckpointFormat:
         return adapter
 
     def published_reader(self, folder: str) -> HuggingFaceStorageReader:
-        return for_loading(self.adapter()).get_hf_storage_reader(folder, self.options.initial_load_in_hf_quantized)
+        return for_loading(self.adapter()).get_hf_storage_reader(
+            folder, self._config.checkpoint.initial_load_in_hf_quantized
+        )
 
     def published(self, weights: dict[str, Any]) -> dict[str, Any]:
         return for_loading(self.adapter()).to_hf(weights)

@@ -14,9 +14,9 @@ from torchtitan.distributed import ParallelDims
 from torchtitan.tools.utils import set_default_dtype
 
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel, as_config_errors, import_overrides
 from monarch_titan.titan.v3 import compat
+from monarch_titan.titan.v3.model_to_train import model_to_train
 
 
 class MetaModel(BaseMetaModel):

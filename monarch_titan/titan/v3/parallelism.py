@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.options.given import require
-from monarch_titan.titan.checks.common_parallelism import (
+from monarch_titan.titan.contract import TrainerConfig
+from monarch_titan.titan.model.model_parts import as_config_errors
+from monarch_titan.titan.rules.common_parallelism import (
     check_chunked_loss,
     check_degrees,
     check_expert_count,
@@ -22,8 +24,6 @@ from monarch_titan.titan.checks.common_parallelism import (
     module_configs,
     require_whole_backward,
 )
-from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.model.model_parts import as_config_errors
 from monarch_titan.titan.user_code.inspection import InspectionFailed
 from monarch_titan.titan.user_code.tree import deep_copy
 from monarch_titan.titan.v3 import compat

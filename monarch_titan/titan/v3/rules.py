@@ -9,7 +9,8 @@ import torch
 
 from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import at_least, require
-from monarch_titan.titan.checks.common_rules import (
+from monarch_titan.titan.contract import TrainerConfig
+from monarch_titan.titan.rules.common_rules import (
     check_buildable,
     check_checkpointer,
     check_dispatch,
@@ -21,7 +22,6 @@ from monarch_titan.titan.checks.common_rules import (
     schedule_notes,
     tokenizer_notes,
 )
-from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.user_code.inspection import builds_stock, has_own_overrides
 from monarch_titan.titan.v3.quantization import enabled_converters, unmatched_filter_notes
 from monarch_titan.titan.v3.titan_options import titan_options
@@ -95,5 +95,5 @@ def notes(config: TrainerConfig) -> list[str]:
     return [
         *unmatched_filter_notes(config),
         *schedule_notes(view),
-        *tokenizer_notes(config),
+        *tokenizer_notes(titan_options(config)),
     ]

@@ -18,7 +18,6 @@ import torchtitan.trainer
 from torchtitan.components.checkpointer import DATALOADER, CheckpointManager
 from torchtitan.components.checkpointer.utils import canonical_fqn
 from torchtitan.components.dataloader import DataloaderExhaustedError
-from torchtitan.components.lora import LoRAConverter
 from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.optimizer.utils import init_optim_state
 from torchtitan.distributed import ParallelDims
@@ -27,19 +26,8 @@ from torchtitan.hf_datasets.text_datasets import ChatDataLoader
 from torchtitan.models.common.moe import TokenChoiceTopKRouter
 
 from monarch_titan import upstream
-from monarch_titan.titan.checks.checkpoint_checks import recorded
-from monarch_titan.titan.compat import read_whole_mxfp4_tensors
-from monarch_titan.titan.contract import blocks_of
-from monarch_titan.titan.hf.hugging_face import find_experts
-from monarch_titan.titan.hf.published_weights import use_published_weights
-from monarch_titan.titan.hf.safetensors_folder import for_loading
-from monarch_titan.titan.model.lora import freeze_routing_biases, model_to_train
-from monarch_titan.titan.model.trained_model import model_record
-from monarch_titan.titan.stepping.optimizers import ChangedOptions, hold_schedules
-from monarch_titan.titan.stepping.warm_up import replaced, run_pass
-from monarch_titan.titan.text.local_text import data_record, input_record
-from monarch_titan.titan.text.tokenizer import tokenizer_config
-from monarch_titan.titan.trainer import (
+from monarch_titan.runtime.assignments import replaced
+from monarch_titan.titan.base_adapter import (
     BaseAdapter,
     adapt_float8_comm,
     adapter_of,
@@ -48,14 +36,24 @@ from monarch_titan.titan.trainer import (
     loss_divisor,
     sharded_loader,
 )
+from monarch_titan.titan.compat import read_whole_mxfp4_tensors
+from monarch_titan.titan.contract import blocks_of
+from monarch_titan.titan.hf.hugging_face import find_experts
+from monarch_titan.titan.hf.published_weights import use_published_weights
+from monarch_titan.titan.hf.safetensors_folder import for_loading
+from monarch_titan.titan.model.lora import freeze_routing_biases
+from monarch_titan.titan.stepping.optimizers import hold_schedules
+from monarch_titan.titan.stepping.warm_up import run_pass
+from monarch_titan.titan.text.tokenizer import tokenizer_config
 from monarch_titan.titan.v3 import compat, cpu, padding
 from monarch_titan.titan.v3.flag_parser import keep_records_in_parser
+from monarch_titan.titan.v3.model_to_train import model_to_train
 from monarch_titan.titan.v3.muon_config import use_muon
 from monarch_titan.titan.v3.quantization import convert_model
 from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v3.titan_options import titan_options
 
-__all__ = ["Adapter", "Checkpointer", "Trainer", "add_lora", "canonical_fqn", "init_optim_state", "prepare"]
+__all__ = ["Adapter", "Checkpointer", "Trainer", "canonical_fqn", "init_optim_state", "prepare"]
 
 PASS_METHODS = {"post_dataloading_process", "pp_forward_backward_step", "_forward_backward_body"}
 """A user's version of these may change the tokens, or give the model's arguments to another model."""
@@ -117,16 +115,9 @@ class Adapter(BaseAdapter):
     def building(self, config: Any) -> Generator[None]:
         self.enclose("init_distributed", self._init_distributed)
         upstream.install_loaded_positions()
-        self.recorded_options = recorded(config)
-        """The options to store with checkpoints. ``config`` itself changes during training."""
         yield
         if (last := getattr(config.lr_scheduler, "total_steps", None)) and last < config.training.steps:
             hold_schedules(self.lr_schedulers.schedulers, last)
-        self.recorded_options |= model_record(config.model_spec.model)
-        if isinstance(self.dataloader, LocalTextDataLoader):
-            self.recorded_options |= data_record(self.dataloader.texts)
-        self.recorded_options |= input_record(config, self.dataloader, self.tokenizer)
-        self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
         if isinstance(self.checkpointer, CheckpointManager):
             find_experts(adapter := getattr(self.checkpointer, "sd_adapter", None))
             for_loading(adapter)
@@ -256,19 +247,20 @@ class Adapter(BaseAdapter):
         set_pg_timeouts(timeout=timeout, parallel_dims=self.parallel_dims)
 
 
-def add_lora(model: Any, rank: int, alpha: float, layers: list[str]) -> Any:
-    """Return a model's configuration with adapters on some layers. The argument is changed."""
-    names = sorted({layer.rpartition(".")[2] for layer in layers})
-    return LoRAConverter.Config(rank=rank, alpha=alpha, target_modules=names).build().convert(model)
+def _dispatch_override() -> str:
+    from monarch_titan.titan.v3.float8_dispatch import OVERRIDE  # the import registers it with TorchTitan
+
+    return OVERRIDE
 
 
 def prepare(config: Any) -> None:
     """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
-    use_published_weights(config)
+    options = titan_options(config)
+    use_published_weights(options)
     config.tokenizer = tokenizer_config(config)
     read_whole_mxfp4_tensors()
     cpu.adapt_to_device(config)
-    adapt_float8_comm(config)
+    adapt_float8_comm(options, _dispatch_override)
     convert_model(config)
     config.model_spec.model = model_to_train(config)
     use_muon(config)

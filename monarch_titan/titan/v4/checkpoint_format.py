@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from torch.distributed.checkpoint import HuggingFaceStorageReader
-from torchtitan.components.checkpointer import DATALOADER, EMA, LR_SCHEDULER, OPTIMIZER, CheckpointManager
+from torchtitan.components.checkpointer import DATALOADER, EMA, LR_SCHEDULER, OPTIMIZER
 from torchtitan.components.data import GrainDataLoader
 from torchtitan.components.optim import LRSchedulersContainer
 
@@ -34,8 +34,8 @@ class CheckpointFormat:
         self.model = config.model
 
     @property
-    def options(self) -> Any:
-        return self._config.checkpointer or CheckpointManager.Config(initial_load_model_only=False)
+    def _checkpointer(self) -> Any:
+        return titan_options(self._config).checkpointer
 
     @property
     def optimizing(self) -> list[Any]:
@@ -50,10 +50,12 @@ class CheckpointFormat:
         return compat.owner(type(self.model)).state_dict_adapter_cls(model or self.model, self._config.hf_assets_path)
 
     def published_reader(self, folder: str) -> HuggingFaceStorageReader:
-        return for_loading(self.adapter()).get_hf_storage_reader(folder, self.options.initial_load_in_hf_quantized)
+        return for_loading(self.adapter()).get_hf_storage_reader(
+            folder, self._checkpointer.initial_load_in_hf_quantized
+        )
 
     def published(self, weights: dict[str, Any]) -> dict[str, Any]:
-        quantized = self.options.initial_load_in_hf_quantized
+        quantized = self._checkpointer.initial_load_in_hf_quantized
         try:
             return for_loading(self.adapter()).to_hf(weights, to_quantized_layout=quantized)
         except ValueError as error:
@@ -80,10 +82,10 @@ class CheckpointFormat:
     @property
     def _loads_into_grain(self) -> bool:
         is_grain = isinstance(self._config.dataloader, GrainDataLoader.Config)
-        return is_grain and DATALOADER not in self.options.exclude_from_loading
+        return is_grain and DATALOADER not in self._checkpointer.exclude_from_loading
 
     def check_changes(self, previous: Mapping[str, Any]) -> None:
-        excluded = self.options.exclude_from_loading
+        excluded = self._checkpointer.exclude_from_loading
         if written_by(previous) == 3 and self._loads_into_grain:
             positions.require_position(previous, self._config.dataloader)
         if self._config.optim.ema is not None and not previous.get(EMA) and EMA not in excluded:

@@ -14,9 +14,9 @@ from torchtitan.tools.utils import set_default_dtype
 
 from monarch_titan.titan import moves
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.model.lora import model_to_train
 from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel, as_config_errors, import_overrides
 from monarch_titan.titan.v4 import compat, models
+from monarch_titan.titan.v4.model_to_train import model_to_train
 
 AXES = {axis: axis for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")} | {"efsdp": "edp_shard", "ep": "ep"}
 """The axes of ``RankModel.coordinates``, and TorchTitan's names for them."""

@@ -14,9 +14,9 @@ from monarch_titan import upstream
 from monarch_titan.errors import ConfigError, message_of, options_in
 from monarch_titan.options.given import at_least, lookup, require
 from monarch_titan.titan import moves
-from monarch_titan.titan.checks import common_parallelism as common
 from monarch_titan.titan.configuration.names import ASYNC_TP, MICROBATCH, MICROBATCHES, STEP_BATCH
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
+from monarch_titan.titan.rules import common_parallelism as common
 from monarch_titan.titan.v4 import compat, models
 from monarch_titan.titan.v4.base_config import disable_cuda_graphs
 from monarch_titan.titan.v4.components import BALANCER, selecting_keys

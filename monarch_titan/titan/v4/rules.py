@@ -10,10 +10,10 @@ from torchtitan.models.common.moe import token_dispatcher
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, lookup, require
 from monarch_titan.titan import moves
-from monarch_titan.titan.checks import common_rules
 from monarch_titan.titan.configuration.names import MICROBATCHES, OPTIMIZERS
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
+from monarch_titan.titan.rules import common_rules
 from monarch_titan.titan.user_code.inspection import builds_stock, has_own_overrides
 from monarch_titan.titan.v4 import compat, datasets, loggers
 from monarch_titan.titan.v4.float8.quantization import (
@@ -150,7 +150,7 @@ def notes(config: TrainerConfig) -> list[str]:
         + _rope_notes(view)
         + unmatched_filter_notes(config)
         + common_rules.schedule_notes(view)
-        + common_rules.tokenizer_notes(config)
+        + common_rules.tokenizer_notes(titan_options(config))
     )
 
 

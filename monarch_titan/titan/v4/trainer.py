@@ -25,27 +25,14 @@ from torchtitan.components.data.types import TokenizedTrainingMicrobatch
 from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.optim.utils import init_optim_state
 from torchtitan.components.validator import Validator
-from torchtitan.config.transform import LoRATransform
 from torchtitan.distributed.utils import set_pg_timeouts
-from torchtitan.models.common.moe import MoE
 from torchtitan.observability.sdc_replayer import SDCReplayMismatch
 
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan import moves
-from monarch_titan.titan.checks.checkpoint_checks import recorded
-from monarch_titan.titan.compat import read_whole_mxfp4_tensors
-from monarch_titan.titan.contract import BuildShard
-from monarch_titan.titan.hf.published_weights import use_published_weights
-from monarch_titan.titan.hf.safetensors_folder import for_loading
-from monarch_titan.titan.model.lora import model_to_train
-from monarch_titan.titan.model.trained_model import model_record
-from monarch_titan.titan.stepping.optimizers import ChangedOptions
-from monarch_titan.titan.stepping.warm_up import run_pass
-from monarch_titan.titan.text.local_text import data_record, input_record
-from monarch_titan.titan.text.tokenizer import tokenizer_config
-from monarch_titan.titan.trainer import (
+from monarch_titan.titan.base_adapter import (
     ADAPTER,
     BaseAdapter,
     adapt_float8_comm,
@@ -55,17 +42,25 @@ from monarch_titan.titan.trainer import (
     loss_divisor,
     sharded_loader,
 )
+from monarch_titan.titan.compat import read_whole_mxfp4_tensors
+from monarch_titan.titan.contract import BuildShard
+from monarch_titan.titan.hf.published_weights import use_published_weights
+from monarch_titan.titan.hf.safetensors_folder import for_loading
+from monarch_titan.titan.stepping.warm_up import run_pass
+from monarch_titan.titan.text.tokenizer import tokenizer_config
 from monarch_titan.titan.v4 import compat, cpu, loggers
 from monarch_titan.titan.v4.checkpointer import Checkpointer
 from monarch_titan.titan.v4.finite import FiniteClipper
 from monarch_titan.titan.v4.float8.quantization import convert_model, enabled_converters
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 from monarch_titan.titan.v4.from_v3.positions import accept_positions_of_0_3
+from monarch_titan.titan.v4.model_to_train import model_to_train
 from monarch_titan.titan.v4.muon_config import use_muon
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
+from monarch_titan.titan.v4.titan_options import titan_options
 from monarch_titan.upstream.stock import users_methods
 
-__all__ = ["Adapter", "Checkpointer", "Trainer", "add_lora", "canonical_fqn", "init_optim_state", "prepare"]
+__all__ = ["Adapter", "Checkpointer", "Trainer", "canonical_fqn", "init_optim_state", "prepare"]
 
 MOVED_METHODS = {
     "init_distributed": "__init__ of its engine_cls",
@@ -152,22 +147,15 @@ class Adapter(BaseAdapter):
     def building(self, config: Any) -> Generator[None]:
         self._unlogged_tokens = 0
         self._logged_at = time.perf_counter()
-        self.recorded_options = recorded(config)
-        """The options to store with checkpoints. ``config`` itself changes during training."""
         self.enclose("engine_cls", self._build_engine)
         self._watch_old_methods()
         self._validates_all = False
         yield
         loggers.log_within_step(self.metrics_processor)
-        self.recorded_options |= model_record(config.model)
         for_loading(getattr(self.checkpointer, "sd_adapter", None))
         if self._validates_all:
             config.validator.steps = self.validator.config.steps = -1  # type: ignore[attr-defined]
             self.validator.dl_config.repeat = False  # type: ignore[attr-defined]
-        if isinstance(self.dataloader, LocalTextDataLoader):
-            self.recorded_options |= data_record(self.dataloader.texts)
-        self.recorded_options |= input_record(config, self.dataloader, self.tokenizer)
-        self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
 
     def _build_engine(self, engine_cls: Any, config: Any, **runtime: Any) -> Any:
         """Build the engine, which forms the process group. The user's overrides are applied by now."""
@@ -422,22 +410,22 @@ def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
             )
 
 
-def add_lora(model: Any, rank: int, alpha: float, layers: list[str]) -> Any:
-    """Return a model's configuration with adapters on some layers. The argument is changed."""
-    for _, moe, *_ in model.traverse(MoE.Config, recurse=True):
-        moe.freeze_expert_bias = True
-    return LoRATransform(rank=rank, alpha=alpha, target_modules=layers).transform(model)
+def _dispatch_override() -> str:
+    from monarch_titan.titan.v4.float8_dispatch import OVERRIDE  # the import registers it with TorchTitan
+
+    return OVERRIDE
 
 
 def prepare(config: Any) -> None:
     """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
-    use_published_weights(config)
+    options = titan_options(config)
+    use_published_weights(options)
     config.tokenizer = tokenizer_config(config)
     read_whole_mxfp4_tensors()
     upstream.install_stream_migration()
     accept_positions_of_0_3()
     cpu.adapt_to_device(config)
-    adapt_float8_comm(config)
+    adapt_float8_comm(options, _dispatch_override)
     convert_model(config)
     config.model = model_to_train(config)
     use_muon(config)

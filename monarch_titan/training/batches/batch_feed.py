@@ -13,8 +13,9 @@ from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.rank.progress import Progress
+from monarch_titan.titan import bases
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,11 +159,11 @@ class BatchFeed:
 
 def _until_exhausted(loader: Any) -> Iterator[Any]:
     yield from loader
-    raise titan.Trainer.DataExhausted
+    raise bases.Trainer.DataExhausted
 
 
 def _next_or_stop(batches: Iterator[Any]) -> Any:
     try:
         return next(batches)
-    except titan.Trainer.DataExhausted:
+    except bases.Trainer.DataExhausted:
         raise StopIteration from None

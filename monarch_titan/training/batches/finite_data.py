@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.rank.clock import Clock
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.data_position import CommittedBatches
 from monarch_titan.rank.parts import Part, Use
+from monarch_titan.titan import bases
 from monarch_titan.titan.text.local_text import data_layout
 from monarch_titan.training.batches.data_shards import Loaders
 from monarch_titan.training.batches.one_pass import OnePass
@@ -96,7 +96,7 @@ class FiniteData(SharedData):
                     start = position
                 train_step(batches)
                 return
-            except titan.Trainer.DataExhausted:
+            except bases.Trainer.DataExhausted:
                 shard.rewind_and_end(start)
                 context.idle = True
         self._empty_step(train_step)
@@ -133,11 +133,11 @@ class FiniteData(SharedData):
             batches = self.loaders.batches(0)
         try:
             return next(batches if self._one_pass.pads(self._dataloader) else self._in_lockstep(batches))
-        except titan.Trainer.DataExhausted:
+        except bases.Trainer.DataExhausted:
             message = TOO_LITTLE_LEFT if self._is_resharded else TOO_LITTLE_DATA
             raise ConfigError(message, option="dataloader.infinite") from None
 
     def _in_lockstep(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield batches until the shard ends. This is outside the dataloader, because ranks seek independently."""
         yield from self._one_pass.in_lockstep(batches)
-        raise titan.Trainer.DataExhausted
+        raise bases.Trainer.DataExhausted

@@ -17,11 +17,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from monarch_titan import titan
 from monarch_titan.control.events import DataLeft, StepPadded
 from monarch_titan.rank.clock import Clock
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.tensors import rank_count
+from monarch_titan.titan import bases
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 
 logger = logging.getLogger(__name__)
@@ -125,7 +125,7 @@ class OnePass:
         self._has_data = True
         batch = draw()
         if not self._has_data:
-            raise titan.Trainer.DataExhausted
+            raise bases.Trainer.DataExhausted
         return batch
 
     def in_lockstep(self, batches: Iterator[Any]) -> Iterator[Any]:
@@ -154,7 +154,7 @@ class OnePass:
         self._own_padding = 0
         try:
             return next(batches, None)
-        except titan.Trainer.DataExhausted:
+        except bases.Trainer.DataExhausted:
             return None
 
     @contextlib.contextmanager
@@ -163,7 +163,7 @@ class OnePass:
         self._place = shard, first_batch
         try:
             yield
-        except titan.Trainer.DataExhausted:
+        except bases.Trainer.DataExhausted:
             if self.pads(loader):
                 loader.stays_at_end = True
             raise

@@ -11,13 +11,13 @@ from typing import Any, TypeAlias
 
 import torch.distributed as dist
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import read_positions
 from monarch_titan.control.reports import OuterStepCommitted, ShardOpened
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.data_position import Batches, CommittedBatches, Position, Shards
 from monarch_titan.rank.parts import Part, Use, pickled
 from monarch_titan.rank.progress import TimeCategory
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.data_shards import Loaders
 
 TrainStep: TypeAlias = Callable[[Iterator[Any]], None]
@@ -91,7 +91,7 @@ class ReplicaData:
 
     @property
     def reads_local_text(self) -> bool:
-        return isinstance(self._dataloader, titan.LocalTextDataLoader)
+        return isinstance(self._dataloader, LocalTextDataLoader)
 
     def loader_states_for_peers(self) -> dict[int, dict[int, Any]]:
         """Return the ``loader_states`` of the shards that this replica reads."""

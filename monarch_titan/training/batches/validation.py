@@ -21,10 +21,10 @@ from monarch_titan.errors import one_line
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.tensors import from_all_ranks, rank_count
+from monarch_titan.runtime.assignments import replaced
+from monarch_titan.titan.base_adapter import BaseAdapter
 from monarch_titan.titan.contract import TitanOptions
-from monarch_titan.titan.stepping.warm_up import replaced
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.titan.trainer import BaseAdapter
 from monarch_titan.training.batches.data_shards import LockstepConfig, WrappedConfig
 from monarch_titan.upstream.stock import has_released_name, users_methods
 
@@ -106,7 +106,7 @@ class Validations:
         self._options = options
         self._device = device
         self._has_tokens = has_tokens
-        self._pads = has_tokens and adapter.loss_ignores_padding()
+        self._pads = has_tokens and adapter.loss_ignores_padding(options.validation_data)
         self._pass_batches = adapter.step_batches() // adapter.gradient_accumulation_steps if options.pp > 1 else 1
         self.tokens = 0
         """The replica's tokens in the loss of its last validation, which TorchTitan's validator does not tell."""

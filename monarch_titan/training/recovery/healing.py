@@ -12,9 +12,9 @@ from typing import Any
 import torch
 from torch.distributed.checkpoint.stateful import Stateful
 
-from monarch_titan import titan
 from monarch_titan.rank.parts import Part, Use, pickled
 from monarch_titan.rank.tensors import live, local, persistent_buffers, sharded
+from monarch_titan.titan import installed
 from monarch_titan.upstream.stock import users_methods
 
 State = dict[str, Any]
@@ -163,10 +163,13 @@ def _load_optimizers(optimizers: Any, states: list[State]) -> None:
 
 def _allocate_state(optimizer: torch.optim.Optimizer) -> None:
     """Give an optimizer fresh tensors to load into. init_optim_state does nothing if a gradient or any state exists."""
+    from monarch_titan.titan.stepping.muon import allocate_muon_state, is_muon
+
     gradients = [parameter.grad for parameter in _parameters(optimizer)]
     optimizer.zero_grad(set_to_none=True)
     optimizer.state.clear()
-    titan.allocate_state(optimizer)
+    allocate = allocate_muon_state if is_muon(optimizer) else installed.trainer().init_optim_state
+    allocate(optimizer)
     for parameter, gradient in zip(_parameters(optimizer), gradients, strict=True):
         parameter.grad = gradient  # CUDA graphs need them at the same addresses
 

@@ -31,7 +31,6 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import (
     DATA_LAYOUT,
     read_manifest,
@@ -54,10 +53,11 @@ from monarch_titan.runtime.files import sync_paths
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.stored.config import read_config
 from monarch_titan.stored.step import config_of
-from monarch_titan.titan import installed
+from monarch_titan.titan import bases, installed
 from monarch_titan.titan.compat import forget_model_state, full_state, save_model
 from monarch_titan.titan.configuration import stored_options
 from monarch_titan.titan.contract import Exporter
+from monarch_titan.titan.model.routing import record_routing
 from monarch_titan.titan.saving.checkpoint_reader import load_alone
 from monarch_titan.titan.stepping.optimizers import ChangedOptions
 from monarch_titan.titan.text.local_text import data_layout
@@ -87,14 +87,14 @@ RETRY_SECONDS = 20.0
 """Pause between two attempts to write the final checkpoint."""
 
 
-class ReplicaCheckpoints(titan.Checkpointer):
+class ReplicaCheckpoints(bases.Checkpointer):
     """A checkpointer that saves in step with the peers, writes manifests, and loads the step the controller chose.
 
     A user's class may derive from it, and use any attribute name. So the private names here start with two underscores.
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(titan.Checkpointer.Config):
+    class Config(bases.Checkpointer.Config):
         """TorchTitan's options."""
 
     __saves: BackgroundSaves | None = None
@@ -479,7 +479,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
             with self.__context.progress.waiting(Phase.PAUSE):
                 self.__write_last(step, functools.partial(save_model, self, step), folder)
                 if dist.get_rank() == 0:
-                    titan.record_routing(step_folder(Path(checkpoint_folder), step), folder)
+                    record_routing(step_folder(Path(checkpoint_folder), step), folder)
                     sync_paths(folder, *folder.parents[:2])  # torch has synchronised the files, and not their names
         finally:
             self.folder = checkpoint_folder

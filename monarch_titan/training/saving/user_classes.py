@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from monarch_titan import titan
 from monarch_titan.options.overlay import derive
+from monarch_titan.titan import bases
 from monarch_titan.titan.compat import owner
 from monarch_titan.training.saving.checkpointer import ReplicaCheckpoints
 from monarch_titan.upstream.stock import method_hash, releases, users_methods
@@ -26,7 +26,7 @@ def for_replica(config: Any) -> Any:
     user = owner(type(config))
     if issubclass(ReplicaCheckpoints, user):
         return derive(config, ReplicaCheckpoints.Config) if type(config) is user.Config else _derived(config)
-    if not issubclass(user, titan.Checkpointer.__bases__):  # the start has refused it, unless checkpoints are off
+    if not issubclass(user, bases.Checkpointer.__bases__):  # the start has refused it, unless checkpoints are off
         return config
     return _derived(config, user)
 

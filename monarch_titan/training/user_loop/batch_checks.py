@@ -8,9 +8,9 @@ import pickle
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from monarch_titan import titan
 from monarch_titan.controller.batch_checks import FIRST
 from monarch_titan.rank.randomness import random_state, set_random_state
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.adapter import Rank
 from monarch_titan.training.batches.batch_feed import Draws
 from monarch_titan.training.code_checks import NO_POSITION, READS_AHEAD, fingerprint
@@ -38,7 +38,7 @@ class UsersBatches:
 
     @property
     def are_checked(self) -> bool:
-        return self._is_users or not isinstance(self._rank.dataloader, titan.LocalTextDataLoader)
+        return self._is_users or not isinstance(self._rank.dataloader, LocalTextDataLoader)
 
     def pulled_from(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Return a dataloader's batches for a generator, and note the first ones if that is a user's."""

@@ -18,9 +18,9 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from monarch_titan import titan
 from monarch_titan.rank.parts import Part, Use
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
+from monarch_titan.titan import bases
 from monarch_titan.training import code_checks
 from monarch_titan.training.adapter import Rank
 from monarch_titan.training.batches.batch_feed import BatchFeed
@@ -137,7 +137,7 @@ class Steps:
         if self._is_released:
             rank.checks.refuse("train", code_checks.ONE_LOOP)
         rank.set_up_callbacks()
-        is_titans_loop = getattr(loop, "__func__", None) is titan.Trainer.train
+        is_titans_loop = getattr(loop, "__func__", None) is bases.Trainer.train
         exit_rule = _suppress_successful_exit() if is_titans_loop else contextlib.nullcontext()
         result = None
         self._has_finished = False
@@ -383,7 +383,7 @@ class Steps:
         """Let all replicas save, or save and end, after a loop has returned. Peers hear of that in an outer step."""
 
         def end_the_data(_: Iterator[Any]) -> None:
-            raise titan.Trainer.DataExhausted
+            raise bases.Trainer.DataExhausted
 
         def count_idle_step(_: Iterator[Any]) -> None:
             loop.context.idle = True
@@ -416,7 +416,7 @@ class Steps:
         rank.clock.move_to(last + rank.loop_step_increment)
         try:
             rank.trainer.train_step(self.feed.generator(rank.dataloader))
-        except titan.Trainer.DataExhausted:
+        except bases.Trainer.DataExhausted:
             return
         except SystemExit as exit_:  # as in: if self.step >= 1000: sys.exit(0)
             if exit_.code != 0 or self._last_finished_step == last:  # without the step, no peer has heard of the end
@@ -535,7 +535,7 @@ class Steps:
         try:
             self._rank.take_step(inner_step)
         except _EpochEnded:
-            raise titan.Trainer.DataExhausted from None
+            raise bases.Trainer.DataExhausted from None
         self._last_finished_step = self._rank.step  # a subclass may exit after its call of super().train_step()
         return results[-1]
 
@@ -553,7 +553,7 @@ class Steps:
                 rank.keeping_buffers() if self._only_passes_step else contextlib.nullcontext(),
             ):
                 result = train_step()
-        except titan.Trainer.DataExhausted:
+        except bases.Trainer.DataExhausted:
             rank.clock.move_to(step)  # a user's train_step may have decremented the step counter
             # A user's loop may catch this error and begin another epoch. The rank would end the run, so the error
             # travels past it under another name. With peers and finite data, the rank must get it: it ends the shard,

@@ -9,7 +9,6 @@ import textwrap
 import pytest
 import torch
 
-from monarch_titan import titan
 from monarch_titan.control.events import (
     FallbackUsed,
     OuterStep,
@@ -20,6 +19,7 @@ from monarch_titan.control.events import (
     Step,
 )
 from monarch_titan.launch.contracts import reserved_port
+from monarch_titan.titan import installed
 from tests.simulators.instinct.graphs import read_counts
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
@@ -72,7 +72,7 @@ def test_deepseek_671b(deepseek):
         assert not each["graph breaks"] and each["graphs"]["CheckpointWrapper.forward"] <= 2  # dense, and experts
     traffic = run.events(Step)[-1].float8
     assert traffic.keys() >= {"all_gather", "reduce_scatter"}
-    assert ("dispatch" in traffic) == (titan.version() == "v4"), "docs/reference/fp8.md says so"
+    assert ("dispatch" in traffic) == (installed.version() == "v4"), "docs/reference/fp8.md says so"
     assert all(0 < path["bytes"] < path["plain_bytes"] for path in traffic.values())
 
     export = run.folder / "replica_0" / "model" / f"step-{STEPS}"

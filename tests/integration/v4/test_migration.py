@@ -12,10 +12,10 @@ import torch.distributed.checkpoint as dcp
 import transformers
 from torchtitan.models.common.activation import Sigmoid
 
-from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed, moves
-from monarch_titan.titan.hf.export import Export
+from monarch_titan.titan.checks.weight_checks import check_weights
+from monarch_titan.titan.export import Export
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 from tests.support import ROOT, python_with
 from tests.support.comparisons.either_version import configured
@@ -107,16 +107,16 @@ def test_export_gives_the_same_logits_and_serves_as_initial_weights(new, name, t
         theirs = transformers.AutoModelForCausalLM.from_pretrained(weights)(tokens[None]).logits[0]
     assert (theirs - ours).norm() < (1e-5 if name in DENSE else 5e-3) * ours.norm()
 
-    titan.check_weights(config)
+    check_weights(config)
     config.model.layers.append(config.model.layers[-1])
     with pytest.raises(ConfigError, match=r"checkpointer.initial_load_path must hold .* model.layers.2.* is missing"):
-        titan.check_weights(config)
+        check_weights(config)
 
 
 def test_weights_of_0_3_serve_as_initial_weights_also_from_a_url(old, new, tmp_path):
     last = "llama3/checkpoint/step-6"
     config = configured(tmp_path, "llama3", "debugmodel", f"checkpoint.initial_load_path={old / last}")
-    titan.check_weights(config)
+    check_weights(config)
     migrated, native = built(config), built(config)
     dcp.load(migrated.state_dict(), storage_reader=MigratingReader(f"file://{old / last}", changes_of([migrated])))
     dcp.load(native.state_dict(), checkpoint_id=new / "llama3" / LAST)

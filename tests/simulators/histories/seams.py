@@ -15,7 +15,8 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
+from monarch_titan.titan import installed
 from monarch_titan.titan.compat import _CpuDevice
 from tests.simulators.histories.gloo import Gloo
 from tests.simulators.histories.lighthouse import Manager
@@ -92,10 +93,10 @@ def shared_process():
         stack.enter_context(mock.patch.dict(os.environ, ONE_RANK))
         stack.enter_context(mock.patch("torch.distributed.set_timeout", create=True, new=lambda *_, **__: None))
         stack.enter_context(_patched(replacements | _without_delays()))
-        for module in CPU_MODULES[titan.version()]:
+        for module in CPU_MODULES[installed.version()]:
             stack.enter_context(mock.patch(f"torchtitan.{module}.device_type", "cpu", create=True))
             stack.enter_context(mock.patch(f"torchtitan.{module}.device_module", _CpuDevice("cpu"), create=True))
-        if titan.version() == "v3":
+        if installed.version() == "v3":
             from torchtitan.distributed.utils import get_spmd_backend, set_spmd_backend
 
             stack.callback(set_spmd_backend, get_spmd_backend())

@@ -8,10 +8,10 @@ import sys
 import sysconfig
 from dataclasses import fields, is_dataclass
 
-from monarch_titan import titan
 from monarch_titan.cli import trial
 from monarch_titan.config.loader import load
 from monarch_titan.titan import installed
+from monarch_titan.titan.compat import install_cpu_device
 
 WIDTH = 128
 WORDS = 384
@@ -72,7 +72,7 @@ def _fit_projections(attention):
         query = attention.wq_b if attention.q_lora_rank else attention.wq
         query.out_features = HEADS * (attention.qk_nope_head_dim + attention.qk_rope_head_dim)
         attention.wkv_a.out_features = WIDTH + attention.qk_rope_head_dim
-        latent = attention if titan.version() == "v3" else attention.inner_attention
+        latent = attention if installed.version() == "v3" else attention.inner_attention
         latent.wkv_b.out_features = HEADS * (attention.qk_nope_head_dim + attention.v_head_dim)
         attention.wo.in_features = HEADS * attention.v_head_dim
     else:
@@ -83,5 +83,5 @@ def _fit_projections(attention):
 
 
 if __name__ == "__main__":
-    titan.install_cpu_device()
+    install_cpu_device()
     trial.train_here(reduced(*sys.argv[1:]))

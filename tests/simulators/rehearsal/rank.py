@@ -24,7 +24,6 @@ import monarch_titan.host.preload  # noqa: F401 (before anything of TorchTitan)
 # isort: split
 import torch
 
-from monarch_titan import titan
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import FallbackUsed
@@ -140,7 +139,7 @@ def play(trainer, scene):
 
 def plain_trainer(config):
     installed.trainer().prepare(config)
-    if titan.version() == "v3":
+    if installed.version() == "v3":
         config.checkpoint.enable = False
     else:
         config.checkpointer = None

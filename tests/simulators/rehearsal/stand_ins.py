@@ -11,12 +11,13 @@ import torch
 import torch.distributed as dist
 from torch.nn.attention.flex_attention import AuxOutput
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.float8 import kernels, ops
 from monarch_titan.quorum.buffer import SumBuffer
 from monarch_titan.quorum.manager import NEEDS_STATE
 from monarch_titan.rank import process_groups
 from monarch_titan.rank.process_groups import member_name
+from monarch_titan.titan import installed
 from monarch_titan.training import assembly
 from monarch_titan.training.saving import files, save
 from monarch_titan.upstream.stock import is_stock
@@ -114,7 +115,7 @@ def _attention(q, k, v):
 
 
 def attention():
-    if titan.version() == "v4":
+    if installed.version() == "v4":
 
         def flex(q, k, v, *, return_aux, **_):
             out, lse = _attention(q, k, v)
@@ -161,7 +162,7 @@ def float8_kernels():
 
     return [
         mock.patch.object(ops, "implementation", lambda _: _NoKernels()),
-        mock.patch(CAPABILITY[titan.version()], lambda *_: True),
+        mock.patch(CAPABILITY[installed.version()], lambda *_: True),
         mock.patch.object(padding, "fill_indices_wrapper", lambda *each: each[0].new_zeros(each[5], dtype=torch.int32)),
         mock.patch.multiple(
             fp8_grouped_mm,

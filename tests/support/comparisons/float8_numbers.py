@@ -10,10 +10,11 @@ from unittest import mock
 
 import torch
 
-from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.estimate.job import measure
 from monarch_titan.titan import installed
+from monarch_titan.titan.compat import install_cpu_device
+from monarch_titan.titan.model.model_size import costs
 from tests.simulators.float8_kernels import gpu_kernels, scaled_grouped_mm  # noqa: F401
 
 LINEAR = "torchtitan.converters.float8_linear"
@@ -43,9 +44,9 @@ CAPABILITY = {
 def converted(*options, recipe="deepseek_v3_debug_float8"):
     """Return the configuration of a model that was converted as on an H100."""
     config = load(recipe, *options)
-    folder = {"v3": "v3", "v4": "v4.float8"}[titan.version()]
+    folder = {"v3": "v3", "v4": "v4.float8"}[installed.version()]
     ours = importlib.import_module(f"monarch_titan.titan.{folder}.quantization")
-    with mock.patch(CAPABILITY[titan.version()], return_value=True):
+    with mock.patch(CAPABILITY[installed.version()], return_value=True):
         ours.convert_model(config)
     return installed.titan_options(config).model
 
@@ -83,7 +84,7 @@ def dense(model):
 
 
 def experts(model):
-    if titan.version() == "v3":
+    if installed.version() == "v3":
         module = model.layers[1].moe.routed_experts.inner_experts.build()
         return swiglu(module, lambda x: module(x, ROWS))
     module, ends = model.layers[1].feed_forward.routed_experts.build(), ROWS.cumsum(0).int()
@@ -94,11 +95,11 @@ def estimate(recipe):
     job = measure(load(recipe, "monarch.procs_per_host=4", *LAYOUTS[recipe]))
     ranks = [group.memory.items | group.coordinates | {"buffers": None} for group in job.groups]
     activations = [rank.pop("activations") for rank in ranks]
-    return (job.layout, job.parameters, job.active, dataclasses.asdict(titan.costs(job.model)), ranks), activations
+    return (job.layout, job.parameters, job.active, dataclasses.asdict(costs(job.model)), ranks), activations
 
 
 if __name__ == "__main__":
-    titan.install_cpu_device()
+    install_cpu_device()
     with gpu_kernels():
         results = {mode: dense(converted(*options)) for mode, options in MODES.items()}
         results["experts"] = experts(converted("float8=on"))

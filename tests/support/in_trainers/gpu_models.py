@@ -14,7 +14,7 @@ from unittest import mock
 import torch
 from setproctitle import getproctitle
 
-from monarch_titan import config_registry, titan, upstream
+from monarch_titan import config_registry, upstream
 from monarch_titan.diloco import state
 from monarch_titan.quorum.headroom import Headroom
 from monarch_titan.quorum.manager import ReplicaManager
@@ -39,7 +39,7 @@ def _replace_gpu_kernels():
     from tests.support.comparisons.float8_numbers import CAPABILITY, gpu_kernels
 
     _patches.enter_context(gpu_kernels())
-    _patches.enter_context(mock.patch(CAPABILITY[titan.version()], lambda *_: True))
+    _patches.enter_context(mock.patch(CAPABILITY[installed.version()], lambda *_: True))
     _patches.enter_context(mock.patch.object(kernels, "fill_indices_wrapper", kernels.fill_indices_cpu))
 
 
@@ -49,7 +49,7 @@ def deepseek_v3():
 
 
 def _attend_as_on_cpus():
-    cpu = importlib.import_module(f"monarch_titan.titan.{titan.version()}.cpu")
+    cpu = importlib.import_module(f"monarch_titan.titan.{installed.version()}.cpu")
     _patches.enter_context(mock.patch.object(cpu, "upstream", SimpleNamespace(accelerator=lambda: "stand-in")))
 
 

@@ -8,7 +8,7 @@ import torch
 import monarch_titan as mt
 from monarch_titan.synchronous import buckets
 from monarch_titan.titan import installed
-from monarch_titan.titan.trainer import adapter_of
+from monarch_titan.titan.base_adapter import adapter_of
 from tests.support.in_trainers.faulty import FaultyDataLoader
 from tests.support.runs import small
 

@@ -1,10 +1,10 @@
 """TorchTitan's own entry point for a rank under torchrun, on a host without GPUs."""
 
-from monarch_titan import titan
+from monarch_titan.titan.compat import install_cpu_device
 
 
 def main():
-    titan.install_cpu_device()
+    install_cpu_device()
     import torchtitan.train
 
     torchtitan.train.main()

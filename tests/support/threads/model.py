@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 import torch
 from torchtitan.components.loss import IGNORE_INDEX
 
-from monarch_titan import titan
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 from tests.support import own_models
 from tests.support.titan import MINOR, BaseDataLoader, Unsharded, Validator, by_release, microbatch, optim, optimizers
 
@@ -104,5 +104,5 @@ def validating():
 def on_texts():
     """The model on local text files, with one token for each byte."""
     config = on_numbers()
-    config.dataloader = titan.LocalTextDataLoader.Config()
+    config.dataloader = LocalTextDataLoader.Config()
     return config

@@ -10,8 +10,8 @@ import lzma
 from collections import defaultdict
 from pathlib import Path
 
-from monarch_titan import titan
 from monarch_titan.errors import one_line
+from monarch_titan.titan.compat import install_cpu_device
 from monarch_titan.upstream import stock
 from tests.tools.titan_release import names, values
 from tests.tools.titan_release.stock import trains_in_its_own_way
@@ -59,7 +59,7 @@ def make():
 
     logging.disable(logging.WARNING)
     with noting_errors("the CPU as a device"):
-        titan.install_cpu_device()
+        install_cpu_device()
     with noting_errors("options"):
         record["options"].update(values.options(importlib.import_module("torchtitan.trainer").Trainer.Config))
     for module, file in files().items():

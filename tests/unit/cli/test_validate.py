@@ -11,6 +11,7 @@ from monarch_titan.cli.main import main
 from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.loader import find
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.names import option_name
 
 NEW = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -123,7 +124,7 @@ def test_printed(write, capsys):
     main(["validate", file, "--all"])
     assert applied in capsys.readouterr().out.splitlines()
     assert "not applied validation.seq_len = 64   TorchTitan 0.3 validates with training.seq_len" in lines
-    graphs = installed.option_name("training.disable_cuda_graphs")
+    graphs = option_name("training.disable_cuda_graphs")
     assert f"default     {graphs} = true   default of TorchTitan 0.1 and 0.2" in lines
 
 
@@ -268,6 +269,4 @@ def test_key_is_named_without_which_torchtitan_accepts_its_section(write):
     file = write(NEW + "[checkpoint]\nenable = true\ninterval = 4\n")
     result = validate_options(find(file, ["checkpoint.keep_latest_k=1"]))
     assert [row.old for row in result.rows if row.status == "refused"] == ["checkpoint.keep_latest_k"]
-    assert result.errors[0].startswith(
-        f"command line: {installed.option_name('checkpoint')}: We need to maintain at least 2"
-    )
+    assert result.errors[0].startswith(f"command line: {option_name('checkpoint')}: We need to maintain at least 2")

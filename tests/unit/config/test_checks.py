@@ -24,8 +24,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
 from monarch_titan.options.sections import Lighthouse, Monarch
 from monarch_titan.titan import installed
-from monarch_titan.titan.checks.common_rules import schedule_notes
-from monarch_titan.titan.trainer import adapt_float8_comm
+from monarch_titan.titan.rules.common_rules import schedule_notes
 from tests.support import ROOT
 from tests.support.titan import by_release, model_of, named, says
 
@@ -611,7 +610,7 @@ def test_float8_communication_without_anything_to_carry_is_told_and_off(resolve,
     config = resolve(*overrides.split(), base=DEEPSEEK)
     check(config)
     assert list(installed.titan_options(config).unused_float8_paths) == paths
-    adapt_float8_comm(config)
+    installed.trainer().prepare(config)
     assert not any(getattr(config.float8_comm, path) for path in paths)
     assert not installed.titan_options(config).unused_float8_paths
 

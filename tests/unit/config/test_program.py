@@ -11,7 +11,6 @@ import pytest
 import torchtitan.config
 
 import monarch_titan as mt
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.checks import check
@@ -56,7 +55,7 @@ def loaded(*options):
 
 def through_torchtitan(monkeypatch, *flags):
     monkeypatch.setattr(sys, "argv", ["train.py", "--module", own_jobs.__name__, "--config", "job", *flags])
-    if titan.version() == "v4":
+    if installed.version() == "v4":
         return torchtitan.config.ConfigLoader().load().build().config
     return torchtitan.config.ConfigManager().parse_args(sys.argv[1:]).build().config
 
@@ -75,7 +74,7 @@ def test_what_the_user_has_chosen_stays(started, monkeypatch):
     changed = own_jobs.change(loaded("checkpoint.enable=false"))
     changed.comm.train_timeout_seconds = 50
     ways = [started(changed), started(loaded(*JOB, "checkpoint.enable=false", "comm.train_timeout_seconds=50"))]
-    if titan.version() == "v3":
+    if installed.version() == "v3":
         flags = "--checkpoint.no-enable", "--comm.train-timeout-seconds=50"
         ways.append(started(through_torchtitan(monkeypatch, *flags)))
     assert {(each.checkpoints, each.collective_timeout) for each in map(installed.titan_options, ways)} == {(False, 50)}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
@@ -61,7 +61,7 @@ def test_model_is_not_exported_at_the_end_with_a_bucket(tiny, bucket):
 
 def test_options_of_the_user_take_precedence(tiny):
     options = [f"{LR}=0.5", "training.seq_len=32", "training.local_batch_size=3", f"{REMAT}=full"]
-    if titan.version() == "v4":
+    if installed.version() == "v4":
         options = ["optim.optimizer.optimizers.0.lr=0.5", "training.max_context_length=32"]
         options += ["training.num_tokens_per_microbatch_per_dp_rank=96", "activation_remat.mode=full"]
     result = loaded(*options)

@@ -11,7 +11,6 @@ import pytest
 import torchtitan.config
 
 import monarch_titan as mt
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.config.checks import check
 from monarch_titan.config.copies import copy_tree
@@ -36,6 +35,7 @@ from monarch_titan.plugin import api
 from monarch_titan.plugin.prepare import prepare
 from monarch_titan.runtime import entry_point
 from monarch_titan.titan import installed
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.support.published import save_model
 
 RECOVERY = "monarch.recovery"
@@ -164,7 +164,7 @@ def test_start_changes_no_option_of_the_caller_and_shares_its_objects(tmp_path):
     assert repr(config) == before
     assert config.torchtitan.start.special_inputs is None
     assert config.monarch.recovery.calls == plan.config.monarch.recovery.calls > 0
-    stored = tomllib.loads(to_toml(plan.config)), titan.recorded(plan.config), plan.config.to_dict()
+    stored = tomllib.loads(to_toml(plan.config)), recorded(plan.config), plan.config.to_dict()
     assert [name for each in stored for name in each["torchtitan"] if name.startswith("_")] == []
 
 

@@ -9,7 +9,6 @@ import pytest
 import torch.distributed.checkpoint as dcp
 from tokenizers import Tokenizer, models, normalizers
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.bucket.download import StoredStep
 from monarch_titan.checkpoints.folder.choice import NEW_RUN
 from monarch_titan.checkpoints.folder.files import read_manifest
@@ -22,9 +21,10 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import Restarted, Resumed, RunStarted
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
-from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.hugging_face import byte_library
-from monarch_titan.titan.hf.vocabulary import Vocabulary
+from monarch_titan.titan.rules.common_rules import build_tokenizer
+from monarch_titan.titan.text.assets import copy_assets_to_run
+from monarch_titan.titan.text.vocabulary import Vocabulary
 from tests.support.checkpoints import flip, previous, save, seal
 from tests.support.initial_weights import configured
 from tests.support.published import save_model
@@ -206,7 +206,7 @@ def test_run_of_a_published_model_is_exported_and_continued_without_its_folder(t
             assert (output / name).read_bytes() == (moved / name).read_bytes()
     config = configured(model)
     notes = use_trained_tokenizer(config, previous(config))
-    assert titan.build_tokenizer(config).eos_id == 256
+    assert build_tokenizer(config).eos_id == 256
     assert [note.partition(":")[0] for note in notes] == ["torchtitan.model"]
 
 

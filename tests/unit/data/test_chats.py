@@ -10,7 +10,6 @@ import pytest
 import transformers
 from torch.utils.data import DataLoader
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli.main import main
@@ -25,8 +24,9 @@ from monarch_titan.data.selection.manifest import write_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import CHANGED_CHATS, list_data, local_sources
 from monarch_titan.titan import installed
-from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.hugging_face import complete
+from monarch_titan.titan.rules.common_rules import build_tokenizer
+from monarch_titan.titan.text.assets import copy_assets_to_run
 from monarch_titan.titan.text.local_text import MANIFEST
 from monarch_titan.titan.text.tokenizer import TransformersTokenizer
 from tests.support.chats import LAST_TURN, PLAIN, PROMPT, configured, listed, tokenizer, write_rows
@@ -243,7 +243,7 @@ def test_template_file_reaches_the_export_which_stops_where_answers_end(model, t
     copy_assets_to_run(config, RunFolder(tmp_path))
     file.unlink()
     (export := tmp_path / "export").mkdir()
-    built = titan.build_tokenizer(config)
+    built = build_tokenizer(config)
     complete(export, installed.titan_options(config).model, built, config.torchtitan.start.tokenizer_copy)
     assert transformers.AutoTokenizer.from_pretrained(export).chat_template == template
     assert transformers.GenerationConfig.from_pretrained(export).eos_token_id == [256, built.token_to_id("<turn>")]

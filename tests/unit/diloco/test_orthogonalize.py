@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-from monarch_titan import load, titan
+from monarch_titan import load
 from monarch_titan.config.checks import check
 from monarch_titan.config.notes import loss_notes
 from monarch_titan.config.origins import options_set
@@ -24,6 +24,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.quorum.outliers.base import Guard
 from monarch_titan.titan import installed
+from monarch_titan.titan.model.matrices import block_matrices
 from tests.support.float8_exchange import FLOAT8, Peers, same
 from tests.support.outer_steps import Replica
 from tests.support.whole_updates import ON, equalized, share_kept
@@ -113,7 +114,7 @@ def test_fused_gate_and_up_projection_are_two_matrices(name, fuse, shape):
     gate, up = torch.randn(shape), 10 * torch.randn(shape)
     update = fuse(gate, up)
     fused = model({f"layers.0.feed_forward.{name}": update.shape})
-    orthogonalizer = orthogonalize.Orthogonalizer(list(fused.named_parameters()), titan.block_matrices([fused]), 2.5)
+    orthogonalizer = orthogonalize.Orthogonalizer(list(fused.named_parameters()), block_matrices([fused]), 2.5)
     orthogonalizer.apply([update], limit=100.0)
     torch.testing.assert_close(update, fuse(equalized(gate), equalized(up)), atol=1e-3, rtol=1e-3)
 
@@ -132,7 +133,7 @@ def test_gate_and_up_projection_of_torchtitan_each_have_the_size_of_the_down_pro
     whole = installed.meta_model(load(f"{family}_debug", f"override.imports=[{imports}]")).whole
     named = [each for each in whole.named_parameters() if ".attention." not in each[0]]
     shapes = collections.Counter()
-    for kind, indices in orthogonalize.kinds_of(named, titan.block_matrices([whole])).items():
+    for kind, indices in orthogonalize.kinds_of(named, block_matrices([whole])).items():
         shapes.update(kind.shapes * sum(len(kind.stack_of(named[index][1])) for index in indices))
     downs = [each for name, each in named if re.search(r"\.w2|mlp2_weight", name) and "bias" not in name]
     expected = collections.Counter()

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.files import PACKAGE_VERSION, write_options
 from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check
@@ -23,6 +23,7 @@ from monarch_titan.gpu_check import devices
 from monarch_titan.plugin import prepare
 from monarch_titan.resume.checks import changed_options, upgrade_notes
 from monarch_titan.titan import installed
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.support import ROOT
 from tests.support.checkpoints import previous, seal
 from tests.support.comparisons.float8_numbers import converted, scaled_grouped_mm
@@ -70,7 +71,7 @@ def test_resumed_run_takes_the_values_of_todays_recipe_and_names_them(tmp_path):
     job = "deepseek_v3_16b_float8_mi325x", f"dump_folder={tmp_path}"
     before = load(*job, "compile.enable=false", "fault_tolerance.outer_state=auto")
     step = seal(tmp_path / "replica_0/checkpoint/step-20")
-    write_options(step, titan.recorded(before) | {PACKAGE_VERSION: "0.6.0"})
+    write_options(step, recorded(before) | {PACKAGE_VERSION: "0.6.0"})
     (step / "config.toml").write_text(to_toml(before))
     config = load(*job)
     assert installed.titan_options(config).compiled

@@ -10,7 +10,8 @@ import re
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 import pytest
@@ -95,7 +96,7 @@ def walk(tree: ast.AST) -> Iterator[ast.AST]:
 
 @functools.cache
 def modules() -> list[Module]:
-    paths = sorted(PACKAGE.rglob("*.py"))
+    paths = sorted([*PACKAGE.rglob("*.py"), *PACKAGE.rglob("*.pyi")])
     names = [".".join(path.relative_to(PACKAGE).with_suffix("").parts) for path in paths]
     return [Module(name, ast.parse(path.read_text())) for name, path in zip(names, paths, strict=True)]
 
@@ -127,17 +128,52 @@ def test_imports_point_downward():
     assert sorted(steps_up()) == []
 
 
-def test_no_module_imports_itself_by_way_of_others():
-    known = {f"monarch_titan.{module.name.removesuffix('.__init__')}" for module in modules()}
-    graph = {}
-    for module in modules():
-        for_types = module.name != "titan.__init__"  # it loads its names lazily, and lists them for type checkers
-        homes = ({name, name.rpartition(".")[0]} & known for name in module.imports(for_types=for_types))
-        graph[f"monarch_titan.{module.name.removesuffix('.__init__')}"] = {max(home, key=len) for home in homes if home}
-    # A version's modules may use the installed version, whose functions import them only when they are called.
-    graph["monarch_titan.titan.installed"] -= {name for name in known if re.match(r"monarch_titan\.titan\.v\d", name)}
-    assert len(graph) > 100
-    graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names them
+def imported_modules(module: Module, known: Collection[str]) -> set[str]:
+    """The package's modules that one imports, also for types. A folder stands for its ``__init__``."""
+    names = [name.partition(".")[2] for name in module.imports(for_types=True) if folder_of(name)]
+    homes = ([name, f"{name}.__init__", home := name.rpartition(".")[0], f"{home}.__init__"] for name in names)
+    return {next((each for each in places if each in known), "__init__") for places in homes} - {"__init__"}
+
+
+def circles(modules: Sequence[Module]) -> list[list[str]]:
+    """A circle for each folder whose files and subfolders have no order in which all imports point downward."""
+    known = {module.name for module in modules}
+    folders = defaultdict(graphlib.TopologicalSorter)
+    for module in modules:
+        for other in imported_modules(module, known) - {module.name}:
+            ours = module.name.split(".")
+            theirs = other.split(".")
+            depth = next(at for at, (one, another) in enumerate(zip(ours, theirs, strict=False)) if one != another)
+            folders[tuple(ours[:depth])].add(".".join(ours[: depth + 1]), ".".join(theirs[: depth + 1]))
+    found = []
+    for order in folders.values():
+        try:
+            order.prepare()
+        except graphlib.CycleError as error:
+            found.append(sorted(set(error.args[1])))
+    return found
+
+
+def test_no_folder_has_a_circle_among_its_files_and_subfolders():
+    assert circles(modules()) == []
+
+
+@pytest.mark.parametrize(
+    ("code", "circle"),
+    [
+        ("from monarch_titan.data.low.a import name", ["data.high", "data.low"]),
+        ("if TYPE_CHECKING:\n from monarch_titan.data.low import a", ["data.high", "data.low"]),
+        ("def f():\n import monarch_titan.data.high.c", ["data.high.b", "data.high.c"]),
+    ],
+)
+def test_circle_is_seen_even_if_no_file_needs_itself(code, circle):
+    files = {
+        "data.high.b": code,
+        "data.high.c": "from monarch_titan.data.high import b",
+        "data.low.a": "",
+        "data.low.d": "from monarch_titan.data.high.c import name",
+    }
+    assert circles([Module(name, ast.parse(text)) for name, text in files.items()]) == [circle]
 
 
 @pytest.mark.parametrize("folder", CONFINED)
@@ -255,7 +291,7 @@ def foreign_attributes(module: Module) -> Iterator[str]:
     """Private attributes that are made neither in this file, nor by our own base class, nor by the standard library."""
     derived = {ast.unparse(base) for node in module.nodes if isinstance(node, ast.ClassDef) for base in node.bases}
     homes = {name.rpartition(".")[0] for name in module.imports() if name.rpartition(".")[2] in derived}
-    homes |= {"monarch_titan.titan.trainer"} if module.name.endswith(".trainer") else set()
+    homes |= {"monarch_titan.titan.base_adapter"} if module.name.endswith(".trainer") else set()
     bases = [each for each in modules() if f"monarch_titan.{each.name}" in homes]
     own = {name for each in (module, *bases) for node in each.nodes for name in made_by(node)}
     own.add("_replace")  # a public method of named tuples

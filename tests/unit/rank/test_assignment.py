@@ -22,9 +22,9 @@ from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.rank.context import Assignment, ReplicaContext
 from monarch_titan.rank.progress import Phase, Progress
 from monarch_titan.replica.rank_runner import RankRunner, cause_of
+from monarch_titan.titan.base_adapter import sharded_loader
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.titan.trainer import sharded_loader
 from monarch_titan.training.batches.validation import QuorumShardedConfig
 from monarch_titan.training.metrics import StepReporter, wandb_names
 from tests.simulators.histories.play import CONFIG

@@ -8,7 +8,6 @@ import shutil
 import pytest
 from safetensors.torch import load_file, save_file
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import RankManifest, write_options
 from monarch_titan.checkpoints.folder.history import History
@@ -21,7 +20,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import OuterOptimizer
 from monarch_titan.resume.earlier_starts import keep_first_model
 from monarch_titan.titan import installed
-from monarch_titan.titan.checks.checkpoint_checks import recorded
+from monarch_titan.titan.checks.checkpoint_checks import change_notes, recorded
 from tests.support.checkpoints import previous
 from tests.support.initial_weights import configured
 from tests.support.published import save_model
@@ -110,7 +109,7 @@ def test_schedule_that_starts_again_gets_a_note():
         "llama3_debug", "training.steps=80", "checkpoint.enable=true", "checkpoint.exclude_from_loading=[lr_scheduler]"
     )
     installed.titan_options(config).schedule_steps = 80
-    (note,) = titan.change_notes({}, config, ResumePoint(step=40))
+    (note,) = change_notes({}, config, ResumePoint(step=40))
     assert "from step 40 to 120, so training.steps ends it early" in note and note.endswith("total_steps = 40")
 
 

@@ -7,7 +7,6 @@ import numpy
 import pytest
 import transformers
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import PACKAGE_VERSION, write_options
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import find, load_given
@@ -16,7 +15,9 @@ from monarch_titan.resume.data import list_data
 from monarch_titan.resume.earlier_starts import keep_special_inputs
 from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.hf.hugging_face import complete, read_json
+from monarch_titan.titan.rules.common_rules import build_tokenizer
 from monarch_titan.titan.text.local_text import SPECIAL_INPUTS, input_record, open_texts
 from tests.support.checkpoints import previous, seal
 from tests.support.published import edit_config, save_model
@@ -41,10 +42,12 @@ def exported(model, ids, *options):
     """Return the first inputs of a token file, and the folder that the run would export."""
     numpy.save(file := model.with_name("ids.npy"), numpy.array(ids * 20, dtype="uint16"))
     list_data(config := configured(model, f"dataloader.dataset_path={file}", *options)).store(model)
-    tokenizer = titan.build_tokenizer(config) or ByteTokenizer()
+    tokenizer = build_tokenizer(config) or ByteTokenizer()
     texts = open_texts(config.dataloader, tokenizer, 6, 0, 1, infinite=False)
     keep_special_inputs(config, previous(config))
-    read = input_record(config, types.SimpleNamespace(texts=texts), tokenizer).get(SPECIAL_INPUTS)
+    read = input_record(installed.titan_options(config), types.SimpleNamespace(texts=texts), tokenizer).get(
+        SPECIAL_INPUTS
+    )
     (folder := model.with_name("export")).mkdir()
     complete(folder, installed.titan_options(config).model, tokenizer, config.hf_assets_path, special_inputs=read)
     return next(iter(texts))[0]["input"].tolist(), folder
@@ -66,8 +69,8 @@ def test_end_token_comes_from_config_json_unless_the_run_has_had_none(model, tmp
             write_options(seal(tmp_path / f"run/replica_0/checkpoint/step-{step}"), options)
         config = configured(model, f"dump_folder={tmp_path}/run")
         keep_options(config, previous(config))
-        assert titan.build_tokenizer(config).encode("a", add_eos=True)[1:] == end
-        options = titan.recorded(config)
+        assert build_tokenizer(config).encode("a", add_eos=True)[1:] == end
+        options = recorded(config)
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from packaging.version import Version
 from torch.nn.attention.flex_attention import flex_attention
 from torchtitan.tools.utils import get_device_info
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.titan import compat
-from monarch_titan.titan.compat import _all_to_all
+from monarch_titan.titan.compat import _all_to_all, install_cpu_device
 from tests.support.interpreter import python
 
 TORCH = Version(torch.__version__)
@@ -107,7 +107,7 @@ def test_install_cpu_device_reaches_the_modules_imported_later():
 def test_torch_2_13_has_what_torchtitan_calls_after_the_first_step_on_accelerators_too(monkeypatch):
     monkeypatch.delattr(torch.distributed, "set_timeout", raising=False)
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
-    titan.install_cpu_device()
+    install_cpu_device()
     assert callable(torch.distributed.set_timeout)
 
 

@@ -9,12 +9,13 @@ import torch.distributed.checkpoint as dcp
 import transformers
 
 import monarch_titan as mt
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import write_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed, moves
-from monarch_titan.titan.hf.export import Export
-from monarch_titan.titan.model.trained_model import RECORD, model_record
+from monarch_titan.titan.checks.checkpoint_checks import recorded
+from monarch_titan.titan.checks.weight_checks import check_resumed, check_weights
+from monarch_titan.titan.export import Export
+from monarch_titan.titan.model_record import RECORD, model_record
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from tests.support import ROOT
 from tests.support.initial_weights import configured
@@ -51,12 +52,12 @@ def save(config, step, *, record=True, optimizer=True, more=None):
     others = {"optimizer": moments, "ema": {"a.weight": torch.ones(2)}} if optimizer else {}
     dcp.save(module.state_dict() | others | (more or {}), checkpoint_id=step, no_dist=True)
     if record:
-        write_options(step, titan.recorded(config) | model_record(view.model))
+        write_options(step, recorded(config) | model_record(view.model))
     return module.state_dict()
 
 
 def load_initially(model, step, *options):
-    titan.check_weights(configured(model, f"checkpoint.initial_load_path={step}", *options))
+    check_weights(configured(model, f"checkpoint.initial_load_path={step}", *options))
 
 
 @pytest.mark.parametrize("record", [True, False], ids=["step", "weights alone"])
@@ -109,10 +110,10 @@ def test_caches_and_modules_that_a_users_code_may_add_are_no_reason_to_refuse(mo
 def test_head_that_a_program_has_untied_is_exported_and_never_tied_by_a_resume(model, tmp_path, record):
     weights = save(untied(configured(model)), step := tmp_path / "step-1", record=record)
     if not record:
-        write_options(step, titan.recorded(configured(model)))
+        write_options(step, recorded(configured(model)))
     with pytest.raises(ConfigError, match=r"differ, but this model ties them.*resume with the program"):
-        titan.check_resumed(configured(model), step)
-    titan.check_resumed(untied(configured(model)), step)
+        check_resumed(configured(model), step)
+    check_resumed(untied(configured(model)), step)
 
     export = Export.of(installed.meta_model(configured(model)).config, step, tmp_path / "export")
     assert export.obstacle() == ""
@@ -127,10 +128,10 @@ def test_head_that_a_program_has_untied_is_exported_and_never_tied_by_a_resume(m
 def test_another_torchtitan_may_not_change_a_constant_but_a_later_start_may(model, tmp_path):
     config = configured(model)
     save(config, step := tmp_path / "step-1")
-    options = titan.recorded(config) | copy.deepcopy(model_record(installed.titan_options(config).model))
+    options = recorded(config) | copy.deepcopy(model_record(installed.titan_options(config).model))
     options[RECORD]["config"]["rope_theta"] = 5e6
     write_options(step, options)
-    titan.check_resumed(configured(model), step)
+    check_resumed(configured(model), step)
     write_options(step, options | {VERSION: 4 if moves.release().minor != 4 else 5})
     with pytest.raises(ConfigError, match=r"the model's rope_theta must be 5000000\.0, as when TorchTitan 0\.\d saved"):
-        titan.check_resumed(configured(model), step)
+        check_resumed(configured(model), step)

@@ -6,7 +6,6 @@ import sys
 
 import pytest
 
-from monarch_titan import titan
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.recipes.composition import available
 from monarch_titan.config.writer import load_for_export, to_toml
@@ -16,7 +15,10 @@ from monarch_titan.options.overlay import paths
 from monarch_titan.options.sections import Base
 from monarch_titan.resume.data import local_sources
 from monarch_titan.titan import installed
-from monarch_titan.titan.model.lora import model_to_train
+from monarch_titan.titan.checks.effects import unmet_choices
+from monarch_titan.titan.hf.published_weights import use_published_weights
+from monarch_titan.titan.installed import model_to_train
+from monarch_titan.titan.model.lora import check_lora
 from monarch_titan.titan.text.tokenizer import configured_template, tokenizer_config
 from tests.support.published import save_model
 from tests.support.titan import optim
@@ -86,9 +88,9 @@ def counts_as_applied(result, option):
 
 def given_to_the_trainer(config):
     """Describe the model, the weights, the tokenizer, the data and the optimizer. Raises ConfigError."""
-    titan.check_lora(config)
+    check_lora(installed.titan_options(config))
     configured_template(config)
-    titan.use_published_weights(config)
+    use_published_weights(installed.titan_options(config))
     trainer = installed.trainer()
     trainer.convert_model(config)
     trainer.use_muon(config)
@@ -96,7 +98,7 @@ def given_to_the_trainer(config):
     muon = inspect.getclosurevars(optimizer.build).nonlocals.get("options")  # test_muon.py has their effect on a step
     parts = [
         model_to_train(config),
-        titan.initial_weights(config),
+        installed.titan_options(config).initial_weights,
         tokenizer_config(config),
         [sources for _, sources in local_sources(config)],
         optimizer,
@@ -114,7 +116,7 @@ def test_every_option_has_values_here():
 def test_two_values_that_count_as_applied_give_different_trainers(option):
     changed = []
     for name, base in BASES.items():
-        if (option, name, titan.version()) == ("routing", "published", "v4"):
+        if (option, name, installed.version()) == ("routing", "published", "v4"):
             continue  # TorchTitan 0.4's own routers are those of transformers
         try:
             results = [loaded(*base, f"torchtitan.{option}={value}") for value in VALUES[option]]
@@ -164,7 +166,7 @@ def test_dispatcher_without_expert_parallelism_gets_a_note_and_stops_no_export(t
     assert not counts_as_applied(result, "moe_comm_backend")
     assert [note for note in result.notes if "moe_comm_backend" in note and "expert_parallel_degree above 1" in note]
     parallel = loaded(*job, "monarch.procs_per_host=2", "parallelism.expert_parallel_degree=2").config
-    assert titan.unmet_choices(parallel) == {}
+    assert unmet_choices(parallel) == {}
     (tmp_path / "config.toml").write_text(to_toml(parallel))
     assert "DeepEP" in repr(parallel.model_spec.model)
     assert "DeepEP" not in repr(load_for_export(tmp_path / "config.toml").model_spec.model)

@@ -23,10 +23,9 @@ from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.cli.main import main
 from monarch_titan.config import writer
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import installed
+from monarch_titan.titan import export, installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.hf import export
-from monarch_titan.titan.hf.export import Export, require_exportable
+from monarch_titan.titan.export import Export, require_exportable
 from monarch_titan.titan.hf.hugging_face import find_experts, for_transformers
 from monarch_titan.titan.hf.safetensors_writer import write_safetensors
 from tests.support import RELEASED_RUNS

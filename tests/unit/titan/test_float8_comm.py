@@ -6,7 +6,6 @@ from monarch_titan.config.loader import base_config
 from monarch_titan.float8.counters import counter
 from monarch_titan.options.sections import Base, Float8Comm
 from monarch_titan.titan import installed
-from monarch_titan.titan.trainer import adapt_float8_comm
 from monarch_titan.training.metrics import Traffic
 
 
@@ -20,8 +19,8 @@ def test_dispatchers_are_swapped_once():
     built = config(expert_dispatch=True, format="int8")
     built.parallelism.expert_parallel_degree = 2
     before = list(built.override.imports)
-    adapt_float8_comm(built)
-    adapt_float8_comm(built)
+    installed.trainer().prepare(built)
+    installed.trainer().prepare(built)
     assert built.override.imports == [
         *before,
         (f"monarch_titan.titan.{installed.version()}.float8_dispatch.float8_dispatch", {"element": "int8"}),
@@ -31,7 +30,7 @@ def test_dispatchers_are_swapped_once():
 def test_nothing_is_swapped_without_dispatch():
     built = config(all_gather=True)
     before = list(built.override.imports)
-    adapt_float8_comm(built)
+    installed.trainer().prepare(built)
     assert built.override.imports == before
 
 

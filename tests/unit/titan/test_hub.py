@@ -11,12 +11,13 @@ import huggingface_hub
 import pytest
 from huggingface_hub import constants
 
-from monarch_titan import titan
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
+from monarch_titan.titan.checks.weight_checks import check_weights, first_weights
 from monarch_titan.titan.hf import hub
+from monarch_titan.titan.hf.published_weights import fetch_published
 from tests.support.checkpoints import seal
 from tests.support.published import save_model
 
@@ -89,8 +90,8 @@ def configured(*overrides):
 
 
 def started(*overrides):
-    titan.fetch_published(config := configured(*overrides))
-    titan.check_weights(config)
+    fetch_published(installed.titan_options(config := configured(*overrides)))
+    check_weights(config)
     installed.rules().check_tokenizer(config)
     return config
 
@@ -110,7 +111,7 @@ def test_cluster_reads_one_download_from_the_dump_folder(server, monkeypatch, fi
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     config = started("monarch.scheduler=slurm")
     folder = Path("outputs/tiny/published_model", FIRST).absolute()
-    assert titan.first_weights(config) == installed.titan_options(config).tokenizer_folder == str(folder)
+    assert first_weights(config) == installed.titan_options(config).tokenizer_folder == str(folder)
     assert server.sent.count(WEIGHTS) == 1 and not any(path.is_symlink() for path in folder.rglob("*"))
     monkeypatch.delattr(hub, "model_folder")  # a trainer has neither the cache nor the Hub
     installed.trainer().prepare(config)
@@ -120,8 +121,8 @@ def test_continued_run_keeps_its_commit(server):
     seal(Path("outputs/tiny/replica_0/checkpoint/step-1"))
     Path("outputs/tiny/config.toml").write_text(to_toml(configured()), encoding="utf-8")
     server.newest = SECOND
-    assert Path(titan.first_weights(started())).name == FIRST
-    assert Path(titan.first_weights(started("dump_folder=other"))).name == SECOND
+    assert Path(first_weights(started())).name == FIRST
+    assert Path(first_weights(started("dump_folder=other"))).name == SECOND
 
 
 def test_cache_of_transformers_serves_every_start_offline(server, monkeypatch):
@@ -131,7 +132,7 @@ def test_cache_of_transformers_serves_every_start_offline(server, monkeypatch):
     seal(Path("outputs/tiny/replica_0/checkpoint/step-1"))
     for _ in range(2):  # the second start names the commit
         Path("outputs/tiny/config.toml").write_text(to_toml(configured()), encoding="utf-8")
-        assert Path(titan.first_weights(started())).name == FIRST
+        assert Path(first_weights(started())).name == FIRST
 
 
 def test_model_without_safetensors_is_told_how_to_convert(server):

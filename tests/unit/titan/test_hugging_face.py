@@ -13,9 +13,9 @@ from torchtitan.config.override import apply_overrides
 
 from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.checks.common_rules import tokenizer_notes
 from monarch_titan.titan.hf.hugging_face import complete, find_experts, for_transformers
 from monarch_titan.titan.hf.transformers_config import describe
+from monarch_titan.titan.rules.common_rules import tokenizer_notes
 from monarch_titan.training.trainer import as_monarch
 from tests.support.titan import DEBUG_MODELS, MINOR, by_release, debug_config, hf_adapter, logits, model_of, shrink
 
@@ -138,10 +138,10 @@ def test_missing_end_is_told_before_a_run(assets):
     folder = assets()
     config = as_monarch(debug_config())
     config.hf_assets_path = str(folder)
-    (note,) = tokenizer_notes(config)
+    (note,) = tokenizer_notes(installed.titan_options(config))
     assert note.endswith(f"give {folder / 'tokenizer_config.json'} an eos_token")
     (folder / "tokenizer_config.json").write_text(json.dumps(NAMES))
-    assert tokenizer_notes(config) == []
+    assert tokenizer_notes(installed.titan_options(config)) == []
 
 
 def test_settings_of_generate_are_kept(tmp_path, assets):

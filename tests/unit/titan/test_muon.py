@@ -8,12 +8,12 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torchtitan.distributed.flex_shard import dist_muon
 
-from monarch_titan import titan
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed, moves
+from monarch_titan.titan.model.model_size import costs
 from monarch_titan.titan.stepping import muon
 from tests.bench import loss_muon
 from tests.support.titan import optim
@@ -79,7 +79,7 @@ def test_estimates_count_one_state_for_each_matrix_and_its_products(loaded):
         == 4 * matrices
     )
     per_matrix = lambda short, long: 5 * (4 * short * short * long + 2 * short**3)  # noqa: E731
-    assert titan.costs(model).muon == pytest.approx(6 * (4 * per_matrix(256, 768) + per_matrix(256, 256)))
+    assert costs(model).muon == pytest.approx(6 * (4 * per_matrix(256, 768) + per_matrix(256, 256)))
 
 
 @pytest.fixture

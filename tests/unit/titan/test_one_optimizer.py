@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from monarch_titan import titan
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.support import ROOT
 
 pytestmark = pytest.mark.slow
@@ -30,7 +30,7 @@ def write(text, name="run.toml"):
 
 
 def arguments(*given):
-    return [group["optimizer_kwargs"] for group in titan.recorded(load(*given))["optimizer"]["param_groups"]]
+    return [group["optimizer_kwargs"] for group in recorded(load(*given))["optimizer"]["param_groups"]]
 
 
 def rates(*given):

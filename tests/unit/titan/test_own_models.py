@@ -18,8 +18,8 @@ from monarch_titan.plugin.prepare import prepare
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.compat import owner, transformers_unpatched
+from monarch_titan.titan.export import NO_EXPORT, Export, is_exportable
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS
-from monarch_titan.titan.hf.export import NO_EXPORT, Export, is_exportable
 from monarch_titan.titan.user_code.inspection import builds_stock
 from tests.support import own_models
 from tests.support.titan import MINOR

@@ -9,12 +9,12 @@ import torch.distributed.checkpoint as dcp
 import transformers
 from safetensors.torch import load_file, save_file
 
-from monarch_titan import titan
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
-from monarch_titan.titan.hf.export import Export
+from monarch_titan.titan.checks.weight_checks import first_weights
+from monarch_titan.titan.export import Export
 from monarch_titan.titan.hf.hub import INDEX
 from tests.support import published
 from tests.support.published import MODELS, edit_config, reference_logits, save_model, titan_logits, titan_model
@@ -104,7 +104,7 @@ def test_quantized_weights_are_dequantized(tmp_path, float32_experts, name, meth
 def test_training_from_scratch_initializes_every_weight_and_loads_none(tmp_path, name):
     (save_model(tmp_path, name) / "model.safetensors").unlink()
     installed.trainer().prepare(config := configured(tmp_path, "torchtitan.train_from_scratch=true"))
-    assert titan.first_weights(config) is None
+    assert first_weights(config) is None
     model = installed.titan_options(config).model.build().requires_grad_(False)
     for weight in model.parameters():
         weight.fill_(torch.nan)

@@ -1,24 +1,10 @@
-"""Every name and every option that the contract of ``titan`` declares exists."""
+"""Every option that the contract of ``titan`` declares exists."""
 
-import ast
 import typing
-from pathlib import Path
 
-from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TitanOptions
-
-
-def test_type_checker_sees_the_names_that_exist():
-    imports = [
-        node
-        for node in ast.walk(ast.parse(Path(titan.__file__).read_text(encoding="utf-8")))
-        if type(node) is ast.ImportFrom
-    ]
-    typed = {alias.name for node in imports if node.module.startswith(titan.__name__) for alias in node.names}
-    assert typed - {"version"} == {name for names in titan.HOMES.values() for name in names.split()}
-    assert all(callable(getattr(titan, name)) for name in typed)
 
 
 def test_every_option_has_its_declared_type():

@@ -11,7 +11,6 @@ import pytest
 import transformers
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
 
-from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
 from monarch_titan.data.reading import long_documents
@@ -19,6 +18,7 @@ from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import complete
+from monarch_titan.titan.rules.common_rules import check_ids
 from monarch_titan.titan.text.tokenizer import tokenizer_config
 
 TEXTS = ["a", " Two  words\n", "# include <s> it</s>", "caf\u00e9 \u4f60\u597d 12345 " * 30, "<s>"]
@@ -59,7 +59,7 @@ def configured(folder, *options):
 
 
 def built(folder, *options):
-    titan.check_ids(config := configured(folder, *options))
+    check_ids(config := configured(folder, *options))
     return tokenizer_config(config).build(tokenizer_path=str(folder))
 
 

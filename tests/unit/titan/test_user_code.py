@@ -24,12 +24,12 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.late_sources import LateSources
 from monarch_titan.titan import compat, installed
+from monarch_titan.titan.rank_setup import unpack
 from monarch_titan.titan.user_code import packing
 from monarch_titan.titan.user_code.agreement import OwnValues, RankValues, Value
 from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_replica, from_entry_point
 from monarch_titan.titan.user_code.settings import torch_settings
 from monarch_titan.titan.user_code.source_files import freeze
-from monarch_titan.titan.user_code.unpacking import unpack
 
 pytestmark = pytest.mark.slow
 

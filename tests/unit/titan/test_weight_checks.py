@@ -11,17 +11,18 @@ import transformers
 from safetensors.torch import load_file, save_file
 from torchtitan.components.checkpointer import CheckpointManager, ModelWrapper
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.files import write_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import REPLACED, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed, moves
-from monarch_titan.titan.hf.export import Export, is_exportable
+from monarch_titan.titan.checks.weight_checks import check_resumed, check_weights, model_notes
+from monarch_titan.titan.configuration.rope import set_llama_factor
+from monarch_titan.titan.export import Export, is_exportable
 from monarch_titan.titan.hf.transformers_config import moe_of
+from monarch_titan.titan.model.lora import check_lora
 from monarch_titan.titan.model.precision import keep_precision
-from monarch_titan.titan.model.rope import set_llama_factor
-from monarch_titan.titan.model.trained_model import model_record
+from monarch_titan.titan.model_record import model_record
 from tests.support.initial_weights import configured
 from tests.support.published import edit_config, reference_logits, save_model, titan_logits, titan_model
 
@@ -52,10 +53,10 @@ def test_files_outside_the_index_are_not_read(sharded):
 def test_two_models_in_one_folder_are_refused(sharded):
     shutil.copy(sharded.parent / "whole.safetensors", sharded / "model.safetensors")
     with pytest.raises(ConfigError, match=r"must hold one model, got .* with both model\.safetensors and model"):
-        titan.check_weights(configured(sharded))
+        check_weights(configured(sharded))
     (sharded / "model.safetensors").replace(sorted(sharded.glob("model-*"))[0])
     with pytest.raises(ConfigError, match=r"where \S+ is in both model-00001-\S+ and model-00002-"):
-        titan.check_weights(configured(sharded))
+        check_weights(configured(sharded))
 
 
 BIAS, NORM, EMBEDDING = "model.layers.0.self_attn.q_proj.bias", "model.norm.weight", "model.embed_tokens.weight"
@@ -79,10 +80,10 @@ def test_stored_tensor_that_is_not_loaded_as_it_is_meant_is_refused(tmp_path, ch
     edit_weights(folder := save_model(tmp_path / "model", "llama_tied"), change)
     edit_config(folder, **fields)
     if message is None:
-        titan.check_weights(configured(folder))
+        check_weights(configured(folder))
         return
     with pytest.raises(ConfigError, match=r"^torchtitan\.model must hold the weights of ") as refused:
-        titan.check_weights(configured(folder))
+        check_weights(configured(folder))
     assert message in str(refused.value)
 
 
@@ -97,7 +98,7 @@ def test_size_beyond_its_limit_is_refused(tmp_path, field):
 
 
 def with_lora(config):
-    if titan.version() == "v3":
+    if installed.version() == "v3":
         from torchtitan.components.lora import LoRAConverter
 
         targets = ["wqkv", "wq", "wkv_b", "wo", "w1", "w2", "lm_head"]
@@ -157,7 +158,7 @@ def test_default_targets_of_lora_are_exported_for_each_family(tmp_path, monkeypa
 
 def test_adapters_of_separate_keys_and_values_are_exported(tmp_path):
     config = configured(save_model(tmp_path / "model", "llama_scaled"), "torchtitan.lora.rank=4")
-    if titan.version() == "v3":  # 0.4 always fuses them
+    if installed.version() == "v3":  # 0.4 always fuses them
         from torchtitan.models.common.attention import QKVLinear
 
         fused = layer(config).attention.qkv_linear.wqkv
@@ -174,7 +175,7 @@ def test_adapters_of_separate_keys_and_values_are_exported(tmp_path):
 def test_target_that_torchtitan_cannot_adapt_is_refused(tmp_path, target):
     options = ("torchtitan.lora.rank=4", f"torchtitan.lora.targets=[wo,{target}]")
     with pytest.raises(ConfigError, match=rf"targets must .* can adapt, got '{target}': .* wkv_b, wo, wq_b\.$"):
-        titan.check_lora(configured(save_model(tmp_path, "deepseek_yarn"), *options))
+        check_lora(installed.titan_options(configured(save_model(tmp_path, "deepseek_yarn"), *options)))
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
@@ -289,9 +290,9 @@ def test_stock_modules_that_config_json_cannot_describe_are_refused(tmp_path, na
 
 def test_continued_run_is_told_of_a_changed_constant(tmp_path):
     exported(config := configured(save_model(tmp_path / "model", "llama_tied")), tmp_path)
-    assert titan.model_notes(config, tmp_path / "step-1") == []
+    assert model_notes(config, tmp_path / "step-1") == []
     installed.titan_options(config).model.norm.eps = 0.5
-    assert "rms_norm_eps was 0.001 and is now 0.5" in titan.model_notes(config, tmp_path / "step-1")[0]
+    assert "rms_norm_eps was 0.001 and is now 0.5" in model_notes(config, tmp_path / "step-1")[0]
 
 
 @pytest.mark.parametrize(
@@ -301,7 +302,7 @@ def test_folder_of_which_transformers_would_read_other_files_is_refused(tmp_path
     ((folder := save_model(tmp_path / "model", "llama_tied")) / name).write_text("{}")
     (folder / "model.safetensors").rename(folder / "ema.safetensors")
     with pytest.raises(ConfigError, match=message):
-        titan.check_weights(configured(folder))
+        check_weights(configured(folder))
 
 
 def test_file_that_config_json_names_is_read(tmp_path):
@@ -324,9 +325,9 @@ def test_routing_bias_that_transformers_lacks_is_refused(tmp_path):
 def test_model_that_a_program_has_changed_is_never_continued_as_the_stock_one(tmp_path, change):
     source = save_model(tmp_path / "model", "llama_tied")
     exported(change(configured(source)), tmp_path)
-    titan.check_resumed(change(configured(source)), tmp_path / "step-1")
+    check_resumed(change(configured(source)), tmp_path / "step-1")
     with pytest.raises(ConfigError, match="resume with the program"):
-        titan.check_resumed(configured(source), tmp_path / "step-1")
+        check_resumed(configured(source), tmp_path / "step-1")
     assert REPLACED in to_toml(change(configured(source))) and REPLACED not in to_toml(configured(source))
 
 
@@ -342,4 +343,4 @@ def test_model_that_a_program_has_changed_is_never_continued_as_the_stock_one(tm
 def test_wrong_options_of_lora_are_refused(tmp_path, options, message):
     config = configured(save_model(tmp_path, "llama_tied"), *(f"torchtitan.lora.{each}" for each in options.split()))
     with pytest.raises(ConfigError, match=message):
-        titan.check_lora(config)
+        check_lora(installed.titan_options(config))

@@ -6,7 +6,6 @@ import torch
 from safetensors.torch import load_file, save_file
 
 import monarch_titan as mt
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check, check_outcome
@@ -17,8 +16,9 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks import wrong_training
-from monarch_titan.titan.checks.common_rules import uses_varlen
 from monarch_titan.titan.checks.end_tokens import highest_probability
+from monarch_titan.titan.checks.wrong_training import check_new_run, lacks_gradient_of_sinks
+from monarch_titan.titan.rules.common_rules import uses_varlen
 from tests.support.chats import PLAIN, write_rows
 from tests.support.published import save_model
 
@@ -54,7 +54,7 @@ def test_gpt_oss_gets_flex_for_gpus_and_keeps_it_in_its_file(tmp_path):
 def test_gpt_oss_with_varlen_needs_flash_attention_4_on_blackwell(monkeypatch, target, has_package, is_refused):
     monkeypatch.setattr(wrong_training, "has_flash_attention", lambda version: has_package)
     config = load("gpt_oss_20b_diloco", VARLEN, f"monarch.target_gpu={target}")
-    assert titan.lacks_gradient_of_sinks(config) == is_refused
+    assert lacks_gradient_of_sinks(config) == is_refused
     if is_refused:
         with pytest.raises(ConfigError, match=r'torchtitan\.attn_backend must be "flex" for gpt-oss'):
             check(config, files=False)
@@ -71,24 +71,24 @@ def test_lora_on_random_weights_is_refused_unless_something_may_load_weights(tmp
     assert "torchtitan.lora.rank must be 0 if the frozen weights are random" in " ".join(
         str(capsys.readouterr()).split()
     )
-    titan.check_new_run(load(*job, "checkpoint.initial_load_path=/weights"))
-    titan.check_new_run(load(*job, f"monarch.callbacks=[{__name__}.LoadsWeights]"))
+    check_new_run(load(*job, "checkpoint.initial_load_path=/weights"))
+    check_new_run(load(*job, f"monarch.callbacks=[{__name__}.LoadsWeights]"))
     with pytest.raises(ConfigError, match="frozen weights are random"):  # this one has no hook that runs in time
-        titan.check_new_run(load(*job, "monarch.callbacks=[monarch_titan.Callback]"))
+        check_new_run(load(*job, "monarch.callbacks=[monarch_titan.Callback]"))
     check_outcome(load(*job), ResumePoint(step=5))
 
 
 def test_full_size_model_needs_its_data():
     job = "llama3_8b_diloco", "data=local_text"
     with pytest.raises(ConfigError, match=r"dataset_path must name the data for a model of 8,030 million parameters"):
-        titan.check_new_run(load(*job))
-    titan.check_new_run(load(*job, "dataloader.dataset_path=texts"))
-    titan.check_new_run(load(*job, "data.sources=[{path:texts}]"))
+        check_new_run(load(*job))
+    check_new_run(load(*job, "dataloader.dataset_path=texts"))
+    check_new_run(load(*job, "data.sources=[{path:texts}]"))
 
 
 @pytest.mark.parametrize("recipe", [each.name for each in available() if "debug" in each.name or "study" in each.name])
 def test_small_recipes_may_train_on_the_sample_corpus(recipe):
-    titan.check_new_run(load(recipe))
+    check_new_run(load(recipe))
 
 
 @pytest.mark.parametrize(

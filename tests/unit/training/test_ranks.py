@@ -9,13 +9,14 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from monarch_titan import titan
 from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.diloco.state import OuterState
 from monarch_titan.quorum.outliers.meter import Drift, Meter, StepLoss
 from monarch_titan.quorum.outliers.rule import WindowStats
 from monarch_titan.rank.global_request import GlobalRequest
+from monarch_titan.titan import bases
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.data_shards import LockstepBatches
 from monarch_titan.training.batches.validation import NotValidated, Validations
 from tests.simulators.wires import Hub, together
@@ -68,8 +69,8 @@ def test_data_ends_with_that_of_the_first_rank_to_run_out(on_two_ranks):
     assert on_two_ranks(lambda rank: list(LockstepBatches(range(2 + rank), CPU))) == [[0, 1]] * 2
 
 
-class TextAdapter(titan.Adapter):
-    def loss_ignores_padding(self):
+class TextAdapter(bases.Adapter):
+    def loss_ignores_padding(self, data):
         return True
 
 
@@ -77,7 +78,7 @@ def validated(path, rank):
     """Return the labels of each of a rank's batches in a validation, and the replica's count of tokens."""
     options: Any = SimpleNamespace(pp=1, tp=1, cp=1, validation_steps=-1)
     validations = Validations(TextAdapter(SimpleNamespace(), is_plain=False), options, CPU, has_tokens=True)
-    loader = titan.LocalTextDataLoader.Config(dataset_path=str(path))
+    loader = LocalTextDataLoader.Config(dataset_path=str(path))
     setattr(loader, "infinite" if hasattr(loader, "infinite") else "repeat", False)
     sizes = {"seq_len": 8, "local_batch_size": 2, "max_context_length": 8, "num_tokens_per_microbatch": 16}
     batches = validations.batches(loader, {"dp_world_size": 2, "dp_rank": rank, "tokenizer": ByteTokenizer(), **sizes})

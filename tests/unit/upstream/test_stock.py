@@ -15,7 +15,9 @@ import pytest
 import torch
 import torchtitan.trainer
 
-from monarch_titan import MonarchTrainer, titan
+from monarch_titan import MonarchTrainer
+from monarch_titan.titan import bases
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.user_code.patches import Patch, find_patches
 from monarch_titan.upstream import stock, versions
 from monarch_titan.upstream.stock import is_stock, is_stock_module, releases, users_methods
@@ -50,7 +52,7 @@ def test_classes_of_a_stock_job_are_stock(monkeypatch):
     from torchtitan.models.common.linear import Linear
 
     monkeypatch.setattr(torch.nn.Module, "added_by_a_library", own, raising=False)
-    classes = [MonarchTrainer, titan.LocalTextDataLoader, titan.Checkpointer, torch.optim.AdamW, Linear]
+    classes = [MonarchTrainer, LocalTextDataLoader, bases.Checkpointer, torch.optim.AdamW, Linear]
     assert [users_methods(each) for each in classes] == [{}] * len(classes)
     assert all(map(is_stock, classes))
 

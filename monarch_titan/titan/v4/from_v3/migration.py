@@ -35,7 +35,7 @@ from torchtitan.models.common.feed_forward import DenseFeedForward
 from torchtitan.models.common.moe import MoE, RoutedExperts
 from torchtitan.models.common.rope import RoPE
 
-from monarch_titan.titan.model.rope import scaling_of, set_llama_factor
+from monarch_titan.titan.configuration.rope import scaling_of, set_llama_factor
 from monarch_titan.titan.saving.checkpoint_reader import Reader
 
 # The models ----------------------------------------------------------------------------------------------------------

@@ -12,7 +12,6 @@ from monarch_titan.options.given import NO_EFFECT, SourcedValue, is_within, leav
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.options.settings import Settings, with_value
 from monarch_titan.titan import moves
-from monarch_titan.titan.checks.common_rules import NO_GRAPHS
 from monarch_titan.titan.configuration import names
 from monarch_titan.titan.configuration.names import (
     ASYNC_TP,
@@ -23,6 +22,7 @@ from monarch_titan.titan.configuration.names import (
     STEP_BATCH,
 )
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT, has_replicas
+from monarch_titan.titan.rules.common_rules import NO_GRAPHS
 from monarch_titan.titan.v4 import datasets, models, profilers
 from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.presets import defaults_of_0_3, preset_of

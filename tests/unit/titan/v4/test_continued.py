@@ -8,7 +8,6 @@ import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 from torchtitan.components.optim import EMA
 
-from monarch_titan import titan
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.files import read_options, write_options
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
@@ -20,8 +19,14 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.resume.checks import changed_options
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.titan import moves
-from monarch_titan.titan.checks.checkpoint_checks import recorded
-from monarch_titan.titan.model.rope import scaling_of
+from monarch_titan.titan.checks.checkpoint_checks import (
+    change_notes,
+    check_changes,
+    keep_config_of_older_release,
+    recorded,
+)
+from monarch_titan.titan.checks.weight_checks import check_resumed
+from monarch_titan.titan.configuration.rope import scaling_of
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 from tests.support import RELEASED_RUNS
@@ -88,7 +93,7 @@ def test_outer_state_is_fused_like_its_parameters(released, kind):
 
 def test_other_model_is_refused_before_the_start(released):
     with pytest.raises(ConfigError, match=r"w13.weight is \[2, 16, 8\] and not \[2, 24, 8\]"):
-        titan.check_resumed(load(released / "config.toml", "torchtitan.config=wider"), released / SAVED)
+        check_resumed(load(released / "config.toml", "torchtitan.config=wider"), released / SAVED)
 
 
 def named(folder, module, function, *options):
@@ -103,21 +108,21 @@ def of_0_3(config):
 @pytest.mark.parametrize(("workers", "shuffle"), [(2, "false"), (0, "true")])
 def test_position_in_a_stream_of_0_3_in_another_order_is_refused_until_it_is_excluded(tmp_path, workers, shuffle):
     usual = named(tmp_path, "llama3", "llama3_8b")
-    titan.check_changes(of_0_3(usual), usual)
+    check_changes(of_0_3(usual), usual)
     job = (tmp_path, "llama3", "llama3_8b", f"dataloader.shuffle={shuffle}")
     config = named(*job)
-    titan.check_changes(recorded(config), config)
+    check_changes(recorded(config), config)
     previous = of_0_3(config) | {"dataloader.num_workers": workers}
     with pytest.raises(ConfigError, match=r"checkpointer\.exclude_from_loading must contain 'dataloader'"):
-        titan.check_changes(previous, config)
-    titan.check_changes(previous, named(*job, "checkpointer.exclude_from_loading=['dataloader']"))
+        check_changes(previous, config)
+    check_changes(previous, named(*job, "checkpointer.exclude_from_loading=['dataloader']"))
 
 
 @pytest.mark.parametrize("module", ["deepseek_v3", "torchtitan_recipes.tests.models.deepseek_v3"])
 def test_model_with_the_constants_of_0_4_gets_a_note(tmp_path, module):
     config, point = named(tmp_path, module, "deepseek_v3_debugmodel"), ResumePoint(step=5)
-    assert ("auxiliary loss" in titan.change_notes(of_0_3(config), config, point)[-1]) == ("." in module)
-    assert titan.change_notes(recorded(config), config, point) == []
+    assert ("auxiliary loss" in change_notes(of_0_3(config), config, point)[-1]) == ("." in module)
+    assert change_notes(recorded(config), config, point) == []
 
 
 def test_flavor_has_the_rope_and_the_initial_weights_of_0_3(tmp_path):
@@ -131,23 +136,23 @@ def test_flavor_has_the_rope_and_the_initial_weights_of_0_3(tmp_path):
 def test_changes_are_noted_and_refused_in_the_names_of_0_4():
     then = recorded(load("llama3_debug", "training.steps=20"))
     config = load("llama3_debug", "training.steps=200", "checkpoint.enable=true")
-    [note] = titan.change_notes(then, config, ResumePoint(step=20))
+    [note] = change_notes(then, config, ResumePoint(step=20))
     assert "learning rate jumps" in note and note.endswith("optim.lr_scheduler.total_steps")
     with pytest.raises(ConfigError, match=r'dataset must be "c4", .* set checkpointer\.exclude_from_loading'):
-        titan.check_changes(then | {"dataloader.dataset": "c4"}, config)
+        check_changes(then | {"dataloader.dataset": "c4"}, config)
     then["optimizer"]["param_groups"][0]["optimizer_name"] = "DistMuon"
     with pytest.raises(ConfigError, match=rf"{ADAMW}.name must be .DistMuon.*\['optimizer', 'lr_scheduler'\]"):
-        titan.check_changes(then, config)
+        check_changes(then, config)
     config.optim.ema = EMA.Config(decays=[0.99])
     with pytest.raises(ConfigError, match="add 'ema' to"):
-        titan.check_changes(then, config)
+        check_changes(then, config)
 
 
 @pytest.mark.parametrize("tokenization", ["torchtitan", "transformers"])
 @pytest.mark.parametrize("saved_on", [4, 5])
 def test_move_that_changes_the_tokens_of_titans_tokenizer_gets_a_note(tmp_path, tokenization, saved_on):
     config = named(tmp_path, "llama3", "llama3_debugmodel", f"torchtitan.tokenization={tokenization}")
-    notes = titan.change_notes(recorded(config) | {VERSION: saved_on}, config, ResumePoint(step=5))
+    notes = change_notes(recorded(config) | {VERSION: saved_on}, config, ResumePoint(step=5))
     is_changed = tokenization == "torchtitan" and (saved_on == 5) != moves.since(5)
     assert any("BOS token" in note for note in notes) == is_changed
 
@@ -177,7 +182,7 @@ def test_export_of_a_later_releases_step_names_that_release(tmp_path: Path) -> N
 
 def test_other_file_with_the_name_of_the_backup_is_kept(released):
     (released / "config-0.3.toml").write_text("mine = true")
-    (note,) = titan.keep_config_of_older_release(RunFolder(released))
+    (note,) = keep_config_of_older_release(RunFolder(released))
     assert "is now config-0.3.original.toml" in note
     assert (released / "config-0.3.original.toml").read_text() == "mine = true"
-    assert titan.keep_config_of_older_release(RunFolder(released)) == []
+    assert keep_config_of_older_release(RunFolder(released)) == []

@@ -16,11 +16,11 @@ from torchtitan.models.common.attention import FlexInnerAttention, VarlenInnerAt
 from torchtitan.models.common.aux_loss import AuxLoss
 from torchtitan.models.common.linear import GroupedLinear
 
-from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.estimate.job import measure
 from monarch_titan.estimate.plan import Assumptions, layout, plan
 from monarch_titan.titan import installed
+from monarch_titan.titan.model.model_size import costs
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 
 pytestmark = pytest.mark.slow
@@ -172,7 +172,7 @@ def test_default_remat_repeats_only_the_first_product_of_experts():
         return installed.titan_options(load(recipe, f"activation_checkpoint.mode={mode}")).recomputed
 
     assert [share("llama3_debug", mode) for mode in ("none", "selective", "full")] == [0, 0.01, 1]
-    matrices = titan.costs(installed.meta_model(load("deepseek_v3_debug")).whole).matrices
+    matrices = costs(installed.meta_model(load("deepseek_v3_debug")).whole).matrices
     assert share("deepseek_v3_debug", "selective") == pytest.approx(5 * 3 * 2 * 256 * 256 / matrices)
 
 

@@ -20,7 +20,7 @@ from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed, moves
-from monarch_titan.titan.configuration.names import MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
+from monarch_titan.titan.configuration.names import MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH, option_name
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
 from monarch_titan.titan.v4.models import CONTEXT
@@ -339,7 +339,7 @@ def test_data_sources_select_local_text_and_are_written_back(file, base):
 
 
 def test_messages_about_checkpoints_name_the_key_that_a_file_has():
-    assert installed.option_name("optimizer.param_groups.0.optimizer_name") == "optim.optimizer.optimizers.0.name"
+    assert option_name("optimizer.param_groups.0.optimizer_name") == "optim.optimizer.optimizers.0.name"
 
 
 def test_value_that_a_function_assigns_after_titans_own_check_gets_one_line(file):

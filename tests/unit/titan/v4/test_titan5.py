@@ -14,8 +14,8 @@ from monarch_titan.config.notes import notes
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed, moves
+from monarch_titan.titan.base_adapter import BaseAdapter
 from monarch_titan.titan.model.trained_model import merge_adapters
-from monarch_titan.titan.trainer import BaseAdapter
 from tests.support import python_with
 
 pytestmark = pytest.mark.since(5, "features of 0.5")

@@ -2,12 +2,11 @@
 
 from dataclasses import dataclass
 
-from torchtitan.protocols.model_spec import ModelSpec
-
-from monarch_titan.titan.contract import Sections
+from monarch_titan.titan.config_type import TrainerConfig
 from monarch_titan.titan.v3 import trainer
+from monarch_titan.titan.v3.trainer import Adapter as Adapter
+from monarch_titan.titan.v3.trainer import Checkpointer as Checkpointer
 
 class Trainer(trainer.Trainer):
     @dataclass(kw_only=True, slots=True)
-    class Config(Sections, trainer.Trainer.Config):
-        model_spec: ModelSpec  # type: ignore[bad-override]  # a base configuration always has one
+    class Config(TrainerConfig): ...

@@ -1,4 +1,4 @@
-"""The base class of ``titan.Adapter``, and the code that the trainers of all versions of TorchTitan share."""
+"""The base class of each version's adapter, and the code that the trainers of all versions of TorchTitan share."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
 from operator import attrgetter
-from pathlib import Path
 from typing import Any, ClassVar
 
 import torch
@@ -18,14 +17,13 @@ from torchtitan.distributed import utils as dist_utils
 
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan import compat, installed, moves
+from monarch_titan.runtime.assignments import replaced
+from monarch_titan.titan import compat, moves
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
-from monarch_titan.titan.contract import BuildShard, ModelExport
-from monarch_titan.titan.hf.export import Export
+from monarch_titan.titan.contract import BuildShard, Dataset, TitanOptions
 from monarch_titan.titan.model.model_parts import local
 from monarch_titan.titan.stepping import cpu
 from monarch_titan.titan.stepping.optimizers import follow_schedules
-from monarch_titan.titan.stepping.warm_up import replaced
 from monarch_titan.upstream.stock import users_methods
 
 TITAN_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state")
@@ -221,9 +219,8 @@ class BaseAdapter:
         names = ("ntokens_since_last_log", moves.attribute("observability.metrics.MetricsProcessor.time_last_log"))
         return {name: value for name, value in vars(self.metrics_processor).items() if name in names}
 
-    def loss_ignores_padding(self) -> bool:
+    def loss_ignores_padding(self, data: Dataset | None) -> bool:
         """Return whether validation batches may be padded: the data is ``local_text``, or the loss is cross entropy."""
-        data = installed.titan_options(self.config).validation_data
         loss = getattr(self.config.loss, "loss_fn", self.config.loss)  # a chunked loss wraps another
         return (data is not None and data.name == LOCAL_TEXT) or isinstance(loss, CrossEntropyLoss.Config)
 
@@ -249,10 +246,6 @@ class BaseAdapter:
     def registered_states(self) -> dict[str, Any]:
         """Return the ``states`` of the checkpointer, to which a user's code may add. Empty if checkpoints are off."""
         return getattr(getattr(self, "checkpointer", None), "states", {})
-
-    def prepare_export(self, checkpoint: Path, folder: Path) -> ModelExport:
-        """Return the export of the model in one of this trainer's checkpoints."""
-        return Export.at_end(self.config, checkpoint, folder, self.tokenizer)
 
 
 def loss_divisor(tokens: Any) -> Any:
@@ -298,11 +291,12 @@ def install_collectives(model: torch.nn.Module, config: Any, **options: Any) -> 
         fsdp.install(model, config.float8_comm, **options)
 
 
-def adapt_float8_comm(config: Any) -> None:
+def adapt_float8_comm(options: TitanOptions, dispatch_override: Callable[[], str]) -> None:
     """Disable unused paths of ``[float8_comm]`` and replace the token dispatchers. A second call changes nothing."""
-    for path in installed.titan_options(config).unused_float8_paths:
+    config = options.config
+    for path in options.unused_float8_paths:
         setattr(config.float8_comm, path, False)
     if config.float8_comm.expert_dispatch:
-        entry = (installed.float8_dispatch().OVERRIDE, {"element": config.float8_comm.format})
+        entry = (dispatch_override(), {"element": config.float8_comm.format})
         if entry not in config.override.imports:
             config.override.imports = [*config.override.imports, entry]

@@ -18,8 +18,8 @@ from monarch_titan.checkpoints.bucket.objects import check_url
 from monarch_titan.checkpoints.folder.files import MODELS
 from monarch_titan.errors import ConfigError, message_of, reason_of
 from monarch_titan.options.given import at_least, lookup, positive, require
-from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
+from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
 from monarch_titan.titan.hf.transformers_config import class_name
@@ -43,7 +43,7 @@ def check_intervals(options: TitanOptions) -> None:
     if not builds_stock(options.schedule):
         return
     schedule = options.schedule
-    path = installed.option_name("lr_scheduler")
+    path = option_name("lr_scheduler")
     at_least(0, schedule, path, "warmup_steps")
     for name in ("decay_ratio", "min_lr_factor"):
         value = getattr(schedule, name)
@@ -55,22 +55,22 @@ def check_checkpointer(options: TitanOptions, checkpointer: Any, *, seed: bool) 
     from torchtitan.components.checkpointer import CheckpointManager
 
     rule = "be false: a seed checkpoint is made by python -m torchtitan.train in one process"
-    require(not seed, installed.option_name("checkpoint.create_seed_checkpoint"), rule, seed)
+    require(not seed, option_name("checkpoint.create_seed_checkpoint"), rule, seed)
     kind = type(checkpointer).__qualname__
     supported = not options.checkpoints or isinstance(checkpointer, CheckpointManager.Config)
     require(
         supported,
-        installed.option_name("checkpoint"),
+        option_name("checkpoint"),
         "be TorchTitan's CheckpointManager or a subclass, which replicas can be resumed from",
         kind,
     )
     if "://" in options.checkpoint_location:
-        check_url(installed.option_name("checkpoint.folder"), options.checkpoint_location)
+        check_url(option_name("checkpoint.folder"), options.checkpoint_location)
     folder = options.checkpoint_folder
     below = not (os.path.isabs(folder) or ".." in Path(folder).parts)
-    require(below, installed.option_name("checkpoint.folder"), "be a path below the folder of each replica", folder)
+    require(below, option_name("checkpoint.folder"), "be a path below the folder of each replica", folder)
     distinct = os.path.normpath(folder) != MODELS
-    require(distinct, installed.option_name("checkpoint.folder"), "differ from the folder of the final model", folder)
+    require(distinct, option_name("checkpoint.folder"), "differ from the folder of the final model", folder)
 
 
 def check_max_norm(config: TrainerConfig, section: str) -> None:
@@ -203,9 +203,8 @@ def known_tokenizer(config: TrainerConfig) -> Any:
     return ByteTokenizer() if isinstance(config.tokenizer, ByteTokenizer.Config) else build_tokenizer(config)
 
 
-def check_test_data(config: TrainerConfig) -> None:
+def check_test_data(options: TitanOptions) -> None:
     """Raise ConfigError if a dataloader reads TorchTitan's test data, and the working folder does not have it."""
-    options = installed.titan_options(config)
     for data in (options.data, options.validation_data if options.validates else None):
         if data is None or not builds_stock(data.loader):
             continue
@@ -231,7 +230,7 @@ def uses_varlen(options: TitanOptions) -> bool:
     return any("Varlen" in class_name(kernel) for kernel in kernels)
 
 
-def tokenizer_notes(config: TrainerConfig) -> list[str]:
+def tokenizer_notes(options: TitanOptions) -> list[str]:
     """Return a note about missing BOS or EOS tokens, or about a tokenizer that may not work.
 
     With a user's tokenizer or dataloader class, a tokenizer that does not fit the model gives a note instead of an
@@ -239,9 +238,9 @@ def tokenizer_notes(config: TrainerConfig) -> list[str]:
     """
     try:
         with inspecting():
-            if not _has_known_tokens(config):
-                _require_fitting_tokenizer(installed.titan_options(config))
-            return _delimiter_notes(config)
+            if not _has_known_tokens(options.config):
+                _require_fitting_tokenizer(options)
+            return _delimiter_notes(options.config)
     except ConfigError as error:
         return [f"the tokenizer may not work: {error}"]
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from torchtitan.models.common.config_utils import get_attention_config
 from torchtitan.models.common.moe import MoE
 
 from monarch_titan.errors import message_of
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.backends import backend_class
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model.converters import ENABLE
 from monarch_titan.titan.model.routing import has_known_routers
@@ -52,17 +52,10 @@ def options_without_effect(config: TrainerConfig) -> list[str]:
     return [*unmet_choices(config), *(f"torchtitan.{name}" for name in names)]
 
 
-def backend_class(option: str, backend: str) -> type:
-    """Return the class of configuration for a value of ``attn_backend`` or ``moe_comm_backend``. Raises ValueError."""
-    if option == "attn_backend":
-        return type(get_attention_config(backend))
-    return installed.routers().dispatcher_config(backend)
-
-
 def _lacks(model: Any, option: str, backend: str) -> str:
     """Return the reason why a model does not use a backend, or ""."""
     try:
-        return "" if _has(model, backend_class(option, backend)) else OWN_MODEL
+        return "" if _has(model, backend_class(option, backend, installed.routers())) else OWN_MODEL
     except ValueError as error:
         return message_of(error)
 

@@ -34,6 +34,7 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.files import sync_paths
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import transformers_unpatched
+from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import blocks_of
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS, is_backend
 from monarch_titan.titan.hf.hub import INDEX
@@ -43,14 +44,8 @@ from monarch_titan.titan.hf.safetensors_writer import write_safetensors
 from monarch_titan.titan.hf.transformers_config import try_describe
 from monarch_titan.titan.model.precision import Precision
 from monarch_titan.titan.model.routing import record_routing, routing_matters
-from monarch_titan.titan.model.trained_model import (
-    RECORD,
-    built_adapters,
-    changed_fields,
-    merge_adapters,
-    model_record,
-    own_parts,
-)
+from monarch_titan.titan.model.trained_model import built_adapters, merge_adapters, own_parts
+from monarch_titan.titan.model_record import RECORD, changed_fields, model_record
 from monarch_titan.titan.saving.averages import AverageReader
 from monarch_titan.titan.saving.checkpoint_reader import (
     Reader,
@@ -145,7 +140,7 @@ class Export:
             adapter=view.adapter(model),
             tokenizer=tokenizer_config(config).build(tokenizer_path=assets) if tokenizer is None else tokenizer,
             assets=str(saved_assets(checkpoint, TOKENIZER) or assets),
-            dtype=dtype or view.options.export_dtype,
+            dtype=dtype or installed.titan_options(config).checkpointer.export_dtype,
         )
 
     @classmethod
@@ -513,7 +508,7 @@ def is_exportable(config: Any, notes: list[str] | None = None, previous: ResumeP
     else:
         obstacle = export.obstacle(saved=False)
     if obstacle and options.exports and not previous.step and not _is_own(config, export):
-        option = installed.option_name("checkpoint.last_save_in_hf")
+        option = option_name("checkpoint.last_save_in_hf")
         problem = f"{option} must be false for this model, got true: {obstacle}{remedy}"
         raise ConfigError(f"{problem}. {INSTEAD}", option=option)
     if lacks_config and not obstacle:
