@@ -7,7 +7,7 @@ PYTHON := $(shell for python in python3 python3.11 python3.12 python3.13; do \
 	$$python $(IS_SUPPORTED) 2>/dev/null && echo $$python && break; done)
 endif
 # A fact from the table of TorchTitan's releases.
-TABLE := $(dir $(lastword $(MAKEFILE_LIST)))monarch_titan/upstream/titan_releases.py
+TABLE := $(dir $(lastword $(MAKEFILE_LIST)))monarch_titan/installation/titan_releases.py
 release = $(shell $(or $(PYTHON),python3) -c "import runpy; exec('print($1)', runpy.run_path('$(TABLE)'))")
 RELEASES := $(addprefix 0.,$(call release,*BY_MINOR))
 DEFAULT := 0.$(call release,DEFAULT.minor)

@@ -62,7 +62,7 @@ def for_this_environment(requirements: list[str]) -> list[str]:
         result.append(f"torch=={torch}")  # or the range of another dependency could replace it
     # An installed TorchTitan is not named at all. If it lacks one of its own pins, pip would look for another release.
     if not installed_version("torchtitan"):
-        table = f"runpy.run_path({str(Path(__file__).parent / 'monarch_titan/upstream/titan_releases.py')!r})"
+        table = f"runpy.run_path({str(Path(__file__).parent / 'monarch_titan/installation/titan_releases.py')!r})"
         result.append(in_environment(f"import runpy; print({table}['titan_requirement']({torch!r}))"))
     return result
 

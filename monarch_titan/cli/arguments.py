@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from monarch_titan.errors import ConfigError, RunFailed, message_of
-from monarch_titan.runtime.files import escape_unencodable
-from monarch_titan.runtime.shared_files import Unreadable
+from monarch_titan.installation import versions
+from monarch_titan.runtime.file_io import escape_unencodable
+from monarch_titan.runtime.shared_files import UnreadablePath
 from monarch_titan.titan import installed
-from monarch_titan.upstream import versions
 
 PROGRAM = "monarch-titan"
 
@@ -52,7 +52,7 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
     except RunFailed as failure:
         return fail(failure, 1)
     except OSError as error:
-        if not isinstance(error, Unreadable) and error.errno not in (errno.EIO, errno.ESTALE):
+        if not isinstance(error, UnreadablePath) and error.errno not in (errno.EIO, errno.ESTALE):
             raise
         advice = " Repeat the command once the file system has recovered." if error.errno != errno.EACCES else ""
         return fail(f"{error}.{advice}", 1)
@@ -66,7 +66,7 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
         return getattr(stop, "exit_code", 128 + signal.SIGINT)
 
 
-class Parser(argparse.ArgumentParser):
+class CommandParser(argparse.ArgumentParser):
     """An argument parser with one-line errors."""
 
     def error(self, message: str) -> NoReturn:
@@ -75,10 +75,10 @@ class Parser(argparse.ArgumentParser):
         self.exit(fail(f"{message} (see {self.prog} --help)", 2))
 
 
-class GroupedParser(Parser):
+class GroupedParser(CommandParser):
     """The main parser, whose help sorts the commands into ``GROUPS``."""
 
-    commands: dict[str, Parser]
+    commands: dict[str, CommandParser]
 
     def format_help(self) -> str:
         lines = [self.format_usage(), self.description or ""]
@@ -93,7 +93,7 @@ def _summary(description: str | None) -> str:
     return (description or "").partition("\n")[0].rstrip(".")
 
 
-class Version(argparse.Action):
+class VersionAction(argparse.Action):
     """The ``--version`` action, which looks up the version only on demand."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
@@ -130,7 +130,7 @@ def model_options(command: argparse.ArgumentParser) -> None:
     command.set_defaults(command_parser=command)
 
 
-def expand_model_options(parser: Parser, options: argparse.Namespace) -> None:
+def expand_model_options(parser: CommandParser, options: argparse.Namespace) -> None:
     """Turn ``--model`` and ``--data`` into overrides. With a model, the file or recipe is optional."""
     from monarch_titan.config.recipes.composition import quoted
 
@@ -160,7 +160,7 @@ def expand_model_options(parser: Parser, options: argparse.Namespace) -> None:
 
 def refuse_titan_flags(arguments: Sequence[str]) -> None:
     """Exit with the command that does the same, if the arguments have TorchTitan's ``--module`` or ``--config``."""
-    titan = Parser(prog=PROGRAM, add_help=False, allow_abbrev=False)
+    titan = CommandParser(prog=PROGRAM, add_help=False, allow_abbrev=False)
     titan.add_argument("--module")
     titan.add_argument("--config")
     flags, rest = titan.parse_known_args(arguments)
@@ -256,7 +256,7 @@ def choices(**_: Any) -> list[str]:
 
 def saved_steps(parsed_args: argparse.Namespace, **_: Any) -> list[str]:
     """List the steps of a run's checkpoints."""
-    from monarch_titan.resume.look import find_run
+    from monarch_titan.resume.read_only import find_run
 
     return [str(step) for step in find_run(Path(parsed_args.run_dir)).steps()]
 

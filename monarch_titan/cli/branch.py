@@ -10,10 +10,10 @@ import shutil
 import sys
 from pathlib import Path
 
-from monarch_titan.checkpoints.folder.files import STEP, CheckpointCorrupt, read_options
 from monarch_titan.checkpoints.folder.history import new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.step_files import STEP, CheckpointCorrupt, read_options
 from monarch_titan.cli.arguments import PROGRAM, source_options
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError

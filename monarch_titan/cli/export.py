@@ -15,7 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.files import (
+from monarch_titan.checkpoints.folder.retention import holding
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import (
     CONFIG,
     EOS_OF_MODEL,
     MODELS,
@@ -29,8 +31,6 @@ from monarch_titan.checkpoints.folder.files import (
     step_of,
     verified,
 )
-from monarch_titan.checkpoints.folder.retention import holding
-from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli.arguments import PROGRAM, source_options
 from monarch_titan.cli.imports import importing_libraries
 from monarch_titan.control.signals import terminable
@@ -42,7 +42,7 @@ from monarch_titan.titan.user_code.inspection import inspecting
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from monarch_titan.titan.export import Export
+    from monarch_titan.titan.export import CheckpointExport
 
 COMPARING = "Comparing the checkpoint with its checksums"
 
@@ -79,7 +79,7 @@ def export(options: argparse.Namespace) -> int:
 
 def _export_run(run: Path, options: argparse.Namespace, holds: contextlib.ExitStack) -> None:
     """Export the newest whole checkpoint in a run's folder, or that of ``--step``."""
-    from monarch_titan.resume.look import find_run, own_step
+    from monarch_titan.resume.read_only import find_run, own_step
 
     found = find_run(run)
     point = own_step(found, options.step)
@@ -125,7 +125,7 @@ def _export_for_torchtitan(run: Path, options: argparse.Namespace, holds: contex
     for flag, value in (("--dtype", options.dtype), ("--weights-only", options.weights_only), ("--ema", options.ema)):
         if value:
             raise ConfigError(f"{flag} must be omitted with --for-torchtitan, which keeps the whole state as it is.")
-    from monarch_titan.resume.look import find_run, own_step
+    from monarch_titan.resume.read_only import find_run, own_step
     from monarch_titan.resume.run import SavedRun
 
     found = find_run(run)
@@ -135,7 +135,7 @@ def _export_for_torchtitan(run: Path, options: argparse.Namespace, holds: contex
     if shared_files.names_in(target):
         raise ConfigError(f"--output must be given for another export, because there is one in {target}.")
     with upstream.quiet_libraries(), importing_libraries():
-        from monarch_titan.resume.way_out import hand_over
+        from monarch_titan.resume.to_torchtitan import hand_over
 
     point = own_step(found, step_of(checkpoint))
     holds.enter_context(holding(point.step_dirs.values()))
@@ -164,7 +164,7 @@ def _export_url(url: str, options: argparse.Namespace) -> None:
         from monarch_titan.checkpoints.bucket.download import download_weights
         from monarch_titan.titan.export import weight_files
 
-    plans: dict[Path, Export] = {}
+    plans: dict[Path, CheckpointExport] = {}
 
     def plan(checkpoint: Path, name: str) -> set[str]:
         plans[checkpoint] = _planned_step(checkpoint, name, options)
@@ -204,7 +204,7 @@ def _verify(checkpoint: Path, average: str) -> list[RankManifest]:
     return verified(checkpoint, read=weight_files(checkpoint, average).__contains__)
 
 
-def _planned_step(checkpoint: Path, name: str, options: argparse.Namespace) -> Export:
+def _planned_step(checkpoint: Path, name: str, options: argparse.Namespace) -> CheckpointExport:
     """Plan the export of a step's folder with its own ``config.toml``, or else with its run's."""
     runs = [] if (run := RunFolder.of_step_dir(checkpoint)) is None else [run.path]
     if (file := _first_config(checkpoint, *runs)) is None:
@@ -231,16 +231,16 @@ def _exportable(file: Path, checkpoint: Path | None) -> Any:
 
 
 @inspecting(FAILED)
-def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: argparse.Namespace) -> Export:
+def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: argparse.Namespace) -> CheckpointExport:
     """Describe the export of a checkpoint from its small files. Raises ConfigError if it is impossible."""
     from monarch_titan.stored.options import step_options
-    from monarch_titan.titan.export import INSTEAD, Export
+    from monarch_titan.titan.export import INSTEAD, CheckpointExport
 
     trained = step_options(checkpoint)
     start = dataclasses.replace(config.torchtitan.start, eos_of_model=trained[EOS_OF_MODEL])
     config.torchtitan = config.torchtitan.with_start(start)
     config.torchtitan.tokenization = trained["torchtitan"]["tokenization"]
-    model = Export.of(installed.meta_model(config).config, checkpoint, folder, dtype=options.dtype)
+    model = CheckpointExport.of(installed.meta_model(config).config, checkpoint, folder, dtype=options.dtype)
     model = dataclasses.replace(model, average=options.ema)
     model.require_readable()
     if options.weights_only:
@@ -250,7 +250,7 @@ def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: ar
     return model
 
 
-def _carry_out(model: Export, name: str) -> None:
+def _carry_out(model: CheckpointExport, name: str) -> None:
     """Export a verified checkpoint, and report the result."""
     from monarch_titan.titan.model_record import RECORD
 
@@ -302,8 +302,8 @@ def export_options(command: argparse.ArgumentParser) -> None:
 
 
 @inspecting(FAILED)
-def _write_model(model: Export, console: Console) -> bool:
-    """Write the exported model to its empty folder, and return the result of ``Export.finish``."""
+def _write_model(model: CheckpointExport, console: Console) -> bool:
+    """Write the exported model to its empty folder, and return the result of ``CheckpointExport.finish``."""
     from rich.progress import track
 
     try:

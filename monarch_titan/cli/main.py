@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING
 from monarch_titan import upstream
 from monarch_titan.cli.arguments import (
     PROGRAM,
+    CommandParser,
     GroupedParser,
-    Parser,
-    Version,
+    VersionAction,
     add,
     completed,
     configs,
@@ -42,11 +42,11 @@ from monarch_titan.cli.imports import importing_libraries
 from monarch_titan.cli.recipes import add_recipe_commands
 from monarch_titan.cli.runs import add_run_commands
 from monarch_titan.errors import ConfigError
+from monarch_titan.installation import versions
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import install_cpu_device
 from monarch_titan.titan.configuration.names import option_name
-from monarch_titan.upstream import versions
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -189,22 +189,22 @@ def plan(options: argparse.Namespace) -> int:
     with _loaded_config(options, hardware=f"monarch.target_gpu={options.gpu}" if options.gpu else "") as config:
         # These imports load torch. They come after the configuration, so that a typo in it is reported at once.
         from monarch_titan.config.resolve import resolving
-        from monarch_titan.estimate.plan import Assumptions, alternatives, other_method, plan
+        from monarch_titan.estimate.plan import PlanAssumptions, alternatives, other_method, plan
         from monarch_titan.estimate.plan_view import render
-        from monarch_titan.estimate.reading import Source
+        from monarch_titan.estimate.reading import SampledSource
         from monarch_titan.plugin.sizes import allowed_sizes, fewest_extra_hosts, possible_sizes, unmet_need
         from monarch_titan.resume.source_tokens import epoch_lines, planned_sources
 
         with resolving(config, bucket=False) as resolved:
             sources = planned_sources(resolved.config)
-            assumed = Assumptions(
+            assumed = PlanAssumptions(
                 days=options.days,
                 repair_days=options.repair_days,
                 recovery=options.recovery,
                 network=network,
                 speed=options.speed,
                 rates=rates,
-                sources=[Source(source.weight, listed.files()) for source, listed in sources if source.weight],
+                sources=[SampledSource(source.weight, listed.files()) for source, listed in sources if source.weight],
             )
             estimate = plan(resolved.config, gpu=options.gpu, hosts=options.hosts, assumed=assumed)
             resizes = resolved.config.monarch.min_hosts_per_replica is not None
@@ -290,10 +290,10 @@ def chaos(options: argparse.Namespace) -> int:
     from monarch_titan.config.origins import record_all_set
     from monarch_titan.config.saving import turn_on_checkpoints
     from monarch_titan.control.events import Step
-    from monarch_titan.monitor.chaos_verdict import Soak, print_verdict
+    from monarch_titan.monitor.chaos_verdict import ChaosObserver, print_verdict
     from monarch_titan.resume.previous import previous_of
 
-    soak = Soak()
+    soak = ChaosObserver()
     over = threading.Event()
     verdict_is_incomplete = False
 
@@ -456,8 +456,8 @@ def _parser() -> argparse.ArgumentParser:
         epilog=f"See {PROGRAM} COMMAND --help for details. Exit codes: 0 success, 1 the run failed, "
         "2 invalid arguments or configuration, 128 + N stopped by signal N.",
     )
-    parser.add_argument("--version", action=Version, nargs=0, help="show the version and exit")
-    commands = parser.add_subparsers(required=True, metavar="COMMAND", parser_class=Parser)
+    parser.add_argument("--version", action=VersionAction, nargs=0, help="show the version and exit")
+    commands = parser.add_subparsers(required=True, metavar="COMMAND", parser_class=CommandParser)
     parser.commands = commands.choices
     for function in (train, validate, plan, manifests):
         command = add(commands, function)

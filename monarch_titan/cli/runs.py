@@ -60,7 +60,7 @@ def save(options: argparse.Namespace) -> int:
 
     try:
         print(f"monarch-titan: saved step {save_and_wait(options.run_dir)}")
-    except requests.Refused as refused:
+    except requests.RequestRefused as refused:
         raise ConfigError(str(refused)) from refused
     return 0
 
@@ -128,7 +128,7 @@ def join(options: argparse.Namespace) -> int:
     import asyncio
 
     from monarch_titan.host.host_agent import serve
-    from monarch_titan.runtime.files import lossy
+    from monarch_titan.runtime.file_io import lossy
 
     shared_files.refresh_from_root(options.run_dir)
     if not options.run_dir.is_dir():
@@ -184,6 +184,6 @@ def _run_folder(options: argparse.Namespace) -> Path:
 def _ask(run_dir: Path, **request: object) -> int:
     try:
         print(f"monarch-titan: {requests.ask(run_dir, request)}")
-    except requests.Refused as refused:
+    except requests.RequestRefused as refused:
         raise ConfigError(str(refused)) from refused
     return 0

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.config.origins import options_set
 from monarch_titan.config.sources import COMMAND_LINE
-from monarch_titan.resume.look import find_run
+from monarch_titan.resume.read_only import find_run
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -12,7 +12,7 @@ from rich.text import Text
 
 from monarch_titan.cli.imports import importing_libraries
 from monarch_titan.config import legacy
-from monarch_titan.config.loader import Loaded, load_given
+from monarch_titan.config.loader import LoadedConfig, load_given
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, options_in
 from monarch_titan.options.given import (
     OptionStatus,
@@ -31,7 +31,7 @@ from monarch_titan.titan.user_code.inspection import InspectionFailed
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from monarch_titan.estimate.job import Estimate
+    from monarch_titan.estimate.job import JobEstimate
     from monarch_titan.plugin.start_check import StartCheck
     from monarch_titan.training.trainer import MonarchTrainer
 
@@ -57,7 +57,7 @@ STYLES = {"applied": "green", "default": "dim", "not applied": "yellow", "refuse
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Validation:
+class ValidationResult:
     """The result of validating a user's options."""
 
     dialect: str
@@ -74,19 +74,19 @@ class Validation:
     data: list[str] = dataclasses.field(default_factory=list)
     """The files that are read and ignored, one line for each source."""
 
-    estimate: Estimate | None
+    estimate: JobEstimate | None
     """The memory estimate; None if the model cannot be built or counted."""
 
     host_error: str
     """The reason why this host cannot run the job; empty if it can."""
 
 
-def validate_options(given: SourcedValue) -> Validation:
+def validate_options(given: SourcedValue) -> ValidationResult:
     """Validate the options key by key. Unlike ``load``, this continues after the first error."""
     dialect = dialect_of(given)
     rows = []
     errors = []
-    loaded: Loaded | None = None
+    loaded: LoadedConfig | None = None
     try:
         if legacy.is_legacy(given):
             dialect = "TorchTitan 0.1 and 0.2"
@@ -105,7 +105,7 @@ def validate_options(given: SourcedValue) -> Validation:
         rows = [_as_written(row, given) for row in rows]
     if loaded is None:
         none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
-        return Validation(dialect=dialect, rows=rows, errors=errors, **none)
+        return ValidationResult(dialect=dialect, rows=rows, errors=errors, **none)
     from monarch_titan.plugin.start_check import without_starting
 
     rows = loaded.rows + loaded.settings
@@ -119,7 +119,7 @@ def validate_options(given: SourcedValue) -> Validation:
         rows = [_refused_by(row, each) for row in rows]
         errors = errors + str(each).splitlines()
     found = {"notes": notes, "data": data, "estimate": estimate, "host_error": host_error}
-    return Validation(dialect=dialect, config=config, rows=rows, errors=errors, **found)
+    return ValidationResult(dialect=dialect, config=config, rows=rows, errors=errors, **found)
 
 
 def _as_written(row: OptionStatus, given: SourcedValue) -> OptionStatus:
@@ -222,7 +222,7 @@ def _refused_by(row: OptionStatus, error: ConfigError) -> OptionStatus:
 
 def _check_and_measure(
     start: StartCheck, rows: list[OptionStatus], source: str, notes: list[str]
-) -> tuple[Estimate | None, ConfigError | None, str]:
+) -> tuple[JobEstimate | None, ConfigError | None, str]:
     """Check a start, and add to ``notes``. Returns its estimate, its error, and why this host cannot run it."""
     from monarch_titan.plugin.finished import AlreadyFinished
 
@@ -245,7 +245,7 @@ def _check_and_measure(
     return estimate, None, ""
 
 
-def _measure(config: MonarchTrainer.Config, notes: list[str]) -> Estimate | None:
+def _measure(config: MonarchTrainer.Config, notes: list[str]) -> JobEstimate | None:
     from monarch_titan.estimate.formats import format_error
     from monarch_titan.estimate.job import measure
     from monarch_titan.estimate.throughput import local_gpu
@@ -260,7 +260,7 @@ def _measure(config: MonarchTrainer.Config, notes: list[str]) -> Estimate | None
         return None
 
 
-def print_validation(result: Validation, source: str, console: Console, *, all_keys: bool = False) -> None:
+def print_validation(result: ValidationResult, source: str, console: Console, *, all_keys: bool = False) -> None:
     """Print the answer, the keys that need attention or ``all_keys``, the estimate and the notes."""
     options = None if result.config is None else installed.titan_options(result.config)
     model = f", {options.model_name}" if options is not None and options.model_name else ""

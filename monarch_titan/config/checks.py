@@ -21,7 +21,7 @@ import torch
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.config.mounts import check_mount
-from monarch_titan.control.faults import KINDS, Fault
+from monarch_titan.control.faults import KINDS, ScheduledFault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.diloco.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
 from monarch_titan.errors import ConfigError, one_line
@@ -384,7 +384,7 @@ def _check_faults(config: MonarchTrainer.Config) -> None:
     for index, text in enumerate(faults.schedule):
         option_path = f"{path}.schedule.{index}"
         try:
-            fault = Fault.parse(text)
+            fault = ScheduledFault.parse(text)
         except ValueError as error:
             rule = f'read as "SIGKILL replica 1 rank 0 at step 30", the kind being one of {", ".join(KINDS)}'
             raise ConfigError.must(option_path, rule, repr(text)) from error

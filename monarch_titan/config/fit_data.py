@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan.data.inventory import take_inventory
-from monarch_titan.data.reading.sampling import Measured, measure, sequences_in
+from monarch_titan.data.reading.sampling import MeasuredDocument, measure, sequences_in
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.sources import readable
 from monarch_titan.errors import ConfigError
@@ -80,7 +80,7 @@ class DataFit:
         return math.ceil(sequences / max(1, options.step_batch * config.monarch.num_replicas))
 
     @functools.cached_property
-    def _documents(self) -> list[Measured]:
+    def _documents(self) -> list[MeasuredDocument]:
         config = self._config
         section = installed.titan_options(config).data.section
         try:

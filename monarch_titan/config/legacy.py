@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from monarch_titan.config import legacy_options
-from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
+from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, TranslationRule
 from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.errors import ConfigError, closest, did_you_mean
 from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, leaves, lookup, with_source
@@ -40,7 +40,7 @@ CUSTOM_MODULE_KEYS = ("job.custom_config_module", "experimental.custom_args_modu
 
 
 @dataclass(kw_only=True, slots=True)
-class Translation:
+class LegacyTranslation:
     native: SourcedValue
     """The options under their new names."""
 
@@ -67,7 +67,7 @@ def is_legacy(given: SourcedValue) -> bool:
     return any(key in OLD_NAMES and key not in SHARED for key, _ in leaves(given))
 
 
-def translate(given: SourcedValue) -> Translation:
+def translate(given: SourcedValue) -> LegacyTranslation:
     """Translate the options to their new names and add the legacy defaults."""
     return _Translator(given).run()
 
@@ -82,7 +82,7 @@ class _Translator:
         self._settings = Settings(given.source, last_wins=True)
         self._rows: list[OptionStatus] = []
 
-    def run(self) -> Translation:
+    def run(self) -> LegacyTranslation:
         for path, value in self._defaults().items():
             self._default(path, value, f"default of {LEGACY_SOURCE}")
         self._translate_converters()
@@ -94,7 +94,7 @@ class _Translator:
                 native_items.append((key, item))
         for key, item in native_items:
             self._apply_native(key, item)
-        return Translation(native=self._settings.table(), rows=list(self._final_rows()))
+        return LegacyTranslation(native=self._settings.table(), rows=list(self._final_rows()))
 
     def _final_rows(self) -> Iterator[OptionStatus]:
         """Yield the rows, with a key as not applied if other keys have replaced all its values."""
@@ -131,7 +131,7 @@ class _Translator:
 
     # One key ---------------------------------------------------------------------------------------------------------
 
-    def _translate_key(self, key: str, item: SourcedValue, rule: Rule) -> None:
+    def _translate_key(self, key: str, item: SourcedValue, rule: TranslationRule) -> None:
         if rule.when is not None and (current := self._legacy_value(rule.when[0])) not in rule.when[1]:
             return self._not_applied(key, item, f"it has no effect with {rule.when[0]} = {json.dumps(current)}")
         match key:

@@ -13,7 +13,7 @@ from typing import Any
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Rule:
+class TranslationRule:
     """The translation of one legacy option."""
 
     to: str = ""
@@ -38,28 +38,28 @@ class Rule:
     """The reason why a value is refused or not applied, or a remark on a converted value."""
 
 
-def to(path: str, **fields: Any) -> Rule:
-    return Rule(to=path, **fields)
+def to(path: str, **fields: Any) -> TranslationRule:
+    return TranslationRule(to=path, **fields)
 
 
-def removed(*types: type, reason: str) -> Rule:
+def removed(*types: type, reason: str) -> TranslationRule:
     """Return the rule of a removed option that does not affect training."""
-    return Rule(types=types, reason=reason)
+    return TranslationRule(types=types, reason=reason)
 
 
-def only(value: Any, reason: str) -> Rule:
+def only(value: Any, reason: str) -> TranslationRule:
     """Return the rule of a removed option that is accepted only with its neutral value."""
-    return Rule(only=(value,), types=(int, float) if type(value) is int else (type(value),), reason=reason)
+    return TranslationRule(only=(value,), types=(int, float) if type(value) is int else (type(value),), reason=reason)
 
 
-def same(section: str, names: str) -> dict[str, Rule]:
+def same(section: str, names: str) -> dict[str, TranslationRule]:
     """Return the rules of options that kept their section and name."""
-    return {f"{section}.{name}": Rule(to=f"{section}.{name}") for name in names.split()}
+    return {f"{section}.{name}": TranslationRule(to=f"{section}.{name}") for name in names.split()}
 
 
-def moved(old: str, new: str, names: str) -> dict[str, Rule]:
+def moved(old: str, new: str, names: str) -> dict[str, TranslationRule]:
     """Return the rules of options that moved to another section under the same name."""
-    return {f"{old}.{name}": Rule(to=f"{new}.{name}") for name in names.split()}
+    return {f"{old}.{name}": TranslationRule(to=f"{new}.{name}") for name in names.split()}
 
 
 # Values --------------------------------------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ ALL_EXPERTS = "TorchTitan 0.3 converts all routed experts: [torchtitan.converter
 DERIVED = "the controller assigns replica ids"
 
 
-def _float8_linear(section: str) -> dict[str, Rule]:
+def _float8_linear(section: str) -> dict[str, TranslationRule]:
     return {
         f"{section}.filter_fqns": to(f"{LINEAR}.filter_fqns", value=renamed_modules, reason="output is called lm_head"),
         f"{section}.recipe_name": to(f"{LINEAR}.recipe_name", value=rowwise),
@@ -130,7 +130,7 @@ def _float8_linear(section: str) -> dict[str, Rule]:
     }
 
 
-TABLE: dict[str, Rule] = {
+TABLE: dict[str, TranslationRule] = {
     # [job]
     "job.dump_folder": to("dump_folder"),
     "job.description": to("monarch.description"),
@@ -233,7 +233,7 @@ TABLE: dict[str, Rule] = {
     ),
     # [activation_checkpoint]
     "activation_checkpoint.mode": to(MODE),
-    "activation_checkpoint.selective_ac_option": Rule(
+    "activation_checkpoint.selective_ac_option": TranslationRule(
         types=(str, int),
         when=(MODE, ("selective",)),
         reason='TorchTitan now always selects by operator, like "op"; remove this key',
@@ -334,7 +334,7 @@ TABLE: dict[str, Rule] = {
     **same("debug", "seed deterministic deterministic_warn_only moe_force_load_balance"),
 }
 
-FLUX: dict[str, Rule] = {
+FLUX: dict[str, TranslationRule] = {
     "training.classifier_free_guidance_prob": to("dataloader.prompt_dropout_prob"),
     "training.img_size": to("dataloader.img_size"),
     "training.test_mode": to("tokenizer.test_mode"),

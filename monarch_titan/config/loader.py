@@ -41,9 +41,9 @@ from monarch_titan.options.given import (
     with_source,
 )
 from monarch_titan.options.overlay import apply
-from monarch_titan.options.records import Origins
+from monarch_titan.options.records import OptionOrigins
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance
-from monarch_titan.resume.look import find_run
+from monarch_titan.resume.read_only import find_run
 from monarch_titan.runtime.secret_values import follow_renaming
 from monarch_titan.stored.config import REMOVED, RENAMED
 from monarch_titan.titan import installed
@@ -62,7 +62,7 @@ FLEX = OptionStatus(
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Loaded:
+class LoadedConfig:
     """A configuration and the status of each key of its file."""
 
     config: MonarchTrainer.Config
@@ -116,7 +116,7 @@ def _with_arguments(recipe: SourcedValue, overrides: Iterable[str]) -> SourcedVa
 
 
 @installed.explaining_forks()
-def load_given(given: SourcedValue) -> Loaded:
+def load_given(given: SourcedValue) -> LoadedConfig:
     """Build the configuration from options with native or legacy names."""
     for option in (*RENAMED, *REMOVED):  # the name with the nearest spelling would be another option
         if (item := lookup(given, option)) is not None:
@@ -127,7 +127,7 @@ def load_given(given: SourcedValue) -> Loaded:
         return _loaded(given)
 
 
-def _loaded(given: SourcedValue) -> Loaded:
+def _loaded(given: SourcedValue) -> LoadedConfig:
     from monarch_titan.titan.checks.effects import options_without_effect
     from monarch_titan.titan.checks.wrong_training import lacks_gradient_of_sinks
 
@@ -166,7 +166,7 @@ def _loaded(given: SourcedValue) -> Loaded:
     rows = _not_applied(rows, options_without_effect(config))
     started = copy_config(config, installed.titan_options(config).model)
     turn_on_checkpoints(started)
-    return Loaded(config=config, rows=rows, notes=reinterpreted + notes(started), settings=settings)
+    return LoadedConfig(config=config, rows=rows, notes=reinterpreted + notes(started), settings=settings)
 
 
 def _not_applied(rows: list[OptionStatus], options: list[str]) -> list[OptionStatus]:
@@ -271,7 +271,7 @@ def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
         sections.remove("monarch")
     if not (sections or has_replica_options(config)):
         config.fault_tolerance = FaultTolerance(enable=False)  # no replica option is set: plain TorchTitan
-        config.torchtitan = base.with_origins(Origins(enabling=REPLICA_SECTIONS))
+        config.torchtitan = base.with_origins(OptionOrigins(enabling=REPLICA_SECTIONS))
     return config
 
 

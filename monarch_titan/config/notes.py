@@ -193,7 +193,7 @@ def mixture_notes(config: MonarchTrainer.Config) -> list[str]:
 def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note with the cost of gloo, if replicas with GPUs use it."""
     from monarch_titan.estimate import overheads
-    from monarch_titan.estimate.rates import Rates
+    from monarch_titan.estimate.rates import HardwareRates
     from monarch_titan.titan.model.model_size import parameter_counts
 
     section = config.fault_tolerance
@@ -207,7 +207,7 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
     except (ConfigError, AssertionError, ValueError):  # the checks report it
         return []
     exchange = overheads.exchange(config, parameters // config.monarch.ranks_per_replica)
-    rates = Rates()
+    rates = HardwareRates()
     steps = 1 if section.semi_sync_method == "none" else section.sync_steps
     seconds = exchange.transfer_seconds(rates.gloo, rates)
     remedy = 'process_group = "nccl" is faster'

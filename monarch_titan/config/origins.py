@@ -10,7 +10,7 @@ from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.sources import RECIPE, YAML
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.options.given import SourcedValue, leaves, lookup
-from monarch_titan.options.records import WATCHED, Origins
+from monarch_titan.options.records import WATCHED, OptionOrigins
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.runtime import titan_flags
 from monarch_titan.runtime.assignments import assigned, watch
@@ -103,7 +103,7 @@ def sources_in(given: SourcedValue) -> dict[str, str]:
 
 
 def record_loading(config: MonarchTrainer.Config, given: SourcedValue, underived: dict[str, Any]) -> None:
-    """Give a configuration that has just been loaded its ``Origins``, and watch it for assignments."""
+    """Give a configuration that has just been loaded its ``OptionOrigins``, and watch it for assignments."""
     origins = config.torchtitan.origins
     sources = {ENABLE: FUNCTION} | sources_in(given)
     enabling = ("monarch",) if sources[ENABLE] == LEGACY_SOURCE else origins.enabling
@@ -118,7 +118,7 @@ def record_loading(config: MonarchTrainer.Config, given: SourcedValue, underived
 
 def record_all_set(config: MonarchTrainer.Config) -> None:
     """Let all values count as set, so that no default is derived from them again."""
-    config.torchtitan = config.torchtitan.with_origins(Origins(sources=dict.fromkeys(values_of(config), PYTHON)))
+    config.torchtitan = config.torchtitan.with_origins(OptionOrigins(sources=dict.fromkeys(values_of(config), PYTHON)))
 
 
 def values_of(config: MonarchTrainer.Config) -> dict[str, Any]:

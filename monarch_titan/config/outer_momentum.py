@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import CONFIG
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import CONFIG
 from monarch_titan.options.given import is_within, lookup
 from monarch_titan.options.sections import OuterOptimizer
 from monarch_titan.stored.config import read_config

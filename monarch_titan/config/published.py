@@ -34,7 +34,7 @@ from monarch_titan.stored.config import read_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
 from monarch_titan.titan.hf import hub
-from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.architecture import PublishedArchitecture
 
 if TYPE_CHECKING:
     from monarch_titan.config.fit_data import DataFit
@@ -162,7 +162,7 @@ def _stored(config: MonarchTrainer.Config, given: SourcedValue) -> dict[str, Any
 
 def _training(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit, *, cpu: bool) -> Iterator[Setting]:
     options = installed.titan_options(config)
-    file = Architecture(hub.model_folder(config.torchtitan))
+    file = PublishedArchitecture(hub.model_folder(config.torchtitan))
     device = "a CPU" if cpu else "a GPU"
     longest = 256 if cpu else 4096
     tokens = 256 if cpu else 8192

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Resolved:
+class ResolvedConfig:
     """A configuration for one start, which may change it further."""
 
     config: MonarchTrainer.Config
@@ -39,7 +39,9 @@ class Resolved:
     """The options that the user has set. The values of this package's recipes are not among them."""
 
 
-def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *, torchrun: bool = False) -> Resolved:
+def resolve(
+    original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *, torchrun: bool = False
+) -> ResolvedConfig:
     """Fill in each option that is not set, from the other options and the run that resumes. Raises ConfigError.
 
     Args:
@@ -63,7 +65,7 @@ def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *,
     if config.monarch.save_inner_optimizer == "auto":
         config.monarch.save_inner_optimizer = "once"
     kept = keep_options(config, previous, routing=not torchrun)
-    return Resolved(config=config, previous=previous, notes=notes, kept=kept, chosen=chosen)
+    return ResolvedConfig(config=config, previous=previous, notes=notes, kept=kept, chosen=chosen)
 
 
 def with_checkpoints(original: MonarchTrainer.Config) -> MonarchTrainer.Config:
@@ -80,7 +82,7 @@ def with_checkpoints(original: MonarchTrainer.Config) -> MonarchTrainer.Config:
 
 
 @contextlib.contextmanager
-def resolving(original: MonarchTrainer.Config, *, bucket: bool = True) -> Generator[Resolved]:
+def resolving(original: MonarchTrainer.Config, *, bucket: bool = True) -> Generator[ResolvedConfig]:
     """Find the previous run and resolve, for a command that starts nothing. See ``previous_of``."""
     with previous_of(with_checkpoints(original), bucket=bucket) as previous:
         yield resolve(original, previous)

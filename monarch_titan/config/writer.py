@@ -14,7 +14,7 @@ import tomli
 
 from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, saved_assets
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import CONFIG
+from monarch_titan.checkpoints.folder.step_files import CONFIG
 from monarch_titan.config.loader import base_config, load_given
 from monarch_titan.config.sources import with_bases, with_overrides
 from monarch_titan.config.toml_text import as_toml

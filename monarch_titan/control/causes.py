@@ -16,7 +16,7 @@ from http import HTTPStatus
 from monarch_titan.errors import ConfigError
 
 
-class Kind(Enum):
+class FailureKind(Enum):
     """What a single failure says about its origin."""
 
     UNCLEAR = auto()
@@ -40,15 +40,15 @@ class Kind(Enum):
     @property
     def always_counts(self) -> bool:
         """Whether such a failure is never an outage."""
-        return self in (Kind.MISTAKE, Kind.NO_MEMORY)
+        return self in (FailureKind.MISTAKE, FailureKind.NO_MEMORY)
 
     @property
     def is_external(self) -> bool:
-        return self in (Kind.OUTAGE, Kind.NO_HOSTS)
+        return self in (FailureKind.OUTAGE, FailureKind.NO_HOSTS)
 
     @property
     def is_of_gpu(self) -> bool:
-        return self in (Kind.GPU_ERROR, Kind.GPU_FAULT)
+        return self in (FailureKind.GPU_ERROR, FailureKind.GPU_FAULT)
 
 
 _OUTAGE_NUMBERS = (
@@ -85,22 +85,22 @@ _GPU_FAULT_TEXT = re.compile(
 """Torch has one class for all errors of a GPU."""
 
 
-def kind_of(error: BaseException) -> Kind:
+def kind_of(error: BaseException) -> FailureKind:
     """Classify an exception together with its causes."""
     errors = list(_with_causes(error, set()))
     if any(map(_is_outage, errors)):
-        return Kind.OUTAGE
+        return FailureKind.OUTAGE
     if any(map(_lacks_memory, errors)):
-        return Kind.NO_MEMORY
+        return FailureKind.NO_MEMORY
     if any(isinstance(each, RuntimeError) and _GPU_FAULT_TEXT.search(str(each)) for each in errors):
-        return Kind.GPU_FAULT
+        return FailureKind.GPU_FAULT
     if any("AcceleratorError" in _class_names(each) for each in errors):
-        return Kind.GPU_ERROR
+        return FailureKind.GPU_ERROR
     # A KeyError that was being handled is usually a miss in a cache, and an ImportError an optional package.
     raised = list(_with_causes(error, set(), implicit=False))
     if any(map(_is_mistake, raised)):
-        return Kind.MISTAKE
-    return Kind.IMPORT if any(isinstance(each, ImportError) for each in raised) else Kind.UNCLEAR
+        return FailureKind.MISTAKE
+    return FailureKind.IMPORT if any(isinstance(each, ImportError) for each in raised) else FailureKind.UNCLEAR
 
 
 def _with_causes(error: BaseException, seen: set[int], *, implicit: bool = True) -> Iterator[BaseException]:

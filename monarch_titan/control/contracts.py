@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
-from monarch_titan.control.causes import Kind, kind_of
+from monarch_titan.control.causes import FailureKind, kind_of
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger, Positions
 from monarch_titan.control.recovery import Action
-from monarch_titan.control.sources import Sources
+from monarch_titan.control.sources import RecoverySources
 from monarch_titan.errors import message_of, one_line
 from monarch_titan.runtime.tasks import cancel
 
@@ -24,7 +24,7 @@ class HostsLost(Exception):
     """Hosts were lost while processes were starting on them. The message names the hosts and the cause."""
 
 
-class Allocation(Protocol):
+class HostAllocation(Protocol):
     """The hosts of one replica or spare. Respawns reuse them; ``Action.REALLOCATE`` requests new ones."""
 
     names: Sequence[str] = ()
@@ -76,10 +76,10 @@ class Allocation(Protocol):
         return True
 
 
-class Launcher(Protocol):
+class HostLauncher(Protocol):
     """Allocates hosts."""
 
-    async def allocate(self, name: str) -> Allocation:
+    async def allocate(self, name: str) -> HostAllocation:
         """Allocate hosts for ``replica1`` or ``spare0``, which may take hours in a queue. Cancelling leaves no job.
 
         Raises LaunchError if the allocation can never succeed.
@@ -90,7 +90,7 @@ HostShortage: TypeAlias = Callable[[Callable[[], int]], Awaitable[str]]
 """In one allocation: waits until it is certain that so many replicas will never have hosts, and returns the reason."""
 
 
-async def lost_already(hosts: Allocation) -> bool:
+async def lost_already(hosts: HostAllocation) -> bool:
     """Whether any of the hosts is already known to be lost."""
     lost = asyncio.create_task(hosts.lost())
     try:
@@ -101,11 +101,11 @@ async def lost_already(hosts: Allocation) -> bool:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Failure:
+class ReplicaFailure:
     """The reason that a replica stopped early."""
 
     cause: str
-    kind: Kind = Kind.UNCLEAR
+    kind: FailureKind = FailureKind.UNCLEAR
     rank: int | None = None
     log: str = ""
     """Path of the log to read, relative to the dump folder."""
@@ -118,21 +118,21 @@ class Failure:
     """The file of its checkpoint that did not match its checksum, if that is the cause."""
 
     @classmethod
-    def of(cls, error: BaseException) -> Failure:
+    def of(cls, error: BaseException) -> ReplicaFailure:
         """Return the failure for an error in the controller's calls to hosts and processes."""
         if isinstance(error, LaunchError | HostsLost):
             return cls(cause=message_of(error), hopeless=isinstance(error, LaunchError))
         return cls(cause=one_line(error), kind=kind_of(error))
 
     @classmethod
-    async def of_lost(cls, hosts: Allocation, cause: str) -> Failure:
+    async def of_lost(cls, hosts: HostAllocation, cause: str) -> ReplicaFailure:
         """Return the failure for the result of ``hosts.lost()``."""
         message = await hosts.memory_kill()
-        return cls(cause=message, kind=Kind.NO_MEMORY) if message else cls(cause=cause)
+        return cls(cause=message, kind=FailureKind.NO_MEMORY) if message else cls(cause=cause)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Launch:
+class LaunchSettings:
     """Parameters shared by all ranks in one attempt of a replica."""
 
     replica: int
@@ -141,7 +141,7 @@ class Launch:
     positions: Positions
     """Positions in the shards that the replica may read. The state that it heals with selects among them."""
     lighthouse_attempt: int
-    sources: Sources = field(default_factory=Sources)
+    sources: RecoverySources = field(default_factory=RecoverySources)
     secret: str = field(default="", repr=False)
     """Signs the requests for states between the run's hosts."""
     start: str = ""
@@ -206,7 +206,7 @@ class WindowLimit:
 
 
 @dataclass(frozen=True, slots=True)
-class Leave:
+class ExitPermission:
     """Allows a replica held at the end to exit."""
 
 
@@ -226,18 +226,18 @@ Order: TypeAlias = (
     | EndEarly
     | SaveNow
     | WindowLimit
-    | Leave
+    | ExitPermission
     | ReplicasWanted
 )
 
 
-class Replica(Protocol):
+class ReplicaHandle(Protocol):
     """A launched replica. Once it is stopped, calls return without effect."""
 
-    async def run(self) -> Failure | None:
+    async def run(self) -> ReplicaFailure | None:
         """Train, and return None once all ranks have exited on request. A spare first waits for its assignment."""
 
-    async def assign(self, launch: Launch) -> None:
+    async def assign(self, launch: LaunchSettings) -> None:
         """Assign a spare to a replica, and wait for all started ranks to confirm. Raises if one is unreachable."""
 
     async def tell(self, order: Order) -> None:
@@ -257,13 +257,13 @@ class LighthouseServer(Protocol):
         """End the server's process."""
 
 
-class Cluster(Launcher, Protocol):
+class ClusterHandle(HostLauncher, Protocol):
     """Allocates hosts and starts processes on them. Any exception counts as a failure of the thing being started."""
 
-    async def launch(self, launch: Launch, hosts: Allocation) -> Replica:
+    async def launch(self, launch: LaunchSettings, hosts: HostAllocation) -> ReplicaHandle:
         """Start a replica's processes."""
 
-    async def launch_spare(self, number: int, hosts: Allocation) -> Replica:
+    async def launch_spare(self, number: int, hosts: HostAllocation) -> ReplicaHandle:
         """Start a hot spare's processes."""
 
     def free_copies(self, replica: int) -> None:
@@ -274,7 +274,7 @@ class Cluster(Launcher, Protocol):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Checkpoint:
+class RestartCheckpoint:
     """A checkpoint. Step 0 stands for the initial state, which every replica can build."""
 
     step: int = 0
@@ -288,7 +288,7 @@ class Checkpoint:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Damage:
+class CheckpointDamage:
     """A damaged file of a checkpoint."""
 
     reason: str
@@ -296,17 +296,17 @@ class Damage:
     """Replicas whose checkpoints are known to have the same file."""
 
 
-class Checkpoints(Protocol):
+class CheckpointCatalog(Protocol):
     """The checkpoints of a run."""
 
     async def last_step(self) -> int:
         """Return the newest step that any replica has saved, without reading its files; 0 if there is none."""
 
-    async def newest_unread(self) -> Checkpoint:
+    async def newest_unread(self) -> RestartCheckpoint:
         """Return the newest checkpoint that this start has written, by its manifests alone and without its ledger."""
 
-    async def newest(self, replicas: Sequence[int]) -> Checkpoint:
+    async def newest(self, replicas: Sequence[int]) -> RestartCheckpoint:
         """Return the newest checkpoint, which at least one of ``replicas`` can load. May raise RunFailed."""
 
-    async def confirm_damage(self, replica: int, step: int, file: str) -> Damage | None:
+    async def confirm_damage(self, replica: int, step: int, file: str) -> CheckpointDamage | None:
         """Read a file that a rank has found damaged, and rule it out. Returns None if it is intact."""

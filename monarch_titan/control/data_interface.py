@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 
 CHOICE_FILE = "MONARCH_TITAN_DATA_INTERFACE"
 """Environment variable with the path of the file. It is not set in a local run."""

@@ -29,7 +29,7 @@ SCHEDULED = re.compile(r"(?P<kind>\w+)(?: replica (?P<replica>\d+)(?: rank (?P<r
 
 
 @dataclass(kw_only=True, slots=True)
-class Faults:
+class FaultOptions:
     """Fault injection on any host of the run; off by default.
 
     A fault's kind is the name of a signal to send to one rank, or a target for SIGKILL: the ``lighthouse``, all ranks
@@ -56,7 +56,7 @@ class Faults:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Fault:
+class ScheduledFault:
     """A fault that is due when a replica reports a step. A replica or rank of None is chosen at random."""
 
     step: int
@@ -65,8 +65,8 @@ class Fault:
     rank: int | None = None
 
     @classmethod
-    def parse(cls, text: str) -> Fault:
-        """Parse an entry of ``Faults.schedule``. Raises ValueError if it is malformed."""
+    def parse(cls, text: str) -> ScheduledFault:
+        """Parse an entry of ``FaultOptions.schedule``. Raises ValueError if it is malformed."""
         match = SCHEDULED.fullmatch(text)
         if match is None or match["kind"] not in KINDS:
             raise ValueError(text)
@@ -79,7 +79,7 @@ def send_here(host: str, pid: int, number: int) -> None:
     os.kill(pid, number)
 
 
-class Injector:
+class FaultInjector:
     """An event observer that injects faults into processes. Each scheduled fault is injected once.
 
     Args:
@@ -90,13 +90,13 @@ class Injector:
 
     def __init__(
         self,
-        faults: Faults,
+        faults: FaultOptions,
         log: Callable[[Event], None],
         send: Callable[[str, int, int], None] = send_here,
         *,
         resumed: int = 0,
     ) -> None:
-        scheduled = map(Fault.parse, faults.schedule)
+        scheduled = map(ScheduledFault.parse, faults.schedule)
         self._pending = [fault for fault in scheduled if not resumed or fault.step > resumed]
         self._mtbf = faults.mtbf_seconds
         self._kinds = faults.kinds
@@ -137,14 +137,14 @@ class Injector:
         await self._first_step.wait()
         while self._mtbf:
             await asyncio.sleep(self._random.expovariate(1 / self._mtbf))
-            self._inject(Fault(step=0, kind=self._random.choice(self._kinds)))
+            self._inject(ScheduledFault(step=0, kind=self._random.choice(self._kinds)))
 
     def _inject_due(self, event: Step) -> None:
         for fault in list(self._pending):
             if fault.replica in (None, event.replica) and fault.step <= event.step and self._inject(fault):
                 self._pending.remove(fault)
 
-    def _inject(self, fault: Fault) -> bool:
+    def _inject(self, fault: ScheduledFault) -> bool:
         """Return whether a process was hit. If it has just exited, a scheduled fault waits for its successor."""
         if fault.kind == "lighthouse":
             return self._lighthouse is not None and self._kill(self._lighthouse, SIGKILL)

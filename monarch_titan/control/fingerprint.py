@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 
-class Fingerprint(NamedTuple):
+class StateFingerprint(NamedTuple):
     """One rank's summary of the state that all replicas share, as it enters an outer step."""
 
     attempt: int
@@ -29,13 +29,13 @@ class Fingerprint(NamedTuple):
         return self.step, self.lineage, self.settings, self.checksum
 
 
-def difference(members: Mapping[int, Fingerprint]) -> str:
+def difference(members: Mapping[int, StateFingerprint]) -> str:
     """Name the most telling way in which members differ, or return "" if they are equal."""
     names = {"lineage": "history", "step": "step", "settings": "outer settings", "checksum": "global parameters"}
     return next((name for key, name in names.items() if len({getattr(each, key) for each in members.values()}) > 1), "")
 
 
-def right_members(members: Mapping[int, Fingerprint]) -> list[int]:
+def right_members(members: Mapping[int, StateFingerprint]) -> list[int]:
     """Return the replicas whose state continues, or none if the right state cannot be told from the wrong one.
 
     A state that has changed by itself is wrong. Of the others, the one with the most members wins, not counting those

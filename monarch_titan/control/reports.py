@@ -6,11 +6,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from monarch_titan.control.copies import CopyLocation
-from monarch_titan.control.fingerprint import Fingerprint
+from monarch_titan.control.fingerprint import StateFingerprint
+
+FIRST_BATCHES = 8
+"""The first batches of each shard, which are compared between shards."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Report:
+class TrainerReport:
     """Base of the messages that trainers send to the controller only."""
 
     replica: int
@@ -19,7 +22,7 @@ class Report:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class AtStep(Report):
+class AtStep(TrainerReport):
     """Rank 0 begins a step, or has loaded the state after the last one. A crash or a hang could not name its step."""
 
     step: int
@@ -29,7 +32,7 @@ class AtStep(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class BatchesLoaded(Report):
+class BatchesLoaded(TrainerReport):
     """Rank 0 begins with the state of a step, whose global parameters have these batches of each shard."""
 
     step: int
@@ -37,12 +40,12 @@ class BatchesLoaded(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class QuorumRequested(Report):
+class QuorumRequested(TrainerReport):
     """This rank is about to request a quorum, which peers held at the end must join."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class WindowTimed(Report):
+class WindowTimed(TrainerReport):
     """This rank has ended a window that is representative of its speed. The fields give its time by category."""
 
     outer_step: int
@@ -58,7 +61,7 @@ class WindowTimed(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class QuorumFormed(Report):
+class QuorumFormed(TrainerReport):
     """This rank has its quorum."""
 
     has_state: bool
@@ -68,14 +71,14 @@ class QuorumFormed(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class StateServed(Report):
+class StateServed(TrainerReport):
     """This rank's state server is ready for returning peers."""
 
     address: str
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class StateAdopted(Report):
+class StateAdopted(TrainerReport):
     """This rank has loaded a state within a window, and all ranks of its replica have received theirs."""
 
     outer_step: int
@@ -83,7 +86,7 @@ class StateAdopted(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class PositionSent(Report):
+class PositionSent(TrainerReport):
     """This rank enters an exchange at a position. Its peers may commit that, although it dies before it can tell."""
 
     shard: int
@@ -92,7 +95,7 @@ class PositionSent(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class OuterStepCommitted(Report):
+class OuterStepCommitted(TrainerReport):
     """An outer step committed; the rank's data position belongs to it."""
 
     outer_step: int
@@ -108,7 +111,7 @@ class OuterStepCommitted(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class CopyKept(Report):
+class CopyKept(TrainerReport):
     """Rank 0 has a copy of this step in host memory, and all ranks have this copy or an earlier one."""
 
     step: int
@@ -118,30 +121,30 @@ class CopyKept(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class SaveStarted(Report):
+class SaveStarted(TrainerReport):
     """The replica has begun to write a checkpoint. ``CheckpointSaved`` or ``WriteFailed`` follows."""
 
     step: int
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class MembersDiffer(Report):
+class MembersDiffer(TrainerReport):
     """The members of a quorum have entered an exchange with different states. It does not commit."""
 
     outer_step: int
     """The last outer step that has committed."""
-    members: dict[int, Fingerprint]
+    members: dict[int, StateFingerprint]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class ShardOpened(Report):
+class ShardOpened(TrainerReport):
     """This replica has taken over a shard, and needs its newest data positions."""
 
     shard: int
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class BatchRead(Report):
+class BatchRead(TrainerReport):
     """This rank has drawn the first batch of a step."""
 
     shard: int
@@ -154,7 +157,7 @@ class BatchRead(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class CodeRefused(Report):
+class CodeRefused(TrainerReport):
     """A user's code cannot train as a replica, so no restart would help."""
 
     reason: str
@@ -163,7 +166,7 @@ class CodeRefused(Report):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class TrainerFinished(Report):
+class TrainerFinished(TrainerReport):
     """This rank has ended its training, and is held until the others have too."""
 
     step: int

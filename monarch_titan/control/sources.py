@@ -41,7 +41,7 @@ class PeerCopy:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Peers:
+class PeerSource:
     """Running replicas. They tell their progress, and take a snapshot on request."""
 
     name: ClassVar[str] = "peer"
@@ -58,7 +58,7 @@ class NextQuorum:
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class CheckpointSource:
     """The replica's checkpoint. Step 0 stands for the initial state."""
 
     step: int = 0
@@ -70,14 +70,14 @@ class Saved:
         return "checkpoint" if self.step else "initial state"
 
 
-Source: TypeAlias = OwnCopy | PeerCopy | Peers | NextQuorum | Saved
+Source: TypeAlias = OwnCopy | PeerCopy | PeerSource | NextQuorum | CheckpointSource
 
 
 @dataclass(frozen=True, slots=True)
-class Sources:
+class RecoverySources:
     """The sources of one launch."""
 
-    order: tuple[Source, ...] = (Saved(),)
+    order: tuple[Source, ...] = (CheckpointSource(),)
     """The newest state comes first."""
     missing: dict[str, str] = field(default_factory=dict)
     """Name of a source -> the reason why it is not on the list."""
@@ -88,9 +88,9 @@ class Sources:
         return NextQuorum() in self.order
 
     @property
-    def saved(self) -> Saved | None:
+    def saved(self) -> CheckpointSource | None:
         """The state that TorchTitan has to load or build, if that is one of the sources."""
-        return next((source for source in self.order if isinstance(source, Saved)), None)
+        return next((source for source in self.order if isinstance(source, CheckpointSource)), None)
 
     @property
     def load_step(self) -> int | None:
@@ -106,5 +106,5 @@ class Sources:
 
     def peers(self, rank: int) -> dict[int, str]:
         """Return replica -> address of a rank's counterpart, for the running peers."""
-        lists = (source.addresses for source in self.order if isinstance(source, Peers))
+        lists = (source.addresses for source in self.order if isinstance(source, PeerSource))
         return {peer: ranks[rank] for addresses in lists for peer, ranks in addresses.items()}

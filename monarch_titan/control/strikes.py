@@ -10,7 +10,7 @@ from monarch_titan.runtime.timeouts import STRIKE_SECONDS
 
 
 @dataclass(slots=True)
-class Strikes:
+class HostStrikes:
     """The strikes against one host: faults that its GPUs report, and silent data corruption in a replica on it."""
 
     last: float = -math.inf

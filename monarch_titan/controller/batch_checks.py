@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from monarch_titan.control.reports import BatchRead
-
-FIRST = 8
-"""The first batches of each shard, which are compared between shards."""
+from monarch_titan.control.reports import FIRST_BATCHES, BatchRead
 
 SURE = 3
 """The different batches that two shards must have in common. Constant data for a test has only one."""
@@ -43,7 +40,7 @@ class BatchChecks:
 
     def duplication(self, batch: BatchRead) -> str:
         """Record a batch, and return a line once it is sure that two shards have the same data."""
-        if len(first := self._first[batch.shard]) >= FIRST:
+        if len(first := self._first[batch.shard]) >= FIRST_BATCHES:
             return ""
         first[batch.number] = batch.fingerprint
         others = (each for shard, each in self._first.items() if shard != batch.shard)
@@ -57,7 +54,7 @@ class BatchChecks:
     @property
     def has_work(self) -> bool:
         """Whether this start has trained more than its first steps, as when a replica is added to it."""
-        return any(len(each) > 2 * FIRST for each in self._newest.values())
+        return any(len(each) > 2 * FIRST_BATCHES for each in self._newest.values())
 
     def _is_misplaced(self, batch: BatchRead) -> bool:
         if (known := self._newest[batch.shard].get(batch.number)) is not None:

@@ -8,15 +8,15 @@ from dataclasses import replace
 from typing import TypeVar
 
 from monarch_titan.control.contracts import (
-    Allocation,
-    Checkpoints,
-    Cluster,
+    CheckpointCatalog,
+    ClusterHandle,
     DataPositions,
-    Failure,
+    HostAllocation,
     HostShortage,
     LighthouseRestarts,
     Order,
     PeerGone,
+    ReplicaFailure,
     ReplicasWanted,
 )
 from monarch_titan.control.copies import StateFault
@@ -42,7 +42,7 @@ from monarch_titan.control.events import (
     Step,
     WriteFailed,
 )
-from monarch_titan.control.folder.requests import Refused
+from monarch_titan.control.folder.requests import RequestRefused
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.reports import (
     AtStep,
@@ -53,32 +53,32 @@ from monarch_titan.control.reports import (
     MembersDiffer,
     OuterStepCommitted,
     PositionSent,
-    Report,
     ShardOpened,
     StateAdopted,
     TrainerFinished,
+    TrainerReport,
     WindowTimed,
 )
 from monarch_titan.controller.absent_shards import AbsentShards
-from monarch_titan.controller.agreement import Agreement
 from monarch_titan.controller.batch_checks import BatchChecks
 from monarch_titan.controller.end_barrier import EndBarrier
-from monarch_titan.controller.ending import Ending
-from monarch_titan.controller.failures.decision import Decision
-from monarch_titan.controller.failures.history import Failures
-from monarch_titan.controller.failures.incidents import Incident
+from monarch_titan.controller.failures.decision import FailureDecision
+from monarch_titan.controller.failures.history import FailureHistory
+from monarch_titan.controller.failures.incidents import FailureIncident
 from monarch_titan.controller.failures.suspect_hosts import SuspectHosts
 from monarch_titan.controller.failures.verdict import SavedBatches
-from monarch_titan.controller.lighthouse import Lighthouse
-from monarch_titan.controller.replacement import Replacement
+from monarch_titan.controller.full_restart import FullRestart
+from monarch_titan.controller.lighthouse import LighthouseSupervisor
 from monarch_titan.controller.replica_launcher import ReplicaLauncher
-from monarch_titan.controller.replica_record import Attempt, LeaveReason, Origin, ReplicaRecord
-from monarch_titan.controller.restart import Restart
-from monarch_titan.controller.scaling import Scaling
-from monarch_titan.controller.spares import Spares
-from monarch_titan.controller.stragglers import Stragglers
+from monarch_titan.controller.replica_record import InitialState, LeaveReason, ReplicaAttempt, ReplicaRecord
+from monarch_titan.controller.run_outcome import RunOutcome
+from monarch_titan.controller.scaling import ReplicaScaler
+from monarch_titan.controller.spares import SparePool
+from monarch_titan.controller.state_agreement import StateAgreement
+from monarch_titan.controller.straggler_replacement import StragglerReplacement
+from monarch_titan.controller.stragglers import StragglerDetector
 from monarch_titan.controller.time_limit import move_or_save
-from monarch_titan.controller.wait_limits import Patience
+from monarch_titan.controller.wait_limits import WaitLimits
 from monarch_titan.errors import RunFailed, one_line
 from monarch_titan.runtime.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
 
@@ -113,7 +113,7 @@ class Controller:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: ClusterHandle,
         *,
         num_replicas: int,
         replicas_needed: Callable[[int], int],
@@ -122,7 +122,7 @@ class Controller:
         log: Callable[[Event], None],
         outer_steps: bool = True,
         load_step: int | None = None,
-        checkpoints: Checkpoints | None = None,
+        checkpoints: CheckpointCatalog | None = None,
         restarts: bool = True,
         downloaded: asyncio.Event | None = None,
         start: str = "",
@@ -145,7 +145,7 @@ class Controller:
         self._policy = policy
         self._log = log
         self._changes = ConditionSignal()
-        origin = Origin(step=load_step or 0, heirs=tuple(heirs))
+        origin = InitialState(step=load_step or 0, heirs=tuple(heirs))
         origins = {each: origin for each in range(num_replicas) if each not in without_state}
         self._records = [
             ReplicaRecord(
@@ -153,23 +153,23 @@ class Controller:
                 ranks_per_replica,
                 self._changes,
                 outer_steps,
-                attempt=Attempt.starting_from(origins.get(replica_id)),
+                attempt=ReplicaAttempt.starting_from(origins.get(replica_id)),
                 wanted=replica_id < num_replicas,
                 joined=replica_id < num_replicas,
             )
             for replica_id in range(max_replicas or num_replicas)
         ]
         self._barrier = EndBarrier(self._records, self._changes)
-        self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
-        self.patience = Patience(self._records, policy, self._min_replicas, self._changes, log)
+        self._scaling = ReplicaScaler(self._records, replicas_needed, self._changes, log)
+        self.patience = WaitLimits(self._records, policy, self._min_replicas, self._changes, log)
         self._num_spares = spares
         self._saved_batches = SavedBatches(skip_data)
         self._ledger = ledger or DataLedger()
         self._writes_checkpoints = checkpoints is not None and restarts
-        self._restart = Restart(
+        self._restart = FullRestart(
             self._records, checkpoints, self._ledger, self._changes, log, self.patience, returns=restarts
         )
-        self._failures = Failures(
+        self._failures = FailureHistory(
             self._records,
             policy,
             self.patience,
@@ -181,7 +181,7 @@ class Controller:
             saves=self._writes_checkpoints,
             trained_seconds=trained_seconds,
         )
-        self.ending = Ending(
+        self.ending = RunOutcome(
             self._records,
             self._barrier,
             self._restart,
@@ -193,12 +193,12 @@ class Controller:
             saved_batches=self._saved_batches if self._writes_checkpoints else None,
             end_callbacks=end_callbacks,
         )
-        self._spares = Spares(cluster, policy, self._changes, log, self._failures)
+        self._spares = SparePool(cluster, policy, self._changes, log, self._failures)
         self._absent_shards = AbsentShards(self._records, self._ledger, self._changes)
-        self._agreement = Agreement(self._records, log, self.ending.fail)
+        self._agreement = StateAgreement(self._records, log, self.ending.fail)
         self._suspect_hosts = SuspectHosts(self._records)
-        self._stragglers = Stragglers(self._records, policy, log)
-        self._replacement = Replacement(
+        self._stragglers = StragglerDetector(self._records, policy, log)
+        self._replacement = StragglerReplacement(
             self._records,
             self._spares,
             self._changes,
@@ -206,7 +206,7 @@ class Controller:
             ending=lambda: self.ending.has_begun,
             log=log,
         )
-        self._lighthouse = Lighthouse(
+        self._lighthouse = LighthouseSupervisor(
             cluster.start_lighthouse,
             self._quorum_size,
             self._announce_lighthouse,
@@ -305,7 +305,7 @@ class Controller:
                     await broadcast(map(launched.replica.tell, self._launcher.missed_orders(launched.launch)))
                     failure = await self._wait_for_end(record, training, launched.hosts)
             except Exception as error:
-                failure = Failure.of(error)
+                failure = ReplicaFailure.of(error)
             if self.ending.has_finished:
                 return Action.GIVE_UP
             if failure is None:
@@ -325,8 +325,8 @@ class Controller:
                 await finish_uncancelled(asyncio.gather(*cleanups))
 
     async def _wait_for_end(
-        self, record: ReplicaRecord, training: asyncio.Future[Failure | None], hosts: Allocation
-    ) -> Failure | None:
+        self, record: ReplicaRecord, training: asyncio.Future[ReplicaFailure | None], hosts: HostAllocation
+    ) -> ReplicaFailure | None:
         """Wait until a replica ends or must be stopped. Returns its failure, or None if it has not failed."""
         attempt = record.attempt
 
@@ -342,14 +342,14 @@ class Controller:
             if training.done():
                 return training.result()
             if lost.done():
-                failure = await Failure.of_lost(hosts, lost.result())
+                failure = await ReplicaFailure.of_lost(hosts, lost.result())
                 await self._launcher.release_hosts(record)
                 return failure
             return record.attempt.forced_failure
         finally:
             await cancel(training, stopped, lost, moves)
 
-    def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
+    def _record_failure(self, record: ReplicaRecord, failure: ReplicaFailure) -> Action:
         """Carry out the decision about a failure, and return the next action."""
         attempt = record.attempt.number
         incident, decision = self._failures.of_replica(record, failure, run_fails=self.ending.is_failing)
@@ -383,7 +383,7 @@ class Controller:
             return Action.START
         return action
 
-    def _end_failed_attempt(self, record: ReplicaRecord, incident: Incident, decision: Decision) -> None:
+    def _end_failed_attempt(self, record: ReplicaRecord, incident: FailureIncident, decision: FailureDecision) -> None:
         fault = incident.fault
         record.fail(incident.kind, excused=not decision.counts, run_step=incident.progress)
         self._agreement.forget(record.replica_id)
@@ -428,9 +428,9 @@ class Controller:
 
     # Messages of trainers, and requests of the user ----------------------------------------------------------------
 
-    def receive(self, message: Event | Report) -> None:
+    def receive(self, message: Event | TrainerReport) -> None:
         """Handle a message from a trainer. Reports from ended attempts are dropped."""
-        if isinstance(message, Report):
+        if isinstance(message, TrainerReport):
             self._receive_report(message)
             return
         match message:
@@ -474,7 +474,7 @@ class Controller:
         if not record.failures:
             self._failures.settle(record.name)
 
-    def _receive_report(self, report: Report) -> None:
+    def _receive_report(self, report: TrainerReport) -> None:
         record = self._records[report.replica]
         if isinstance(report, PositionSent):
             self._ledger.note_sent(report.shard, report.rank, report.batches, report.data, reader=report.replica)
@@ -529,15 +529,15 @@ class Controller:
         return any(record.step and record.replica is not None for record in self._records)
 
     def scale(self, replicas: int, reason: str) -> str:
-        """Set the number of replicas. Returns one line for the user. Raises Refused."""
+        """Set the number of replicas. Returns one line for the user. Raises RequestRefused."""
         if self.ending.has_begun:
-            raise Refused("the run is already ending.")
+            raise RequestRefused("the run is already ending.")
         return self._scaling.to(replicas, reason)
 
     def save(self) -> int:
-        """Request a checkpoint after the current inner step, and return that step. Raises Refused."""
+        """Request a checkpoint after the current inner step, and return that step. Raises RequestRefused."""
         if not (step := max((record.step for record in self._records if record.replica is not None), default=0)):
-            raise Refused("no replica is training yet, so there is nothing new to save.")
+            raise RequestRefused("no replica is training yet, so there is nothing new to save.")
         self._barrier.request_save()
         return step
 

@@ -7,7 +7,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 
-from monarch_titan.control.contracts import EndEarly, JoinQuorum, Leave, SaveNow
+from monarch_titan.control.contracts import EndEarly, ExitPermission, JoinQuorum, SaveNow
 from monarch_titan.controller.replica_record import ReplicaRecord
 from monarch_titan.runtime.tasks import ConditionSignal, broadcast
 from monarch_titan.runtime.timeouts import ALIGN_SECONDS
@@ -109,7 +109,7 @@ class EndBarrier:
     async def release(self) -> None:
         """Allow all replicas to exit."""
         held = [record.replica for record in self._records if record.replica is not None]
-        await asyncio.gather(*(replica.tell(Leave()) for replica in held), return_exceptions=True)
+        await asyncio.gather(*(replica.tell(ExitPermission()) for replica in held), return_exceptions=True)
 
     def _all_held(self) -> bool:
         present = [record for record in self._records if record.present]

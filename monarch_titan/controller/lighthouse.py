@@ -13,7 +13,7 @@ from monarch_titan.runtime.tasks import ConditionSignal, finish_uncancelled, fir
 from monarch_titan.runtime.timeouts import LAST_ANSWER_SECONDS
 
 
-class Lighthouse:
+class LighthouseSupervisor:
     """The quorum server of a run, across restarts.
 
     Args:

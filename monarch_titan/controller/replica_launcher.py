@@ -7,24 +7,24 @@ import secrets
 from collections.abc import Sequence
 
 from monarch_titan.control.contracts import (
-    Allocation,
-    Cluster,
+    ClusterHandle,
     DataPositions,
+    HostAllocation,
     HostsLost,
-    Launch,
+    LaunchSettings,
     LighthouseRestarts,
     Order,
     PeerGone,
-    Replica,
+    ReplicaHandle,
     ReplicasWanted,
     lost_already,
 )
 from monarch_titan.control.data_positions import DataLedger, Positions
 from monarch_titan.control.recovery import Action
-from monarch_titan.control.sources import NextQuorum, OwnCopy, PeerCopy, Peers, Saved, Sources
-from monarch_titan.controller.lighthouse import Lighthouse
+from monarch_titan.control.sources import CheckpointSource, NextQuorum, OwnCopy, PeerCopy, PeerSource, RecoverySources
+from monarch_titan.controller.lighthouse import LighthouseSupervisor
 from monarch_titan.controller.replica_record import ReplicaRecord
-from monarch_titan.controller.spares import Launched, Spares
+from monarch_titan.controller.spares import LaunchedReplica, SparePool
 from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled, first_result
 from monarch_titan.runtime.timeouts import QUEUE_SECONDS
 
@@ -37,9 +37,9 @@ class ReplicaLauncher:
 
     def __init__(
         self,
-        cluster: Cluster,
-        spares: Spares,
-        lighthouse: Lighthouse,
+        cluster: ClusterHandle,
+        spares: SparePool,
+        lighthouse: LighthouseSupervisor,
         records: Sequence[ReplicaRecord],
         ledger: DataLedger,
         changes: ConditionSignal,
@@ -58,7 +58,7 @@ class ReplicaLauncher:
         self.over = False
         """Whether the run has finished and needs no more hosts."""
 
-    async def processes(self, record: ReplicaRecord, action: Action) -> Launched | None:
+    async def processes(self, record: ReplicaRecord, action: Action) -> LaunchedReplica | None:
         """Provide processes for an attempt: a spare's if this is a restart and one is available, else new ones.
 
         Returns None if the replica is no longer wanted before it gets hosts.
@@ -82,9 +82,9 @@ class ReplicaLauncher:
                 return spare
         launch = await self._begin_launch(record, action)
         replica = await self._start_processes(launch, record)
-        return Launched(replica, record.hosts, launch)
+        return LaunchedReplica(replica, record.hosts, launch)
 
-    async def _start_processes(self, launch: Launch, record: ReplicaRecord) -> Replica:
+    async def _start_processes(self, launch: LaunchSettings, record: ReplicaRecord) -> ReplicaHandle:
         """Start processes on the replica's hosts. Raises HostsLost if the hosts are lost meanwhile."""
         assert record.hosts is not None
         starting = asyncio.ensure_future(self._launch_after_download(launch, record.hosts))
@@ -103,12 +103,12 @@ class ReplicaLauncher:
         await self.release_hosts(record)
         raise HostsLost(cause)
 
-    async def _launch_after_download(self, launch: Launch, hosts: Allocation) -> Replica:
+    async def _launch_after_download(self, launch: LaunchSettings, hosts: HostAllocation) -> ReplicaHandle:
         if self._downloaded is not None:
             await self._downloaded.wait()
         return await self._cluster.launch(launch, hosts)
 
-    async def _assign_spare(self, record: ReplicaRecord, action: Action) -> Launched | None:
+    async def _assign_spare(self, record: ReplicaRecord, action: Action) -> LaunchedReplica | None:
         """Let a spare become this replica, on the spare's hosts. The replica's old hosts go to the next spare."""
         launch = await self._begin_launch(record, action)
 
@@ -158,8 +158,8 @@ class ReplicaLauncher:
         if (hosts := record.hand_back_hosts()) is not None:
             await hosts.release(bad=bad, replace=replace)
 
-    async def _begin_launch(self, record: ReplicaRecord, action: Action) -> Launch:
-        """Describe a launch, once it is known where its state comes from: see ``controller.restart``."""
+    async def _begin_launch(self, record: ReplicaRecord, action: Action) -> LaunchSettings:
+        """Describe a launch, once it is known where its state comes from: see ``controller.full_restart``."""
 
         def may_launch() -> bool:
             peer_saves = any(each.attempt.saves_only for each in self._records if each is not record)
@@ -167,7 +167,7 @@ class ReplicaLauncher:
 
         await self._changes.until(may_launch)
         record.begin_launch()
-        return Launch(
+        return LaunchSettings(
             replica=record.replica_id,
             attempt=record.attempt.number,
             action=action,
@@ -189,16 +189,16 @@ class ReplicaLauncher:
         restarted = (record for record in self._records if record.attempt.number)
         return frozenset(PeerGone(record.replica_id, record.attempt.number - 1) for record in restarted)
 
-    def _sources_of(self, record: ReplicaRecord) -> Sources:
+    def _sources_of(self, record: ReplicaRecord) -> RecoverySources:
         origin = record.attempt.origin
         location = record.copies.location
         own = [] if location is None else [OwnCopy(location=location, min_step=origin.step if origin else 0)]
         is_restart = record.attempt.number > 0
         missing = {OwnCopy.name: record.copies.missing_reason} if is_restart and not own else {}
         if origin is not None and origin.from_copy:
-            return Sources(tuple(own), missing)
+            return RecoverySources(tuple(own), missing)
         if origin is not None:
-            return Sources((*own, Saved(origin.step, origin.heirs)), missing)
+            return RecoverySources((*own, CheckpointSource(origin.step, origin.heirs)), missing)
         # The next replicas by number come first, so that simultaneous restarts use different peers.
         others = [*self._records[record.replica_id + 1 :], *self._records[: record.replica_id]]
         peers = sorted((peer for peer in others if peer.healthy), key=lambda peer: not peer.attempt.has_state)
@@ -208,10 +208,10 @@ class ReplicaLauncher:
             if peer.copies.location is not None
         ]
         serving = [peer for peer in peers if len(peer.attempt.addresses) == peer.ranks][:MAX_PEERS]
-        running = Peers(addresses={peer.replica_id: dict(peer.attempt.addresses) for peer in serving})
-        return Sources((*own, *copies[:MAX_PEERS], running, NextQuorum()), missing)
+        running = PeerSource(addresses={peer.replica_id: dict(peer.attempt.addresses) for peer in serving})
+        return RecoverySources((*own, *copies[:MAX_PEERS], running, NextQuorum()), missing)
 
-    def missed_orders(self, launch: Launch) -> list[Order]:
+    def missed_orders(self, launch: LaunchSettings) -> list[Order]:
         """Return the orders that a replica missed while its processes were starting."""
         orders: list[Order] = [*(self._gone() - launch.gone)]
         if launch.lighthouse_attempt != self._lighthouse.attempt:
@@ -242,7 +242,7 @@ def _restart_step(peer: ReplicaRecord) -> int | None:
     return peer.copies.step
 
 
-async def _abort_launch(starting: asyncio.Future[Replica]) -> None:
+async def _abort_launch(starting: asyncio.Future[ReplicaHandle]) -> None:
     """Cancel a launch, and stop its processes if it has just completed."""
     await cancel(starting)
     if not starting.cancelled() and starting.exception() is None:

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-from monarch_titan.control.causes import Kind
-from monarch_titan.control.contracts import Allocation, Failure, Replica
+from monarch_titan.control.causes import FailureKind
+from monarch_titan.control.contracts import HostAllocation, ReplicaFailure, ReplicaHandle
 from monarch_titan.control.copies import CopyRecord
 from monarch_titan.control.reports import (
     AtStep,
@@ -19,24 +19,24 @@ from monarch_titan.control.reports import (
     OuterStepCommitted,
     QuorumFormed,
     QuorumRequested,
-    Report,
     SaveStarted,
     StateAdopted,
     StateServed,
     TrainerFinished,
+    TrainerReport,
 )
 from monarch_titan.runtime.tasks import ConditionSignal
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Origin:
+class InitialState:
     """The saved state that a replica starts with, instead of healing."""
 
     step: int = 0
     """Step of the checkpoint, or 0 for the initial state. With ``from_copy``, the copy must be at least as new."""
     from_copy: bool = False
     heirs: tuple[int, ...] = ()
-    """See ``Saved``."""
+    """See ``CheckpointSource``."""
 
 
 class LeaveReason(Enum):
@@ -49,13 +49,13 @@ class LeaveReason(Enum):
 
 
 @dataclass(slots=True)
-class Attempt:
+class ReplicaAttempt:
     """One launch of a replica. Reports that arrive after it has ended are stale."""
 
     number: int = 0
     has_state: bool = False
     """Whether a peer can heal from it: true at the start of the run, and after healing."""
-    origin: Origin | None = None
+    origin: InitialState | None = None
     """None if it heals."""
     launched: bool = False
     """Whether its processes have been told where their state comes from."""
@@ -64,7 +64,7 @@ class Attempt:
     hosts: Sequence[str] = ()
     """The names of its hosts, which outlast their loss."""
     saves_only: bool = False
-    """See ``Launch``."""
+    """See ``LaunchSettings``."""
     at: AtStep | None = None
     """Its last step, without the batches once they are trained."""
     at_time: float = 0.0
@@ -74,7 +74,7 @@ class Attempt:
     has_committed: bool = False
     recalled: bool = False
     """Whether it has to start again, because all replicas return to a saved state."""
-    forced_failure: Failure | None = None
+    forced_failure: ReplicaFailure | None = None
     """Reason for the controller to stop the attempt although it still runs."""
     leaving: LeaveReason | None = None
     """Why it is to change hosts after its next outer step; None if it stays."""
@@ -100,7 +100,7 @@ class Attempt:
     """Ranks that have trained all steps and are held."""
 
     @classmethod
-    def starting_from(cls, origin: Origin | None, number: int = 0) -> Attempt:
+    def starting_from(cls, origin: InitialState | None, number: int = 0) -> ReplicaAttempt:
         """Return an attempt that starts with a saved state, or heals if ``origin`` is None."""
         return cls(number=number, origin=origin, has_state=origin is not None)
 
@@ -119,7 +119,7 @@ class ReplicaRecord:
     changes: ConditionSignal
     """Notified when the record changes."""
     takes_outer_steps: bool = True
-    hosts: Allocation | None = None
+    hosts: HostAllocation | None = None
     """The replica's hosts, which a respawn reuses."""
     bad_hosts: str = ""
     """The reason to exclude these hosts before its next attempt, if there is one."""
@@ -127,9 +127,9 @@ class ReplicaRecord:
     """Whether its last failure calls for a check of the GPUs."""
     queued: bool = False
     """Whether it is queued for hosts. The run does not wait for a queued replica."""
-    replica: Replica | None = None
+    replica: ReplicaHandle | None = None
     """The running processes, if any."""
-    attempt: Attempt = field(default_factory=Attempt)
+    attempt: ReplicaAttempt = field(default_factory=ReplicaAttempt)
     copies: CopyRecord = field(default_factory=CopyRecord)
     failures: int = 0
     """Consecutive failures without progress, see ``_note_progress``."""
@@ -149,7 +149,7 @@ class ReplicaRecord:
     has_been_held: bool = False
     """Whether any attempt has reached the end barrier, and so has got past the callbacks' ``on_end``."""
     probation: int = 0
-    """Windows of the usual speed that it must train before it may be replaced, see ``controller.replacement``."""
+    """Windows of the usual speed that it must train before it may be replaced as a straggler."""
     in_final_quorum: bool = False
     """Whether it is held at the end and currently in a quorum to help its peers."""
     outer_step: int = 0
@@ -208,14 +208,14 @@ class ReplicaRecord:
         self.queued = False
         self.changes.notify()
 
-    def receive_hosts(self, hosts: Allocation) -> None:
+    def receive_hosts(self, hosts: HostAllocation) -> None:
         """Record its new hosts. The caller disposes of any earlier ones."""
         self.hosts = hosts
         self.queued = False
         self.doubts_hosts = False
         self.changes.notify()
 
-    def hand_back_hosts(self) -> Allocation | None:
+    def hand_back_hosts(self) -> HostAllocation | None:
         """Forget its hosts, and return them for the caller to release."""
         hosts = self.hosts
         self.hosts = None
@@ -250,7 +250,7 @@ class ReplicaRecord:
         self.attempt.recalled = False
         self.changes.notify()
 
-    def note_running(self, replica: Replica) -> None:
+    def note_running(self, replica: ReplicaHandle) -> None:
         """Record that its processes are up."""
         self.replica = replica
         self.attempt.hosts = () if self.hosts is None else self.hosts.names
@@ -261,18 +261,20 @@ class ReplicaRecord:
         self.replica = None
         self.changes.notify()
 
-    def force_failure(self, failure: Failure) -> None:
+    def force_failure(self, failure: ReplicaFailure) -> None:
         """Stop the attempt as failed, although it still runs."""
         self.attempt.forced_failure = failure
         self.changes.notify()
 
     def end_attempt(self) -> None:
         """Advance to the next attempt. An attempt that never had hosts has lost no state."""
-        self.attempt = Attempt.starting_from(self.attempt.origin if self.queued else None, self.attempt.number + 1)
+        self.attempt = ReplicaAttempt.starting_from(
+            self.attempt.origin if self.queued else None, self.attempt.number + 1
+        )
         self.joined = self.joined and self.wanted
         self.changes.notify()
 
-    def fail(self, kind: Kind = Kind.UNCLEAR, *, excused: bool = False, run_step: int = 0) -> None:
+    def fail(self, kind: FailureKind = FailureKind.UNCLEAR, *, excused: bool = False, run_step: int = 0) -> None:
         """End the attempt, and count it as a failure."""
         if not self.failures:
             self.excused = 0
@@ -280,7 +282,7 @@ class ReplicaRecord:
         self.failures += 1
         if excused:
             self.excused += 1
-        self.doubts_hosts = kind.is_of_gpu or (self.failures > 1 and kind is not Kind.OUTAGE)
+        self.doubts_hosts = kind.is_of_gpu or (self.failures > 1 and kind is not FailureKind.OUTAGE)
         self.end_attempt()
 
     def note_wrong_numbers(self) -> None:
@@ -393,7 +395,7 @@ class ReplicaRecord:
             self.furthest = step
             self.failures = 0
 
-    def take(self, report: Report) -> None:
+    def take(self, report: TrainerReport) -> None:
         """Apply a report from a rank of the current attempt."""
         attempt = self.attempt
         attempt.has_begun = True
@@ -494,11 +496,11 @@ class ReplicaRecord:
             self.furthest = min(self.furthest, replay_from)
         self.changes.notify()
 
-    def restart_from(self, origin: Origin | None) -> None:
+    def restart_from(self, origin: InitialState | None) -> None:
         """Start the next launch with a saved state or, without one, let it heal."""
         self._begin_with(origin)
         self.changes.notify()
 
-    def _begin_with(self, origin: Origin | None) -> None:
+    def _begin_with(self, origin: InitialState | None) -> None:
         self.attempt.origin = origin
         self.attempt.has_state = origin is not None

@@ -21,7 +21,7 @@ USABLE = ("lent", "free", "checking")
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class ResizeProposal:
     """Another size, and the hosts that train with it and without it."""
 
     hosts_per_replica: int
@@ -43,7 +43,7 @@ def smaller_sizes(full: int, fewest: int | None = None) -> range:
     return range(full - 1, max(fewest or 0, math.ceil(0.75 * full)) - 1, -1)
 
 
-class Resizing:
+class ResizePolicy:
     """Follows the events of one start.
 
     Args:
@@ -90,19 +90,19 @@ class Resizing:
             case CheckpointSaved():
                 self._save_seconds = event.seconds
 
-    async def due(self) -> Change:
+    async def due(self) -> ResizeProposal:
         """Wait until a change pays, and return the one that trains most."""
         while (change := self.due_now()) is None:
             wait = min(map(self._wait, self._gains), default=math.inf)
             await self._changes.next(within=wait + timeouts.SETTLE_SECONDS)
         return change
 
-    def due_now(self) -> Change | None:
+    def due_now(self) -> ResizeProposal | None:
         self._count()
         if not (due := [size for size in self._gains if self._wait(size) <= 0]):
             return None
         best = max(due, key=lambda size: (self._speed(size), size))
-        return Change(best, self._training(best), self._training(self._size), self.healthy)
+        return ResizeProposal(best, self._training(best), self._training(self._size), self.healthy)
 
     def rule_out(self, size: int) -> None:
         del self._speeds[size]

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from monarch_titan.control.events import Event, Scaled
-from monarch_titan.control.folder.requests import Refused
+from monarch_titan.control.folder.requests import RequestRefused
 from monarch_titan.controller.replica_record import LeaveReason, ReplicaRecord
 from monarch_titan.runtime.tasks import ConditionSignal
 
 
-class Scaling:
+class ReplicaScaler:
     """Changes the number of replicas during a run.
 
     Args:
@@ -31,7 +31,7 @@ class Scaling:
         self._log = log
 
     def to(self, replicas: int, reason: str) -> str:
-        """Set the number of replicas. Returns one line for the user. Raises Refused.
+        """Set the number of replicas. Returns one line for the user. Raises RequestRefused.
 
         New replicas take the lowest free numbers and heal from their peers. When scaling down, the highest numbers
         leave after the current outer step. A replica that was given up is retried.
@@ -39,13 +39,17 @@ class Scaling:
         needed = self._needed(replicas)
         maximum = len(self._records)
         if replicas < 1 or replicas < needed:
-            raise Refused(
+            raise RequestRefused(
                 f"the number of replicas must be at least {max(1, needed)} (monarch.min_replicas), got {replicas}."
             )
         if replicas > maximum:
-            raise Refused(f"the number of replicas must be at most {maximum} (monarch.max_replicas), got {replicas}.")
+            raise RequestRefused(
+                f"the number of replicas must be at most {maximum} (monarch.max_replicas), got {replicas}."
+            )
         if not any(each.has_state and (each.replica_id < replicas or each.replica) for each in self._records):
-            raise Refused("the replicas that have the training state are restarting; scale again when they train.")
+            raise RequestRefused(
+                "the replicas that have the training state are restarting; scale again when they train."
+            )
         before = sum(record.wanted for record in self._records)
         if before == replicas and not any(record.lost for record in self._records[:replicas]):
             return f"it has {replicas} replicas"

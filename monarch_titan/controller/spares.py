@@ -7,33 +7,33 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from monarch_titan.control.contracts import Allocation, Cluster, Failure, Launch, Replica
+from monarch_titan.control.contracts import ClusterHandle, HostAllocation, LaunchSettings, ReplicaFailure, ReplicaHandle
 from monarch_titan.control.events import Event, SpareFailed, SpareLeft
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.controller.failures.history import Failures
+from monarch_titan.controller.failures.history import FailureHistory
 from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled
 from monarch_titan.runtime.timeouts import ASSIGN_SECONDS
 
 
 @dataclass(slots=True)
-class Launched:
+class LaunchedReplica:
     """A replica whose processes are up."""
 
-    replica: Replica
-    hosts: Allocation
-    launch: Launch
-    spare_run: asyncio.Future[Failure | None] | None = None
+    replica: ReplicaHandle
+    hosts: HostAllocation
+    launch: LaunchSettings
+    spare_run: asyncio.Future[ReplicaFailure | None] | None = None
     """The pending ``replica.run()`` of a former spare, which builds its model in that call. None for new processes."""
 
 
 @dataclass(slots=True, eq=False)
-class Spare:
+class HotSpare:
     """A launched spare that waits for an assignment."""
 
     number: int
-    replica: Replica
-    end: asyncio.Future[Failure | None]
-    hosts: Allocation
+    replica: ReplicaHandle
+    end: asyncio.Future[ReplicaFailure | None]
+    hosts: HostAllocation
     ready: bool = False
     left: asyncio.Event = field(default_factory=asyncio.Event)
     """Set once the spare is assigned or discarded."""
@@ -42,11 +42,11 @@ class Spare:
 
 
 class _Failed(NamedTuple):
-    failure: Failure
+    failure: ReplicaFailure
     action: Action
 
 
-class Spares:
+class SparePool:
     """Maintains the configured number of spares and assigns them to replicas.
 
     Args:
@@ -56,18 +56,18 @@ class Spares:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: ClusterHandle,
         policy: RecoveryPolicy,
         changes: ConditionSignal,
         log: Callable[[Event], None],
-        failures: Failures,
+        failures: FailureHistory,
     ) -> None:
         self._failures = failures
         self._cluster = cluster
         self._policy = policy
         self._changes = changes
         self._log = log
-        self._waiting: list[Spare] = []
+        self._waiting: list[HotSpare] = []
 
     def note_ready(self, number: int) -> None:
         """Record that a spare has finished building."""
@@ -82,7 +82,7 @@ class Spares:
         """Whether a spare has finished building and waits for an assignment."""
         return any(spare.ready for spare in self._waiting)
 
-    async def take(self, launch: Launch, settled: Callable[[], bool]) -> Launched | None:
+    async def take(self, launch: LaunchSettings, settled: Callable[[], bool]) -> LaunchedReplica | None:
         """Assign a spare to a launch, preferring one that is ready. Returns None if there is no spare.
 
         Args:
@@ -105,7 +105,7 @@ class Spares:
             # No await from here on, so the caller cannot be cancelled before it owns the spare.
             if not refused and not spare.end.done():
                 spare.settled = settled
-                return Launched(spare.replica, spare.hosts, launch, spare.end)
+                return LaunchedReplica(spare.replica, spare.hosts, launch, spare.end)
         return None
 
     async def keep(self, number: int) -> None:
@@ -119,7 +119,7 @@ class Spares:
             if failed.action is Action.GIVE_UP:
                 return
 
-    async def start_once(self, number: int) -> Failure | None:
+    async def start_once(self, number: int) -> ReplicaFailure | None:
         """Run a spare until it is assigned, or return its failure. Cancelling ends it unless it was assigned."""
         try:
             failed = await self._run_spare(number)
@@ -130,12 +130,12 @@ class Spares:
         self._log_failure(number, failed.failure, Action.GIVE_UP)
         return failed.failure
 
-    def _decide(self, number: int, failure: Failure, hosts: Allocation | None) -> _Failed:
+    def _decide(self, number: int, failure: ReplicaFailure, hosts: HostAllocation | None) -> _Failed:
         """Decide about a failure while the spare still has its hosts. The next spare always asks for hosts anew."""
         decision = self._failures.of_spare(name_of(number), failure, hosts)
         return _Failed(failure, Action.GIVE_UP if decision.action is Action.GIVE_UP else Action.RESPAWN)
 
-    def _log_failure(self, number: int, failure: Failure, action: Action) -> None:
+    def _log_failure(self, number: int, failure: ReplicaFailure, action: Action) -> None:
         self._log(
             SpareFailed(spare=number, rank=failure.rank, cause=failure.cause, log=failure.log, action=action.value)
         )
@@ -145,17 +145,17 @@ class Spares:
         try:
             hosts = await self._cluster.allocate(name_of(number))
         except Exception as error:
-            return self._decide(number, Failure.of(error), None)
+            return self._decide(number, ReplicaFailure.of(error), None)
         try:
             replica = await self._cluster.launch_spare(number, hosts)
         except asyncio.CancelledError:
             await finish_uncancelled(hosts.release())
             raise
         except Exception as error:
-            failed = self._decide(number, Failure.of(error), hosts)
+            failed = self._decide(number, ReplicaFailure.of(error), hosts)
             await hosts.release(replace=True)
             return failed
-        spare = Spare(number, replica, asyncio.ensure_future(replica.run()), hosts)
+        spare = HotSpare(number, replica, asyncio.ensure_future(replica.run()), hosts)
         self._waiting.append(spare)
         left = asyncio.create_task(spare.left.wait())
         try:
@@ -181,10 +181,10 @@ def name_of(number: int) -> str:
     return f"spare{number}"
 
 
-def _failure(spare: Spare) -> Failure:
+def _failure(spare: HotSpare) -> ReplicaFailure:
     """Return the reason for discarding a spare."""
     if not spare.end.done():
-        return Failure(cause=f"it gave no answer within {ASSIGN_SECONDS:g} s")
+        return ReplicaFailure(cause=f"it gave no answer within {ASSIGN_SECONDS:g} s")
     if (error := spare.end.exception()) is not None:
-        return Failure.of(error)
-    return spare.end.result() or Failure(cause="it exited unexpectedly")
+        return ReplicaFailure.of(error)
+    return spare.end.result() or ReplicaFailure(cause="it exited unexpectedly")

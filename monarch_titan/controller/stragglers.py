@@ -41,7 +41,7 @@ class _Window:
     usual: WindowTimed | None = None
 
 
-class Stragglers:
+class StragglerDetector:
     """Follows the replicas' arrival at the end of each window."""
 
     def __init__(self, records: Sequence[ReplicaRecord], policy: RecoveryPolicy, log: Callable[[Event], None]) -> None:

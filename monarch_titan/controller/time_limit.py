@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from monarch_titan.control.contracts import Allocation, Order, SaveNow
+from monarch_titan.control.contracts import HostAllocation, Order, SaveNow
 from monarch_titan.controller.replica_record import LeaveReason, ReplicaRecord
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import SAVE_MARGIN_SECONDS
@@ -43,7 +43,7 @@ async def time_to_save(seconds_left: Callable[[], Awaitable[float | None]], long
 
 
 async def move_or_save(
-    record: ReplicaRecord, hosts: Allocation, tell_all: Callable[[Order], Awaitable[None]], longest: float
+    record: ReplicaRecord, hosts: HostAllocation, tell_all: Callable[[Order], Awaitable[None]], longest: float
 ) -> None:
     """Let a replica leave its hosts before their time limit. All replicas save if it is late, or the hosts get SIGTERM.
 
@@ -54,7 +54,7 @@ async def move_or_save(
     record.note_hosts_expiring()
 
 
-async def _move(record: ReplicaRecord, hosts: Allocation, longest: float) -> None:
+async def _move(record: ReplicaRecord, hosts: HostAllocation, longest: float) -> None:
     """Near the time limit, mark a replica to leave after an outer step. Return when a checkpoint is due instead."""
     left = await hosts.near_time_limit()
     record.leave(LeaveReason.TIME_LIMIT)

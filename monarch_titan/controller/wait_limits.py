@@ -13,7 +13,7 @@ from monarch_titan.runtime.tasks import ConditionSignal
 from monarch_titan.runtime.timeouts import ALLOCATION_WAIT_SECONDS
 
 
-class Patience:
+class WaitLimits:
     """Measures outages. An outage lasts until the run trains a higher step than ever before.
 
     Args:

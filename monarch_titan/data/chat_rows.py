@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from monarch_titan.data.messages import (
+from monarch_titan.data.chat_messages import (
     ASSISTANT,
     CALLS,
     Message,
@@ -31,7 +31,7 @@ CHAT_FIELDS = (*MESSAGE_LISTS, *PAIRS, *PAIRS.values(), "input", "history", "sys
 
 
 @dataclass(frozen=True, slots=True)
-class Chat:
+class ChatRow:
     """A row with messages, which ``data.chat.chats`` renders."""
 
     where: str
@@ -69,7 +69,7 @@ def other_fields(row: Mapping[str, Any], field: str) -> dict[str, Any]:
     return {name: value for name, value in row.items() if name != field and value not in (None, "", [])}
 
 
-def read_chat(row: Mapping[str, Any], field: str, where: str) -> Chat:
+def read_chat(row: Mapping[str, Any], field: str, where: str) -> ChatRow:
     """Return the chat whose answers are in a field. Raises ValueError with the end of a sentence about the row."""
     unread = other_fields(row, field)
     if isinstance(unread.get("label"), bool) and not unread.pop("label"):
@@ -85,7 +85,7 @@ def read_chat(row: Mapping[str, Any], field: str, where: str) -> Chat:
         system = read_message({"role": "system", "content": unread.pop("system")}, 1)
         messages = _with_system(system, messages)
     tools = objects(parsed(unread.pop("tools", None)) or [], "tools")
-    return Chat(where, messages, tools or None, tuple(unread), has_system_column=len(messages) > len(saved))
+    return ChatRow(where, messages, tools or None, tuple(unread), has_system_column=len(messages) > len(saved))
 
 
 def _with_system(system: Message, messages: list[Message]) -> list[Message]:

@@ -10,17 +10,17 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
+from monarch_titan.data.chat_messages import NotForTraining
 from monarch_titan.data.chat_rows import (
     MESSAGE_LISTS,
     MESSAGES,
-    Chat,
+    ChatRow,
     chat_field,
     is_message_list,
     other_fields,
     read_chat,
 )
-from monarch_titan.data.content import MAX_BAD_SHARE, REPLACEMENT, UTF_8, bom_encoding
-from monarch_titan.data.messages import NotForTraining
+from monarch_titan.data.text_content import MAX_BAD_SHARE, REPLACEMENT, UTF_8, bom_encoding
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ TOKEN_BYTES = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Unusable:
+class UnusableDocument:
     """A document that cannot be used for training."""
 
     where: str
@@ -84,7 +84,7 @@ Tokens: TypeAlias = "list[numpy.ndarray]"
 """Token ids, int64, with one array for each stretch in which a token predicts the next."""
 
 
-Document: TypeAlias = "str | Chat | Tokens | Unusable"
+Document: TypeAlias = "str | ChatRow | Tokens | UnusableDocument"
 
 
 class TextChunk(NamedTuple):
@@ -97,7 +97,7 @@ class TextChunk(NamedTuple):
     """Its place, if it had bytes that are no characters."""
 
 
-class Chunks(Protocol):
+class DocumentChunks(Protocol):
     """A document as one or more chunks."""
 
     @property
@@ -110,7 +110,7 @@ class Chunks(Protocol):
     def read(self, index: int) -> Document | TextChunk: ...
 
 
-class FileChunks(Chunks, Protocol):
+class FileChunks(DocumentChunks, Protocol):
     """A file that is one document."""
 
     def where(self, index: int) -> str:
@@ -165,7 +165,7 @@ class ReadOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class DocumentBlock:
     """Consecutive documents of one file that are in memory together."""
 
     documents: int
@@ -195,7 +195,7 @@ class DataFile(Protocol):
         """Stored bytes after the damage that has ended a stream."""
         return 0
 
-    def block(self, index: int, line: int | None = None) -> Block | None:
+    def block(self, index: int, line: int | None = None) -> DocumentBlock | None:
         """Return a block, or None after a stream's last one. ``line`` is the number of earlier lines, if known."""
 
     def blocks_between(self, low: float, high: float) -> range:
@@ -206,7 +206,7 @@ class DataFile(Protocol):
         """Sample the file, and raise ConfigError if all of it looks unusable."""
 
 
-def blocks_of(file: DataFile) -> Iterator[Block]:
+def blocks_of(file: DataFile) -> Iterator[DocumentBlock]:
     """Yield the blocks of a file in its order."""
     line = 0
     for index in itertools.count() if file.blocks is None else range(file.blocks):
@@ -216,7 +216,7 @@ def blocks_of(file: DataFile) -> Iterator[Block]:
         line += block.lines
 
 
-def decode(content: bytes, encoding: str, where: str, *, whole: bool = True) -> str | Unusable:
+def decode(content: bytes, encoding: str, where: str, *, whole: bool = True) -> str | UnusableDocument:
     """Decode bytes. Unless ``whole`` is set, the last character may be truncated."""
     encoding = bom_encoding(content) or encoding
     try:
@@ -225,15 +225,17 @@ def decode(content: bytes, encoding: str, where: str, *, whole: bool = True) -> 
         line = len(content[: error.start + 1].splitlines())
         byte = content[error.start]
         location = f" in line {line}" if len(content.splitlines()) > 1 else ""
-        return Unusable(
+        return UnusableDocument(
             where, f"is not {encoding} (byte 0x{byte:02x}{location}): name its encoding in dataloader.encoding"
         )
     except UnicodeError:  # UTF-16 or UTF-32 without a byte order mark
-        return Unusable(where, f"is not {encoding}: name its encoding in dataloader.encoding")
+        return UnusableDocument(where, f"is not {encoding}: name its encoding in dataloader.encoding")
     if "\r" in text:
         text = text.replace("\r\n", "\n").replace("\r", "\n")  # the same tokens on every platform
     if "\0" in text:
-        return Unusable(where, "has NUL characters, which suggests another encoding: name it in dataloader.encoding")
+        return UnusableDocument(
+            where, "has NUL characters, which suggests another encoding: name it in dataloader.encoding"
+        )
     return text
 
 
@@ -246,41 +248,41 @@ def _plain(text: str) -> str:
     return text.replace("\0", REPLACEMENT).replace("\r\n", "\n").replace("\r", "\n")
 
 
-class Mended(str):
+class MendedText(str):
     """A plain text in which a few bytes were no characters. ``where`` names its file."""
 
     where: str
 
 
-def read_text(content: bytes, encoding: str, where: str) -> str | Unusable:
+def read_text(content: bytes, encoding: str, where: str) -> str | UnusableDocument:
     """Decode a plain text. A bad byte costs one character, but many of them mean that the encoding is another one."""
-    if not isinstance(text := decode(content, encoding, where), Unusable):
+    if not isinstance(text := decode(content, encoding, where), UnusableDocument):
         return valid_text(text, where)
     replaced = content.decode(bom_encoding(content) or encoding, errors="replace").replace("\0", REPLACEMENT)
     if replaced.count(REPLACEMENT) > max(1, MAX_BAD_SHARE * len(replaced)):
         return text
-    mended = Mended(_plain(replaced))
+    mended = MendedText(_plain(replaced))
     mended.where = where
     return mended
 
 
-def too_long(where: str) -> Unusable:
-    return Unusable(where, f"is longer than the limit of {LONGEST_DOCUMENT >> 20} MiB for a document")
+def too_long(where: str) -> UnusableDocument:
+    return UnusableDocument(where, f"is longer than the limit of {LONGEST_DOCUMENT >> 20} MiB for a document")
 
 
-def valid_text(text: object, where: str, field: str = "text") -> str | Unusable:
+def valid_text(text: object, where: str, field: str = "text") -> str | UnusableDocument:
     """Validate the text of a document."""
-    if isinstance(text, Unusable):
+    if isinstance(text, UnusableDocument):
         return text
     if not isinstance(text, str):
-        return Unusable(where, f'has no string in "{field}" but {json.dumps(text, default=str)[:80]}')
+        return UnusableDocument(where, f'has no string in "{field}" but {json.dumps(text, default=str)[:80]}')
     if not text.strip():
-        return Unusable(where, "is empty", broken=False)
+        return UnusableDocument(where, "is empty", broken=False)
     # JSON can escape half of a surrogate pair, which no tokenizer can encode.
     return text.encode(errors="replace").decode()
 
 
-def read_row(row: Mapping[str, Any], where: str, options: ReadOptions) -> str | Chat | Unusable | None:
+def read_row(row: Mapping[str, Any], where: str, options: ReadOptions) -> str | ChatRow | UnusableDocument | None:
     """Return the text or the chat in a row of any format, or None if it has no field for either."""
     field = options.text_field
     if not row.get(field) and (answers := _answer_field(row, options)):
@@ -294,7 +296,7 @@ def read_row(row: Mapping[str, Any], where: str, options: ReadOptions) -> str | 
     try:
         return read_chat(row, field, where)
     except ValueError as error:
-        return Unusable(where, str(error), broken=not isinstance(error, NotForTraining), is_chat=True)
+        return UnusableDocument(where, str(error), broken=not isinstance(error, NotForTraining), is_chat=True)
 
 
 def _answer_field(row: Mapping[str, Any], options: ReadOptions) -> str | None:
@@ -313,19 +315,19 @@ def _holds_messages(value: object, options: ReadOptions) -> bool:
     return options.skips_incomplete and options.text_field != "text" and is_message_list(value)
 
 
-def parse_json_line(content: bytes, where: str, options: ReadOptions) -> str | Chat | Unusable:
+def parse_json_line(content: bytes, where: str, options: ReadOptions) -> str | ChatRow | UnusableDocument:
     """Return the text or the chat in one line of JSON."""
     if len(content) > LONGEST_DOCUMENT:
         return too_long(where)
     line = decode(content, "utf-8", where)
     field = options.text_field
-    if isinstance(line, Unusable):
+    if isinstance(line, UnusableDocument):
         return line
     try:
         document: Any = json.loads(line)
     except (ValueError, RecursionError):  # an integer can be too long, too
-        return Unusable(where, f"is not JSON: {line.strip()[:80]!r}")
+        return UnusableDocument(where, f"is not JSON: {line.strip()[:80]!r}")
     if isinstance(document, dict) and (row := read_row(document, where, options)) is not None:
         return row
     remedy = f" ({options.field_remedy})" if isinstance(document, dict) else ""
-    return Unusable(where, f'is not a JSON object with a field "{field}": {line.strip()[:80]!r}{remedy}')
+    return UnusableDocument(where, f'is not a JSON object with a field "{field}": {line.strip()[:80]!r}{remedy}')

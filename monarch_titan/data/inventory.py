@@ -11,13 +11,13 @@ from rich.filesize import decimal
 
 from monarch_titan.data.chat_rows import MESSAGES, PAIRS
 from monarch_titan.data.documents import TO_CHANGE_DATA
-from monarch_titan.data.files import suffixes
+from monarch_titan.data.file_ranges import suffixes
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.data.selection.changes import Listed, holds, list_again, list_new
-from monarch_titan.data.selection.listing import Listing, list_files
-from monarch_titan.data.selection.manifest import Entry, ListedSource
+from monarch_titan.data.selection.changes import SourceAtStart, holds, list_again, list_new
+from monarch_titan.data.selection.listing import FileListing, list_files
+from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry
 from monarch_titan.data.selection.search import absolute
-from monarch_titan.data.sources import Configured, readable
+from monarch_titan.data.sources import ConfiguredSource, readable
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.plurals import plural
 
@@ -29,7 +29,7 @@ QUESTIONS = (*PAIRS.values(), "question")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Inventory:
+class DataInventory:
     """The data of one dataloader."""
 
     manifest: list[ListedSource]
@@ -46,7 +46,7 @@ class Inventory:
     """The first file of each source of flat token arrays -> how often each id occurs at its start."""
 
 
-def take_inventory(sources: Sequence[Configured], before: Sequence[ListedSource] = ()) -> Inventory:
+def take_inventory(sources: Sequence[ConfiguredSource], before: Sequence[ListedSource] = ()) -> DataInventory:
     """List the files, check their permissions and headers, and sample their content. Raises ConfigError.
 
     Args:
@@ -55,7 +55,7 @@ def take_inventory(sources: Sequence[Configured], before: Sequence[ListedSource]
     listings = _Listings(sources)
     numbers = _match(before, listings)
     pairs = [*zip(before, numbers, strict=True), *((None, n) for n in range(len(sources)) if n not in numbers)]
-    inventory = Inventory(manifest=[], lines=[], owners={}, first_files=[])
+    inventory = DataInventory(manifest=[], lines=[], owners={}, first_files=[])
     for earlier, number in pairs:
         if number is None or not sources[number].weight:
             source = earlier or ListedSource(path=listings.path(number or 0))
@@ -75,7 +75,7 @@ def take_inventory(sources: Sequence[Configured], before: Sequence[ListedSource]
 class _Listings:
     """The files of the configured sources, listed on first use."""
 
-    def __init__(self, sources: Sequence[Configured]) -> None:
+    def __init__(self, sources: Sequence[ConfiguredSource]) -> None:
         self.sources = sources
         self._listings = {}
 
@@ -83,7 +83,7 @@ class _Listings:
         path = self.sources[number].path
         return path and absolute(path)
 
-    def __getitem__(self, number: int) -> Listing:
+    def __getitem__(self, number: int) -> FileListing:
         if number not in self._listings:
             source = self.sources[number]
             with readable(source.options.option):
@@ -120,7 +120,7 @@ def _match(before: Sequence[ListedSource], listings: _Listings) -> list[int | No
     return numbers
 
 
-def _refuse_known(source: Configured, new: list[Entry], others: Iterable[ListedSource]) -> None:
+def _refuse_known(source: ConfiguredSource, new: list[ManifestEntry], others: Iterable[ListedSource]) -> None:
     """Raise ConfigError if a source's new files largely duplicate another source, and so would be trained again.
 
     The limit is half of the new files' bytes or half of the other source's, whichever is smaller.
@@ -134,13 +134,13 @@ def _refuse_known(source: Configured, new: list[Entry], others: Iterable[ListedS
             raise source.options.error("gain no files that the run has read in another source", value)
 
 
-def _list(source: Configured, earlier: ListedSource | None, listings: _Listings, number: int) -> Listed:
+def _list(source: ConfiguredSource, earlier: ListedSource | None, listings: _Listings, number: int) -> SourceAtStart:
     if earlier is None or not earlier.entries:
         return list_new(source.path, listings[number], source.options)
     return list_again(earlier, source.path, source.options)
 
 
-def _add(inventory: Inventory, source: Configured, listed: Listed, known: int) -> None:
+def _add(inventory: DataInventory, source: ConfiguredSource, listed: SourceAtStart, known: int) -> None:
     options = source.options
     found = listed.listing.found
     corpus = Corpus.of(source.path, options, listed.source)
@@ -165,13 +165,13 @@ def _add(inventory: Inventory, source: Configured, listed: Listed, known: int) -
         lines.append(_describe_unread_chats(source) if has_chats else _describe_unused(source, unused))
 
 
-def _describe_unread_chats(source: Configured) -> str:
+def _describe_unread_chats(source: ConfiguredSource) -> str:
     options = source.options
     remedy = f'to train their answers after their questions, set {options.beside("text_field")} = "{MESSAGES}"'
     return f'chats: {source.path}: only the field "{options.text_field}" is read, as plain text; {remedy}'
 
 
-def _describe_unused(source: Configured, keys: list[str]) -> str:
+def _describe_unused(source: ConfiguredSource, keys: list[str]) -> str:
     options = source.options
     names = ", ".join(f'"{key[:80]}"' for key in keys[:SHOWN_KEYS])
     if len(keys) > SHOWN_KEYS:
@@ -182,7 +182,7 @@ def _describe_unused(source: Configured, keys: list[str]) -> str:
     return f'data: {source.path}: "{options.text_field}" is read as plain text, without {names}; {remedy}'
 
 
-def _has_unread_chats(source: Configured, listed: ListedSource) -> bool:
+def _has_unread_chats(source: ConfiguredSource, listed: ListedSource) -> bool:
     """Return whether rows that are read as text also have the shape of a chat."""
     try:
         first_file = replace(listed, entries=listed.entries[:1], counts=[])
@@ -191,7 +191,7 @@ def _has_unread_chats(source: Configured, listed: ListedSource) -> bool:
         return False
 
 
-def _describe(source: Configured, listed: Listed) -> str:
+def _describe(source: ConfiguredSource, listed: SourceAtStart) -> str:
     """Return a line such as ``data: web: reads 2 .jsonl files (3.1 MB); ignores 1 file (2.0 kB): README.md (card)``."""
     entries = listed.source.entries
     listing = listed.listing

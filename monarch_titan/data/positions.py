@@ -21,7 +21,7 @@ def part_size(seq_len: int) -> int:
     return SEQUENCES_IN_PART * seq_len * TOKEN_BYTES
 
 
-class Place(NamedTuple):
+class ChunkPlace(NamedTuple):
     """A chunk of a file. The order of a file's chunks depends only on the epoch, so it is the same in all its spans."""
 
     block: int = -1
@@ -36,10 +36,10 @@ class Place(NamedTuple):
     """Tokens of the chunk that were used as input. For a chat: how many of its last messages are done."""
 
 
-NOT_BEGUN = Place()
+NOT_BEGUN = ChunkPlace()
 
 
-class Cut(NamedTuple):
+class SpanCut(NamedTuple):
     """Admits the chunks whose anchor is at least ``low`` and below ``high``, for parts of some size."""
 
     part: int
@@ -47,7 +47,7 @@ class Cut(NamedTuple):
     high: float = 2.0
 
 
-class Span(NamedTuple):
+class FileSpan(NamedTuple):
     """The chunks of a file that all its ``cuts`` admit, from a ``place`` on."""
 
     file: int
@@ -55,28 +55,28 @@ class Span(NamedTuple):
     high: float = 1.0
     left: float = 1.0
     """These three only estimate where its chunks are, and which share of those is unread."""
-    cuts: tuple[Cut, ...] = ()
-    place: Place = NOT_BEGUN
+    cuts: tuple[SpanCut, ...] = ()
+    place: ChunkPlace = NOT_BEGUN
 
     @classmethod
-    def of(cls, stored: list[Any]) -> Span:
+    def of(cls, stored: list[Any]) -> FileSpan:
         *numbers, cuts, place = stored
-        return cls(*numbers)._replace(cuts=tuple(Cut(*cut) for cut in cuts), place=Place(*place))
+        return cls(*numbers)._replace(cuts=tuple(SpanCut(*cut) for cut in cuts), place=ChunkPlace(*place))
 
 
 @dataclass(kw_only=True, slots=True)
-class Cursor:
+class ReaderCursor:
     """The position of one reader."""
 
     epoch: int = 0
     span: int = 0
     """Among the reader's spans of the epoch."""
-    chunk: Place = NOT_BEGUN
+    chunk: ChunkPlace = NOT_BEGUN
     token: int = 0
     """It replaces that of ``chunk``."""
     low: float = 0.0
     left: float = 1.0
-    """As in ``Span``, for the rest of the present one."""
+    """As in ``FileSpan``, for the rest of the present one."""
     file: int = 0
     where: str = ""
     """The place in that file, for messages."""
@@ -87,13 +87,13 @@ class Cursor:
     def of(cls, state: Mapping[str, Any]) -> Self:
         """Return the cursor in a source's saved state."""
         own = {each.name: state[each.name] for each in dataclasses.fields(cls) if each.name in state}
-        return cls(**own | {"chunk": Place(*own.get("chunk", ()))})
+        return cls(**own | {"chunk": ChunkPlace(*own.get("chunk", ()))})
 
     def state_dict(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in self.__slots__} | {"chunk": list(self.chunk)}
 
     @property
-    def place(self) -> Place:
+    def place(self) -> ChunkPlace:
         return self.chunk._replace(token=self.token)
 
     def next_span(self) -> None:
@@ -101,13 +101,13 @@ class Cursor:
         self.chunk = NOT_BEGUN
         self.token = 0
 
-    def rest_of(self, span: Span) -> Span:
+    def rest_of(self, span: FileSpan) -> FileSpan:
         """Return the unread part of the cursor's span."""
         return span._replace(low=min(max(span.low, self.low), span.high), left=self.left, place=self.place)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Division:
+class SourceDivision:
     """What the present readers of a source have to divide among themselves."""
 
     part: int = 0
@@ -115,7 +115,7 @@ class Division:
     reshardings: int = 0
     epoch: int = 0
     """The first epoch that no earlier reader has begun."""
-    unread: dict[int, list[Span]] = field(default_factory=dict)
+    unread: dict[int, list[FileSpan]] = field(default_factory=dict)
     """The rest of the epochs before it."""
     files: int = 0
     """The number of files that this rest is of."""
@@ -126,5 +126,5 @@ class Division:
 
     @classmethod
     def of(cls, stored: dict[str, Any]) -> Self:
-        unread = {int(epoch): list(map(Span.of, spans)) for epoch, spans in stored["unread"].items()}
+        unread = {int(epoch): list(map(FileSpan.of, spans)) for epoch, spans in stored["unread"].items()}
         return cls(**stored | {"unread": unread, "turns": tuple(stored["turns"])})

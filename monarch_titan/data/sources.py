@@ -8,8 +8,8 @@ import os
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace
 
-from monarch_titan.data.content import UTF_8
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
+from monarch_titan.data.text_content import UTF_8
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.options.given import require
@@ -21,7 +21,7 @@ MAX_SOURCES = 2000
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Configured:
+class ConfiguredSource:
     """One source of a configuration."""
 
     path: str | None
@@ -29,7 +29,7 @@ class Configured:
     options: ReadOptions
 
 
-def configured(path: str | None, sources: Sequence[Source], options: ReadOptions) -> list[Configured]:
+def configured(path: str | None, sources: Sequence[Source], options: ReadOptions) -> list[ConfiguredSource]:
     """Return ``sources`` or, without any, ``path``. Raises ConfigError for a wrong option. No file is read.
 
     Args:
@@ -37,7 +37,7 @@ def configured(path: str | None, sources: Sequence[Source], options: ReadOptions
     """
     _check_encoding(options.beside("encoding"), options.encoding)
     if not sources:
-        return [Configured(path=path, weight=1.0, options=options)]
+        return [ConfiguredSource(path=path, weight=1.0, options=options)]
     require(path is None, options.option, 'be unset or "null" if there are sources', path)
     name = options.beside("sources")
     result = []
@@ -47,7 +47,7 @@ def configured(path: str | None, sources: Sequence[Source], options: ReadOptions
         own = {key: value for key in ("encoding", "dtype", "text_field") if (value := getattr(source, key))}
         _check_encoding(f"{name}.{number}.encoding", own.get("encoding", UTF_8))
         own = replace(options, option=f"{name}.{number}.path", **own)
-        result.append(Configured(path=source.path, weight=source.weight, options=own))
+        result.append(ConfiguredSource(path=source.path, weight=source.weight, options=own))
     weights = [source.weight for source in sources]
     require(any(weights), name, "have a weight greater than 0", weights)
     return result

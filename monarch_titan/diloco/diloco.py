@@ -8,7 +8,7 @@ i after its inner steps, each replica contributes the pseudo-gradient d_i = g - 
     p_i <- (1 - alpha) g + alpha p_i       alpha is 0 by default
 
 w_i is the number of tokens in the replica's loss, divided by that of full steps since its last outer step: 1 unless
-labels are masked, or it has skipped steps because it is slow (``quorum.pace``) or has healed. Every healing
+labels are masked, or it has skipped steps because it is slow (``quorum.window_timer``) or has healed. Every healing
 starts from p_i = g, with the steps so far skipped. Frozen parameters take no part.
 With ``orthogonalize``, each replica first changes the matrices of d_i: see ``diloco.orthogonalize``.
 A parameter that a user's code has edited gets the plain mean: see ``rank.weight_edits``.
@@ -52,28 +52,28 @@ from torch.distributed import ReduceOp
 from monarch_titan.control.copies import MEMORY_SHARE
 from monarch_titan.diloco.differing_edits import MembersEdits
 from monarch_titan.diloco.float_buffers import FloatBuffers
-from monarch_titan.diloco.fragments import Fragment, Survey, split
+from monarch_titan.diloco.fragments import Fragment, ParameterSurvey, split
 from monarch_titan.diloco.orthogonalize import Orthogonalizer
 from monarch_titan.diloco.outer_check import OuterStepCheck
 from monarch_titan.diloco.outer_optimizer import is_custom, outer_optimizer, ramped_momentum
-from monarch_titan.diloco.placement import Placement
-from monarch_titan.diloco.state import FLOAT32_BYTES, RESIDUAL, OuterState, sizes_of
+from monarch_titan.diloco.outer_state import FLOAT32_BYTES, RESIDUAL, OuterState, sizes_of
+from monarch_titan.diloco.placement import OuterStatePlacement
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
-from monarch_titan.quorum.attempt import Outcome, SumAttempt
+from monarch_titan.quorum.all_reduce import QuorumAllReduce, has_error_feedback
+from monarch_titan.quorum.attempt import AttemptOutcome, SumAttempt
 from monarch_titan.quorum.buffer import SumBuffer
-from monarch_titan.quorum.comparison import HAS_CHANGED, SharedState, StateChanged, StateDamaged
-from monarch_titan.quorum.exchange import Exchange, has_error_feedback
-from monarch_titan.quorum.frozen import HAVE_CHANGED, Frozen
+from monarch_titan.quorum.frozen_parameters import HAVE_CHANGED, FrozenParameters
 from monarch_titan.quorum.manager import ReplicaManager
-from monarch_titan.quorum.outliers.base import Guard
-from monarch_titan.quorum.outliers.meter import Drift
-from monarch_titan.quorum.sync import PeerSync, Request, StepTokens, SyncResult
-from monarch_titan.rank.clock import Clock
-from monarch_titan.rank.data_position import CommittedBatches, Shards
+from monarch_titan.quorum.outliers.base import BaseGuard
+from monarch_titan.quorum.outliers.meter import WeightDrift
+from monarch_titan.quorum.replica_comparison import HAS_CHANGED, SharedState, StateChanged, StateDamaged
+from monarch_titan.quorum.replica_sync import PeerSync, Request, StepTokens, SyncResult
+from monarch_titan.rank.data_position import CommittedBatches, ShardReader
 from monarch_titan.rank.global_request import MAX_STEPS_CUT, GlobalRequest
-from monarch_titan.rank.parts import Part, Use
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import digest, from_all_ranks, local, on_device, on_side_stream, quick_checksum
 from monarch_titan.rank.weight_edits import WeightEdits
 from monarch_titan.runtime import tasks
@@ -105,7 +105,7 @@ class _Pending:
     """Whether edits have turned FP8 off for this sum."""
 
 
-class OuterSync(PeerSync):
+class DiLoCo(PeerSync):
     """Takes an outer step with the peers every ``sync_steps / num_fragments`` inner steps.
 
     Args:
@@ -115,17 +115,17 @@ class OuterSync(PeerSync):
         compares_exactly: whether the members compare every bit of the outer state, and not only quick checksums.
         saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
         writer: provides the host memory for the outer state.
-        saving_bytes: see ``Placement``.
+        saving_bytes: see ``OuterStatePlacement``.
         awaits_state: see ``OuterState``.
     """
 
     def __init__(
         self,
         manager: ReplicaManager,
-        clock: Clock,
+        clock: StepClock,
         model_parts: list[torch.nn.Module],
         config: FaultTolerance,
-        batches: Shards,
+        batches: ShardReader,
         consumed: CommittedBatches,
         float8: Float8Comm | None = None,
         *,
@@ -135,13 +135,13 @@ class OuterSync(PeerSync):
         seed: int = 0,
         compares_exactly: bool = False,
         saves_residuals: bool = True,
-        guard: Guard | None = None,
+        guard: BaseGuard | None = None,
         writer: SnapshotWriter | None = None,
         saving_bytes: int = 0,
         awaits_state: bool = False,
     ) -> None:
         frozen = () if config.sync_frozen_parameters else frozen
-        kept = Frozen(frozen, has_user_code=has_user_code)
+        kept = FrozenParameters(frozen, has_user_code=has_user_code)
         super().__init__(manager, clock, batches, consumed, float8, guard, kept, seed)
         self._config = config
         self._compares_exactly = compares_exactly
@@ -165,7 +165,7 @@ class OuterSync(PeerSync):
         self._parameters = [parameter for group in groups for _, parameter in group]
         numels = [[local(parameter).numel() for _, parameter in group] for group in groups]
         self._sizes = sizes_of(config, float8, numels)
-        self._placement = Placement(config, writer, self._device, sum(self._sizes.tensors), saving_bytes)
+        self._placement = OuterStatePlacement(config, writer, self._device, sum(self._sizes.tensors), saving_bytes)
         self._states = [
             OuterState(
                 group,
@@ -372,7 +372,9 @@ class OuterSync(PeerSync):
             members_edits = MembersEdits(self._manager, fragment, edited, len(self._consumed.counts), self._device)
         # FP8 would round an edit: a pruned weight would keep a few percent.
         is_exact = members_edits is not None and members_edits.exist and self._exchange.quantizes(fragment.state.numel)
-        buffer = SumBuffer(self._manager, Exchange(self._manager, None) if is_exact else self._exchange, self._device)
+        buffer = SumBuffer(
+            self._manager, QuorumAllReduce(self._manager, None) if is_exact else self._exchange, self._device
+        )
         attempt.use(buffer, fragment.state.numel, self._terms(fragment, edited, has_edits=has_edits))
         surveys = [
             each.write_pseudo_gradient(buffer.values) if each is fragment else each.survey() for each in self.fragments
@@ -429,14 +431,14 @@ class OuterSync(PeerSync):
             terms["edits"] = torch.tensor(flags, dtype=torch.float32, device=self._device)
         return terms
 
-    def _drift(self, surveys: Sequence[Survey] = ()) -> Drift:
+    def _drift(self, surveys: Sequence[ParameterSurvey] = ()) -> WeightDrift:
         def distance() -> torch.Tensor:
             distances = [each.distance for each in surveys] or [each.distance() for each in self.fragments]
             return functools.reduce(torch.maximum, distances)
 
         steps = max(fragment.steps - fragment.skipped for fragment in self.fragments)
         has_gaps = any(fragment.skipped for fragment in self.fragments)
-        return Drift(distance, steps, has_gaps=has_gaps, is_edited=bool(self.edits.names()))
+        return WeightDrift(distance, steps, has_gaps=has_gaps, is_edited=bool(self.edits.names()))
 
     def _planned_end(self) -> tuple[int, float | None]:
         """Return the last step of this window and the momentum of its outer step, if that has a ramp.
@@ -447,7 +449,7 @@ class OuterSync(PeerSync):
         in_schedule = last - self._clock.added_steps - self._clock.schedule_start
         return last, ramped_momentum(self._config, in_schedule, self._clock.schedule_steps)
 
-    def _shared_state(self, fragment: Fragment, surveys: Sequence[Survey]) -> SharedState:
+    def _shared_state(self, fragment: Fragment, surveys: Sequence[ParameterSurvey]) -> SharedState:
         """Return the state that the members compare in the outer step of ``fragment``.
 
         The checksum covers all fragments. Otherwise a corrupted fragment could reach a checkpoint or a healing peer
@@ -473,10 +475,10 @@ class OuterSync(PeerSync):
         # A stop has reached us at step 103, and a peer has pruned at 105. Our weights would dilute that edit.
         pending.attempt.same_step |= has_edits
         result = self._decide(pending.attempt, min(fragment.steps for fragment in self.fragments))
-        if result.outcome is Outcome.COMMITTED:
+        if result.outcome is AttemptOutcome.COMMITTED:
             with self.edits.watching(False):
                 self._apply(pending, result.agreed, edited)
-        elif result.outcome is Outcome.DROPPED:
+        elif result.outcome is AttemptOutcome.DROPPED:
             self._drop_window()
         else:
             self.edits.reset(self.edits.names() | pending.sent_edits)
@@ -487,8 +489,8 @@ class OuterSync(PeerSync):
         if steps_to_train and self._manager.discarded:
             steps_to_train = 0
         self._earliest_cut = self._clock.step + steps_to_train if steps_to_train else 0
-        self._retries = result.outcome is Outcome.RETRY and not steps_to_train
-        if result.outcome is not Outcome.RETRY:
+        self._retries = result.outcome is AttemptOutcome.RETRY and not steps_to_train
+        if result.outcome is not AttemptOutcome.RETRY:
             self._steps = 0
         if not self._retries:
             self._cut = False
@@ -604,20 +606,24 @@ class OuterSync(PeerSync):
 
     # The state -------------------------------------------------------------------------------------------------------
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[StatePart]:
         parts = super().parts()
         for index, fragment in enumerate(self.fragments):
             name = f"outer_{index}"
             state = fragment.state
-            parts.append(Part(name, Use.SHARED, fragment.state_dict, fragment.load_state_dict, heal=fragment.heal))
-            parts.append(Part(f"own_outer_{index}", Use.OWN_COPY, fragment.own_state, fragment.load_own_state))
-            parts.append(Part(f"residual_{index}", Use.OWN_COPY, state.residual_state, state.load_residual))
+            parts.append(
+                StatePart(name, StateScope.SHARED, fragment.state_dict, fragment.load_state_dict, heal=fragment.heal)
+            )
+            parts.append(
+                StatePart(f"own_outer_{index}", StateScope.OWN_COPY, fragment.own_state, fragment.load_own_state)
+            )
+            parts.append(StatePart(f"residual_{index}", StateScope.OWN_COPY, state.residual_state, state.load_residual))
         return [
             *parts,
             *self.edits.parts(),
-            Part("buffers", Use.SHARED, self._buffers.state_dict, self._buffers.load_state_dict),
-            Part("window", Use.SHARED, lambda: (self._steps, self._synced_fragments), self._load_window),
-            Part(SYNC, Use.CHECKPOINT, self.state_dict, self.load_state_dict, template=self.template),
+            StatePart("buffers", StateScope.SHARED, self._buffers.state_dict, self._buffers.load_state_dict),
+            StatePart("window", StateScope.SHARED, lambda: (self._steps, self._synced_fragments), self._load_window),
+            StatePart(SYNC, StateScope.CHECKPOINT, self.state_dict, self.load_state_dict, template=self.template),
         ]
 
     def _load_window(self, window: tuple[int, int]) -> None:

@@ -1,4 +1,4 @@
-"""A fragment of the parameters, and the arithmetic of its windows. ``state.py`` keeps its outer state."""
+"""A fragment of the parameters, and the arithmetic of its windows. ``outer_state.py`` keeps the rest."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan.diloco.outer_check import OuterStepCheck
-from monarch_titan.diloco.state import OuterState
+from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.rank.tensors import (
-    Signature,
+    ShardSignature,
     all_equal,
     has_finite_norm,
     largest_distance,
@@ -32,10 +32,10 @@ The residuals are not weighted, so a smaller divisor would amplify them.
 """
 
 
-class Survey(NamedTuple):
+class ParameterSurvey(NamedTuple):
     """The result of a pass over the global parameters, on the device."""
 
-    signature: Signature
+    signature: ShardSignature
     distance: torch.Tensor
     """The largest distance of a weight from its global value."""
 
@@ -86,9 +86,9 @@ class Fragment:
     def _share_without(self, steps: float) -> float:
         return max(0, self.steps - steps) / self.steps if steps else 1.0
 
-    def survey(self, differences: torch.Tensor | None = None) -> Survey:
+    def survey(self, differences: torch.Tensor | None = None) -> ParameterSurvey:
         """Pass over the global parameters. ``differences``, float32 (numel,), gets them minus the parameters."""
-        signature = Signature()
+        signature = ShardSignature()
         views = [None] * len(self._parameters) if differences is None else self.state.views(differences)
 
         def subtract() -> Iterator[torch.Tensor]:
@@ -96,13 +96,13 @@ class Fragment:
                 signature.add([value])
                 yield torch.sub(value, shard, out=view)
 
-        return Survey(signature, largest_element(subtract()))
+        return ParameterSurvey(signature, largest_element(subtract()))
 
     def distance(self) -> torch.Tensor:
-        """Return ``Survey.distance`` alone."""
+        """Return ``ParameterSurvey.distance`` alone."""
         return largest_distance(self._pairs_on_device())
 
-    def write_pseudo_gradient(self, values: torch.Tensor) -> Survey:
+    def write_pseudo_gradient(self, values: torch.Tensor) -> ParameterSurvey:
         """Fill float32 (numel,) with the pseudo-gradient times its weight."""
         survey = self.survey(values)
         if not (weight := self.weight):

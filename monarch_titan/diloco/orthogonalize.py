@@ -28,23 +28,23 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan import upstream
-from monarch_titan.diloco.whole_matrices import Axes, axes_of, divide_work, map_whole, stack_shape
+from monarch_titan.diloco.whole_matrices import ShardedAxes, axes_of, divide_work, map_whole, stack_shape
 from monarch_titan.quorum.outliers.rule import OVERFLOW
 from monarch_titan.rank.tensors import PIECE, largest_element, rank_count
-from monarch_titan.titan.model.matrices import Fused, orthogonal
+from monarch_titan.titan.model.matrices import FusedLayout, orthogonal
 
 ROUNDING = 1.01
 """Covers the conversion to bfloat16."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Kind:
+class MatrixKind:
     """The facts that matrices must share to be stacked."""
 
     rows: int
     columns: int
-    fused: Fused | None
-    axes: Axes
+    fused: FusedLayout | None
+    axes: ShardedAxes
 
     @property
     def shapes(self) -> list[tuple[int, int]]:
@@ -62,15 +62,15 @@ class Kind:
 
 
 def kinds_of(
-    parameters: Sequence[tuple[str, torch.Tensor]], matrices: Mapping[str, Fused | None]
-) -> dict[Kind, list[int]]:
+    parameters: Sequence[tuple[str, torch.Tensor]], matrices: Mapping[str, FusedLayout | None]
+) -> dict[MatrixKind, list[int]]:
     """Return the indices of the parameters of each kind. ``matrices`` is the result of ``block_matrices``."""
-    kinds: dict[Kind, list[int]] = {}
+    kinds: dict[MatrixKind, list[int]] = {}
     for index, (name, parameter) in enumerate(parameters):
         if name in matrices and parameter.numel():
             row_dim = _row_dim(matrices[name])
             _, rows, columns = stack_shape(parameter.shape, row_dim)
-            kind = Kind(rows=rows, columns=columns, fused=matrices[name], axes=axes_of(name, parameter, row_dim))
+            kind = MatrixKind(rows=rows, columns=columns, fused=matrices[name], axes=axes_of(name, parameter, row_dim))
             kinds.setdefault(kind, []).append(index)
     return kinds
 
@@ -86,7 +86,7 @@ class Orthogonalizer:
     def __init__(
         self,
         parameters: Sequence[tuple[str, torch.Tensor]],
-        matrices: Mapping[str, Fused | None],
+        matrices: Mapping[str, FusedLayout | None],
         gain: float,
     ) -> None:
         self._kinds = kinds_of(parameters, matrices)
@@ -119,7 +119,7 @@ class Orthogonalizer:
             return -OVERFLOW
         return max(limit, after)
 
-    def _change(self, kind: Kind, parts: Sequence[torch.Tensor]) -> None:
+    def _change(self, kind: MatrixKind, parts: Sequence[torch.Tensor]) -> None:
         change_whole = functools.partial(self._change_whole, kind.fused)
         count = kind.per_rank * math.prod(axis.size for axis in kind.axes.sharding)
         for start in range(0, len(parts), count):
@@ -129,7 +129,7 @@ class Orthogonalizer:
             for part, result in zip(together, stack, strict=True):
                 part.copy_(result)
 
-    def _change_whole(self, fused: Fused | None, matrices: torch.Tensor) -> torch.Tensor:
+    def _change_whole(self, fused: FusedLayout | None, matrices: torch.Tensor) -> torch.Tensor:
         self._note_largest(1, matrices)
         if fused is None:
             matrices = equalized(matrices, self._gain)
@@ -160,5 +160,5 @@ def _ratio(part: torch.Tensor, whole: torch.Tensor) -> torch.Tensor:
     return part / whole.where(whole > 0, 1.0)  # a replica without a weight has only zeros
 
 
-def _row_dim(fused: Fused | None) -> int:
+def _row_dim(fused: FusedLayout | None) -> int:
     return fused.row_dim if fused else -2

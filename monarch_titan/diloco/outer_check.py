@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-from monarch_titan.quorum.comparison import StateDamaged
 from monarch_titan.quorum.outliers.rule import IMPOSSIBLE_CHANGE, OVERFLOW
+from monarch_titan.quorum.replica_comparison import StateDamaged
 from monarch_titan.rank.tensors import largest_distance, largest_magnitude
 
 ROUNDING = 1.001

@@ -13,9 +13,9 @@ from collections.abc import Generator, Sequence
 import torch
 
 from monarch_titan.diloco.outer_optimizer import is_custom
-from monarch_titan.diloco.state import FLOAT32_BYTES, OnHost, OuterState
+from monarch_titan.diloco.outer_state import FLOAT32_BYTES, OnHost, OuterState
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.quorum.headroom import Headroom
+from monarch_titan.quorum.memory_headroom import MemoryHeadroom
 from monarch_titan.rank.host_tensors import HostTensors
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.rank.tensors import local, local_gradient, shard_like
@@ -24,7 +24,7 @@ from monarch_titan.snapshots.snapshot import is_plain
 logger = logging.getLogger(__name__)
 
 
-class Placement:
+class OuterStatePlacement:
     """Chooses the place of one rank's outer state. All ranks of the replica build it together.
 
     Args:
@@ -45,7 +45,7 @@ class Placement:
         self._state_bytes = state_bytes
         self._saving_bytes = saving_bytes
         self._has_delay = config.applied_delay > 0
-        self._headroom = Headroom(device)
+        self._headroom = MemoryHeadroom(device)
         self._unmeasured_bytes = state_bytes
         """The most that the next steps may need beyond the measured ones: a first momentum, or a state that moves."""
         has_choice = config.outer_state == "auto" and device.type != "cpu" and not is_custom(config)

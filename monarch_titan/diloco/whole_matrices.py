@@ -28,7 +28,7 @@ from monarch_titan.rank.tensors import local
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Axis:
+class MeshAxis:
     """An axis of a mesh."""
 
     mesh: DeviceMesh
@@ -48,7 +48,7 @@ class Axis:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class ShardAxis(Axis):
+class ShardAxis(MeshAxis):
     """An axis whose ranks have different parts of the same matrices."""
 
     dim: int
@@ -92,10 +92,10 @@ class ShardAxis(Axis):
         return result
 
 
-class Axes(NamedTuple):
+class ShardedAxes(NamedTuple):
     """The axes along which other ranks have a part of a parameter's matrices."""
 
-    replicating: tuple[Axis, ...] = ()
+    replicating: tuple[MeshAxis, ...] = ()
     sharding: tuple[ShardAxis, ...] = ()
     """In the order in which they are undone."""
 
@@ -105,10 +105,10 @@ def stack_shape(shape: Sequence[int], row_dim: int) -> tuple[int, int, int]:
     return math.prod(shape[:row_dim]), shape[row_dim], math.prod(shape[row_dim + 1 :])
 
 
-def axes_of(name: str, parameter: torch.Tensor, row_dim: int = -2) -> Axes:
+def axes_of(name: str, parameter: torch.Tensor, row_dim: int = -2) -> ShardedAxes:
     """Return the axes of a parameter, see ``stack_shape``. Raises ConfigError."""
     if not isinstance(parameter, DTensor):
-        return Axes()
+        return ShardedAxes()
     mesh = parameter.device_mesh
     replicating = []
     sharding = []
@@ -120,7 +120,7 @@ def axes_of(name: str, parameter: torch.Tensor, row_dim: int = -2) -> Axes:
         if mesh.size(index) == 1:
             continue
         if (dim := getattr(placement, "dim", None)) is None:
-            replicating.append(Axis(mesh=mesh, index=index))
+            replicating.append(MeshAxis(mesh=mesh, index=index))
         elif (dim := dim - parameter.ndim - row_dim - 2) in lengths:  # -2 for the rows
             axis = ShardAxis(mesh=mesh, index=index, dim=dim, length=lengths[dim])
             lengths[dim] = axis.own_length
@@ -128,11 +128,11 @@ def axes_of(name: str, parameter: torch.Tensor, row_dim: int = -2) -> Axes:
     if stack_shape(local(parameter).shape, row_dim)[1:] != (lengths[-2], lengths[-1]):
         rule = f"be false, because {name} has an unknown sharding, {parameter.placements}"
         raise ConfigError.must("fault_tolerance.outer_optimizer.orthogonalize", rule, True)
-    return Axes(tuple(replicating), tuple(reversed(sharding)))
+    return ShardedAxes(tuple(replicating), tuple(reversed(sharding)))
 
 
 def divide_work(
-    change: Callable[[Sequence[torch.Tensor]], None], shards: Sequence[torch.Tensor], replicating: Sequence[Axis]
+    change: Callable[[Sequence[torch.Tensor]], None], shards: Sequence[torch.Tensor], replicating: Sequence[MeshAxis]
 ) -> None:
     """Change contiguous shards in place. Each rank that has them calls ``change`` for its share, and gets the rest."""
     if not replicating:

@@ -42,7 +42,7 @@ CHEAP_REPLICAS = 4
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Measurement:
+class PublishedRun:
     """One of the paper's runs."""
 
     parameters: float
@@ -51,7 +51,7 @@ class Measurement:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Fit:
+class ScalingFit:
     """The worth by the paper's joint fit, and its range if the loss is off by ``FIT_ERROR``."""
 
     worth: float
@@ -60,19 +60,19 @@ class Fit:
     extrapolated: bool
 
 
-def measurements() -> list[Measurement]:
+def measurements() -> list[PublishedRun]:
     """Return the paper's runs with several replicas."""
     return [
-        Measurement(parameters=parameters, replicas=replicas, worth=_worth(loss / synchronous))
+        PublishedRun(parameters=parameters, replicas=replicas, worth=_worth(loss / synchronous))
         for parameters, (synchronous, losses) in LOSSES.items()
         for replicas, loss in losses.items()
     ]
 
 
-def nearest(parameters: float, replicas: int) -> Measurement:
+def nearest(parameters: float, replicas: int) -> PublishedRun:
     """Return the run with the nearest number of replicas, and among those with the nearest size."""
 
-    def distance(run: Measurement) -> tuple[float, float]:
+    def distance(run: PublishedRun) -> tuple[float, float]:
         return abs(math.log(run.replicas / replicas)), abs(math.log(run.parameters / parameters))
 
     return min(measurements(), key=distance)
@@ -89,20 +89,22 @@ def worth(parameters: float, replicas: int) -> float:
     return run.worth * fit(parameters, replicas).worth / fit(parameters, run.replicas).worth
 
 
-def fit(parameters: float, replicas: int) -> Fit:
+def fit(parameters: float, replicas: int) -> ScalingFit:
     """Compare DiLoCo's joint fit (table 10) with the fit of synchronous training (table 7)."""
     diloco = 19.226 * parameters**-0.0985 * replicas**0.0116
     synchronous = 18.129 * parameters**EXPONENT
     worth = _worth(diloco / synchronous)
     error = _worth(math.exp(FIT_ERROR))
     covered = any(run.parameters >= parameters and run.replicas >= replicas for run in measurements())
-    return Fit(worth=worth, low=worth * error, high=worth / error, extrapolated=not covered or parameters < min(LOSSES))
+    return ScalingFit(
+        worth=worth, low=worth * error, high=worth / error, extrapolated=not covered or parameters < min(LOSSES)
+    )
 
 
-def in_muloco(replicas: int) -> Measurement:
+def in_muloco(replicas: int) -> PublishedRun:
     """Return the run of the second study with the nearest number of replicas."""
     count = min(MULOCO_EXCESS, key=lambda each: abs(math.log(each / replicas)))
-    return Measurement(parameters=3.1e9, replicas=count, worth=_worth(1 + MULOCO_EXCESS[count]))
+    return PublishedRun(parameters=3.1e9, replicas=count, worth=_worth(1 + MULOCO_EXCESS[count]))
 
 
 def _worth(loss_ratio: float) -> float:

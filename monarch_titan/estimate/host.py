@@ -12,12 +12,12 @@ from monarch_titan.estimate.throughput import find_gpu
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
-    from monarch_titan.estimate.memory import Memory
+    from monarch_titan.estimate.memory import RankMemory
     from monarch_titan.training.trainer import MonarchTrainer
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Use:
+class HostMemoryUse:
     """One use of a host's memory, in bytes. All are 0 if the job has no such use."""
 
     peak: int = 0
@@ -28,7 +28,7 @@ class Use:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Host:
+class HostMemory:
     """The memory of the host with the largest ranks, in bytes. The processes themselves are not counted."""
 
     ranks: int
@@ -38,9 +38,9 @@ class Host:
     """The items that ranks keep there even without snapshots."""
     healing: int
     """The peak while its ranks heal or serve a peer without copies. 0 without peers."""
-    saving: Use
+    saving: HostMemoryUse
     """Checkpoints in the background, without copies."""
-    copies: Use
+    copies: HostMemoryUse
 
     @property
     def has_copies(self) -> bool:
@@ -51,10 +51,10 @@ class Host:
         return self.has_copies or self.saving.required <= self.free
 
     @property
-    def _use(self) -> Use:
+    def _use(self) -> HostMemoryUse:
         if self.has_copies:
             return self.copies
-        return self.saving if self.saves_in_background else Use()
+        return self.saving if self.saves_in_background else HostMemoryUse()
 
     @property
     def peak(self) -> int:
@@ -99,7 +99,7 @@ def usual_free_bytes(config: MonarchTrainer.Config) -> float:
     return gpu.host_memory * config.monarch.procs_per_host / gpu.per_host
 
 
-def count_host(config: MonarchTrainer.Config, memories: Sequence[Memory], free: float) -> Host:
+def count_host(config: MonarchTrainer.Config, memories: Sequence[RankMemory], free: float) -> HostMemory:
     """Count a host that has only the largest of some ranks."""
     monarch = config.monarch
     options = installed.titan_options(config)
@@ -109,20 +109,20 @@ def count_host(config: MonarchTrainer.Config, memories: Sequence[Memory], free: 
     # A snapshot may be read until after the next exchange, whose ``streamed`` items then need blocks of their own.
     offloaded = training - ranks * memory.streamed_bytes
     snapshot = ranks * memory.snapshot
-    saving = Use(peak=training + snapshot, required=offloaded + int(snapshot / MEMORY_SHARE), pinned=snapshot)
+    saving = HostMemoryUse(peak=training + snapshot, required=offloaded + int(snapshot / MEMORY_SHARE), pinned=snapshot)
     slots = ranks * memory.slots
     with_mirrors = (1 + monarch.recovery.copies) * slots
     growth = 0 if memory.is_mirrored else ranks * memory.streamed_bytes
-    copies = Use(
+    copies = HostMemoryUse(
         peak=offloaded + with_mirrors + growth, required=offloaded + int(with_mirrors / MEMORY_SHARE), pinned=slots
     )
-    return Host(
+    return HostMemory(
         ranks=ranks,
         free=free,
         training=training,
         healing=training + snapshot - ranks * memory.residual if monarch.num_replicas > 1 else 0,
-        saving=saving if options.checkpoints and not options.load_only else Use(),
-        copies=Use() if monarch.recovery.copy_interval == 0 else copies,
+        saving=saving if options.checkpoints and not options.load_only else HostMemoryUse(),
+        copies=HostMemoryUse() if monarch.recovery.copy_interval == 0 else copies,
     )
 
 

@@ -22,7 +22,7 @@ from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.formats import format_error
-from monarch_titan.estimate.host import Host, count_host, gib, usual_free_bytes
+from monarch_titan.estimate.host import HostMemory, count_host, gib, usual_free_bytes
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.runtime.plurals import plural
 from monarch_titan.titan import installed
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.text import Text
 
-    from monarch_titan.estimate.memory import Memory
-    from monarch_titan.estimate.orthogonalizing import Orthogonalizing
+    from monarch_titan.estimate.memory import RankMemory
+    from monarch_titan.estimate.orthogonalizing import OrthogonalizingWork
     from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel
     from monarch_titan.training.trainer import MonarchTrainer
 
@@ -52,7 +52,7 @@ class RankGroup:
     parameters: int
     """The number of parameter elements on ``rank``."""
     padding: tuple[float, float]
-    """See ``Layout``."""
+    """See ``ReplicaLayout``."""
     exchanged: int
     """The number of these that replicas exchange."""
     buckets: list[int]
@@ -61,12 +61,12 @@ class RankGroup:
     """The number of its parameter tensors."""
     stages: int
     """The number of pipeline stages on each rank."""
-    memory: Memory
-    orthogonalizing: Orthogonalizing
+    memory: RankMemory
+    orthogonalizing: OrthogonalizingWork
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Estimate:
+class JobEstimate:
     """The layout, model size and memory of a job."""
 
     num_replicas: int
@@ -87,7 +87,7 @@ class Estimate:
     """Notes on settings that are valid but inefficient."""
     advice: dict[str, list[str]]
     """For each memory item, the options that would reduce it and are not in use yet."""
-    host: Host
+    host: HostMemory
 
     @property
     def worst(self) -> RankGroup:
@@ -132,7 +132,7 @@ class Estimate:
 
 
 @inspecting("the memory cannot be estimated")
-def measure(config: MonarchTrainer.Config, host_bytes: float | None = None) -> Estimate:
+def measure(config: MonarchTrainer.Config, host_bytes: float | None = None) -> JobEstimate:
     """Shard the model for each pipeline rank and count its memory.
 
     This changes neither the configuration nor global state, and takes about a second per pipeline rank.
@@ -157,7 +157,7 @@ def measure(config: MonarchTrainer.Config, host_bytes: float | None = None) -> E
     dims = model.dims
     host = count_host(config, [group.memory for group in groups], free)
     parameters, active = parameter_counts(model.whole)
-    return Estimate(
+    return JobEstimate(
         num_replicas=config.monarch.num_replicas,
         hosts_per_replica=config.monarch.hosts_per_replica,
         procs_per_host=config.monarch.procs_per_host,
@@ -262,7 +262,7 @@ def _rank_group(model: BaseMetaModel, rank_model: RankModel, host_bytes: float) 
     )
 
 
-def _host_notes(host: Host, groups: list[RankGroup]) -> list[str]:
+def _host_notes(host: HostMemory, groups: list[RankGroup]) -> list[str]:
     """Return a note on the items that a full GPU keeps in host memory."""
     items = sorted({item for group in groups for item in group.memory.streamed})
     shared = ", as a part of the in-memory checkpoints" if host.has_copies else ""
@@ -333,7 +333,7 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
 # Output --------------------------------------------------------------------------------------------------------------
 
 
-def render(estimate: Estimate) -> RenderableType:
+def render(estimate: JobEstimate) -> RenderableType:
     """Render the layout, a table of memory items, the notes and whether the job fits the GPU."""
     from rich.console import Group
     from rich.table import Table
@@ -368,7 +368,7 @@ def render(estimate: Estimate) -> RenderableType:
     return Group(*lines)
 
 
-def host_lines(estimate: Estimate) -> list[Text]:
+def host_lines(estimate: JobEstimate) -> list[Text]:
     """Render the memory of a host."""
     from rich.text import Text
 

@@ -10,7 +10,7 @@ Memory peaks at three moments, whose temporary buffers never coexist. The total 
 Not all of training's items coexist either. The loss comes before the gradients, and the backward pass frees activations
 while it allocates gradients and their buckets. In a pipeline, buckets take the place of unreduced gradients.
 
-As a rank does (``quorum.headroom``), the count gives up what does not fit into ``monarch.target_gpu``: the outer
+As a rank does (``quorum.memory_headroom``), the count gives up what does not fit into ``monarch.target_gpu``: the outer
 state goes to the host, and the synchronous sum follows the backward pass, or overwrites the gradients.
 
 The allocator's fragmentation, the communication libraries' own buffers (0.5 to 2 GB) and workspaces are not counted.
@@ -30,8 +30,8 @@ from monarch_titan.diloco.outer_optimizer import is_custom
 from monarch_titan.estimate import orthogonalizing
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.quorum import sum_check
-from monarch_titan.quorum.exchange import has_error_feedback
-from monarch_titan.quorum.headroom import AMPLE_SHARE, USABLE_SHARE
+from monarch_titan.quorum.all_reduce import has_error_feedback
+from monarch_titan.quorum.memory_headroom import AMPLE_SHARE, USABLE_SHARE
 from monarch_titan.rank.tensors import PIECE
 from monarch_titan.synchronous import buckets
 from monarch_titan.titan import installed
@@ -53,7 +53,7 @@ STAGED_TENSORS = 5
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Memory:
+class RankMemory:
     """The bytes of one rank, by purpose."""
 
     state: dict[str, int]
@@ -123,7 +123,7 @@ class Memory:
         return sum(self.state.values()) + sum(self.training.values()) - self.apart
 
 
-def rank_memory(config: MonarchTrainer.Config, rank_model: RankModel, host_bytes: float) -> Memory:
+def rank_memory(config: MonarchTrainer.Config, rank_model: RankModel, host_bytes: float) -> RankMemory:
     """Count the bytes of one rank, whose host has ``host_bytes`` free."""
     section = config.fault_tolerance
     if not section.enable or installed.titan_options(config).offloads:
@@ -153,7 +153,7 @@ def rank_memory(config: MonarchTrainer.Config, rank_model: RankModel, host_bytes
     )
 
 
-def _synchronous(config: MonarchTrainer.Config, rank_model: RankModel, usable: float, on_host: float) -> Memory:
+def _synchronous(config: MonarchTrainer.Config, rank_model: RankModel, usable: float, on_host: float) -> RankMemory:
     memory = _memory(config, rank_model, overlaps=False)
     sizes = bucket_sizes(config, rank_model)
     all_buckets = FP32 * sum(sizes)
@@ -168,7 +168,7 @@ def _synchronous(config: MonarchTrainer.Config, rank_model: RankModel, usable: f
     )
 
 
-def _memory(config: MonarchTrainer.Config, rank_model: RankModel, *, overlaps: bool) -> Memory:
+def _memory(config: MonarchTrainer.Config, rank_model: RankModel, *, overlaps: bool) -> RankMemory:
     """Count the bytes of a rank that keeps its whole state on the GPU, unless it offloads."""
     parameters = list(_parameters(rank_model))
     buffers = [buffer for module in rank_model.modules for buffer in module.buffers()]
@@ -208,7 +208,7 @@ def _memory(config: MonarchTrainer.Config, rank_model: RankModel, *, overlaps: b
     return replace(lasting, state=sharded | kept, training=training, exchange=exchanged | lasting.exchange)
 
 
-def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> Memory:
+def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> RankMemory:
     """Count only the state that belongs to some parameters, which may be shards or whole."""
     outer = outer_sizes(config, parameters)
     state = {
@@ -223,7 +223,7 @@ def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torc
     resets = diloco and section.num_fragments == 1 and not section.fragment_update_alpha
     frozen = sum(local(p).untyped_storage().nbytes() for _, p in parameters if not _is_exchanged(config, p))
     derived = state["parameters"] - frozen if resets else 0
-    return Memory(
+    return RankMemory(
         state=state,
         training={},
         exchange={},

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from monarch_titan.diloco.orthogonalize import kinds_of
-from monarch_titan.estimate.throughput import COPY_EFFICIENCY, MATMUL_EFFICIENCY, NETWORK_EFFICIENCY, Gpu
+from monarch_titan.estimate.throughput import COPY_EFFICIENCY, MATMUL_EFFICIENCY, NETWORK_EFFICIENCY, GpuSpec
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.matrices import block_matrices, orthogonal_flops
 from monarch_titan.titan.model.model_parts import RankModel, local
@@ -28,7 +28,7 @@ MEMORY_BYTES = 14
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Orthogonalizing:
+class OrthogonalizingWork:
     """One rank's work in a window."""
 
     flops: float = 0.0
@@ -39,7 +39,7 @@ class Orthogonalizing:
     memory: int = 0
     """The most bytes of temporary memory."""
 
-    def seconds(self, gpu: Gpu, ranks: int) -> float:
+    def seconds(self, gpu: GpuSpec, ranks: int) -> float:
         """Return the time for which training waits, in a replica of ``ranks``."""
         wire = COPY_EFFICIENCY * gpu.link if ranks <= gpu.per_host else NETWORK_EFFICIENCY * gpu.network
         products = self.flops / (MATMUL_EFFICIENCY * gpu.bf16)
@@ -47,11 +47,11 @@ class Orthogonalizing:
         return products + passes + self.sent / wire
 
 
-def count(config: MonarchTrainer.Config, rank_model: RankModel) -> Orthogonalizing:
+def count(config: MonarchTrainer.Config, rank_model: RankModel) -> OrthogonalizingWork:
     """Count a rank's work, which is none without the option. Fragments are assumed to have equal parts of each kind."""
     section = config.fault_tolerance
     if not (section.enable and section.outer_optimizer.orthogonalize):
-        return Orthogonalizing()
+        return OrthogonalizingWork()
     named = (each for module in rank_model.modules for each in module.named_parameters())
     parameters = [(installed.trainer().canonical_fqn(name), parameter) for name, parameter in named]
     flops = 0.0
@@ -72,4 +72,4 @@ def count(config: MonarchTrainer.Config, rank_model: RankModel) -> Orthogonalizi
         sent += 2 * len(sharding) * BF16 * own * size
         sent += len(replicating) * FP32 * sum(shard.numel() for shard in shards)
         at_once = max(at_once, min(in_a_fragment, kind.per_rank) * size)
-    return Orthogonalizing(flops=flops, elements=elements, sent=sent, memory=MEMORY_BYTES * at_once)
+    return OrthogonalizingWork(flops=flops, elements=elements, sent=sent, memory=MEMORY_BYTES * at_once)

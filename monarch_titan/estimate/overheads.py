@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.control.copies import CopySchedule, automatic_interval
 from monarch_titan.estimate.memory import FP32, OUTER_STATE, SAVED_GRADIENTS, SENT_AHEAD
-from monarch_titan.estimate.rates import Rates
-from monarch_titan.estimate.throughput import COPY_EFFICIENCY, NETWORK_EFFICIENCY, OVERLAP_SLOWDOWN, Gpu
+from monarch_titan.estimate.rates import HardwareRates
+from monarch_titan.estimate.throughput import COPY_EFFICIENCY, NETWORK_EFFICIENCY, OVERLAP_SLOWDOWN, GpuSpec
 from monarch_titan.float8.collectives import layouts
-from monarch_titan.float8.format import Format
+from monarch_titan.float8.format import BlockFormat
 from monarch_titan.quorum import sum_check
 from monarch_titan.rank.process_groups import backend_of
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
-    from monarch_titan.estimate.job import Estimate, RankGroup
+    from monarch_titan.estimate.job import JobEstimate, RankGroup
     from monarch_titan.training.trainer import MonarchTrainer
 
 OUTER_STEP_BYTES = 172
@@ -67,7 +67,7 @@ OVERLAP = 0.9
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Exchange:
+class ReplicaTraffic:
     """One rank's traffic between replicas in a window."""
 
     backend: str
@@ -89,16 +89,16 @@ class Exchange:
     saved: float = 0.0
     """Bytes of gradients that go to the host while they are summed."""
 
-    def streaming_seconds(self, rates: Rates) -> float:
+    def streaming_seconds(self, rates: HardwareRates) -> float:
         """Return the time for which training waits for an outer state in host memory, even with a delay."""
         return (self.streamed - self.streamed_beside) / rates.pinned
 
-    def transfer_seconds(self, rate: float, rates: Rates) -> float:
+    def transfer_seconds(self, rate: float, rates: HardwareRates) -> float:
         """Return the time of the collectives, if the rank sends ``rate`` bytes per second."""
         staged = 2 * self.payload / rates.pinned if self.backend == "gloo" else 0.0
         return max(self.sent / rate, self.collectives * LAUNCH_SECONDS) + staged
 
-    def seconds(self, gpu: Gpu, rate: float, rates: Rates, backward: float = 0.0) -> float:
+    def seconds(self, gpu: GpuSpec, rate: float, rates: HardwareRates, backward: float = 0.0) -> float:
         """Return the time of the kernels or their launches, and of the collectives that ``backward`` cannot hide."""
         transfer = max(self.transfer_seconds(rate, rates), self.saved / rates.pinned)
         hidden = (1 - OVERLAP_SLOWDOWN) * min(self.ahead * transfer, backward)
@@ -106,7 +106,9 @@ class Exchange:
         return transfer - hidden + work
 
 
-def exchange(config: MonarchTrainer.Config, parameters: int, buckets: Sequence[int] = (), tensors: int = 0) -> Exchange:
+def exchange(
+    config: MonarchTrainer.Config, parameters: int, buckets: Sequence[int] = (), tensors: int = 0
+) -> ReplicaTraffic:
     """Count the exchanges of a job's rank with these figures of a ``RankGroup``, if its GPU has room."""
     section = config.fault_tolerance
     return count_exchange(
@@ -120,7 +122,7 @@ def exchange(config: MonarchTrainer.Config, parameters: int, buckets: Sequence[i
     )
 
 
-def exchange_with_host_traffic(config: MonarchTrainer.Config, rank: RankGroup) -> Exchange:
+def exchange_with_host_traffic(config: MonarchTrainer.Config, rank: RankGroup) -> ReplicaTraffic:
     """Count the exchanges of a rank, with what they move between its GPU and its host."""
     section = config.fault_tolerance
     memory = rank.memory
@@ -151,14 +153,14 @@ def count_exchange(
     fragments: int = 1,
     buckets: Sequence[int] = (),
     tensors: int = 0,
-) -> Exchange:
+) -> ReplicaTraffic:
     """Count the outer steps of a rank or, with ``buckets``, its sum of gradients.
 
     FP8 takes two collectives per chunk, and one per attempt for the values that stay exact.
     """
     sums = buckets or [-(-parameters // fragments)] * fragments
     if float8:
-        chunks = [chunk for numel in sums for chunk in layouts(numel, replicas, Format(), on_gpu=True)]
+        chunks = [chunk for numel in sums for chunk in layouts(numel, replicas, BlockFormat(), on_gpu=True)]
         collectives = 2 * len(chunks) + fragments
         payload = sum(replicas * chunk.stride for chunk in chunks)
     else:
@@ -172,7 +174,7 @@ def count_exchange(
     else:
         traffic = OUTER_STEP_BYTES + float8 * FLOAT8_BYTES
         kernels = tensors * OUTER_STEP_KERNELS
-    return Exchange(
+    return ReplicaTraffic(
         backend=backend,
         collectives=collectives + fragments,  # each attempt is confirmed
         sent=2 * (replicas - 1) / replicas * payload,
@@ -183,13 +185,13 @@ def count_exchange(
     )
 
 
-def tcp_rate(limit: float, gpu: Gpu, rates: Rates, estimate: Estimate) -> float:
+def tcp_rate(limit: float, gpu: GpuSpec, rates: HardwareRates, estimate: JobEstimate) -> float:
     """Return the bytes per second of a rank over TCP, for which all ranks of a host share one interface."""
     return min(limit, (rates.interface or NETWORK_EFFICIENCY * gpu.network) / estimate.procs_per_host)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Pause:
+class TrainingPause:
     """A delay of training that returns every ``interval`` steps on average; never if that is 0."""
 
     interval: float = 0
@@ -200,10 +202,10 @@ class Pause:
         return self.seconds / self.interval if self.interval else 0.0
 
 
-def copies(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step: float) -> Pause:
+def copies(config: MonarchTrainer.Config, estimate: JobEstimate, rates: HardwareRates, step: float) -> TrainingPause:
     """Return the cost of copies in host memory, if the hosts have room for them."""
     if not estimate.host.has_copies:
-        return Pause()
+        return TrainingPause()
     interval = config.monarch.recovery.copy_interval
     rank = estimate.worst
     seconds = rank.tensors * COPY_SECONDS + max(0.0, rank.memory.changing / rates.pinned - OVERLAP * step)
@@ -211,10 +213,10 @@ def copies(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step
     window = config.fault_tolerance.interval if config.fault_tolerance.enable else 0
     has_peers = config.monarch.data_shards > 1
     schedule = CopySchedule.of(interval, automatic_interval(seconds, step), window=window, has_peers=has_peers)
-    return Pause(interval=schedule.mean_interval, seconds=seconds)
+    return TrainingPause(interval=schedule.mean_interval, seconds=seconds)
 
 
-def _checking_seconds(rank: RankGroup, rates: Rates, *, with_state: bool) -> float:
+def _checking_seconds(rank: RankGroup, rates: HardwareRates, *, with_state: bool) -> float:
     """Return the time for which the checks before a copy or a checkpoint read an outer state in host memory."""
     if OUTER_STATE not in rank.memory.streamed:
         return 0.0
@@ -222,25 +224,25 @@ def _checking_seconds(rank: RankGroup, rates: Rates, *, with_state: bool) -> flo
     return (comparisons + (FP32 * rank.exchanged + rank.memory.host[OUTER_STATE] if with_state else 0)) / rates.pinned
 
 
-def checkpoint_bytes(config: MonarchTrainer.Config, estimate: Estimate) -> float:
+def checkpoint_bytes(config: MonarchTrainer.Config, estimate: JobEstimate) -> float:
     """Return the bytes that a rank writes for one checkpoint: its own state, and its share of the common state."""
     own, common = _own_and_common_bytes(config, estimate)
     return own + common / estimate.num_replicas
 
 
-def _own_and_common_bytes(config: MonarchTrainer.Config, estimate: Estimate) -> tuple[float, float]:
+def _own_and_common_bytes(config: MonarchTrainer.Config, estimate: JobEstimate) -> tuple[float, float]:
     memory = estimate.worst.memory
     own = 0 if config.monarch.save_inner_optimizer != "each" else memory.lasting("optimizer states") + memory.residual
     common = memory.snapshot - memory.residual - (memory.lasting("optimizer states") if own else 0)
     return own, common
 
 
-def loading_bytes(config: MonarchTrainer.Config, estimate: Estimate) -> float:
+def loading_bytes(config: MonarchTrainer.Config, estimate: JobEstimate) -> float:
     """Return the bytes that a rank verifies before it loads a checkpoint: its own state, and all the common state."""
     return sum(_own_and_common_bytes(config, estimate))
 
 
-def loading_seconds(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates) -> float:
+def loading_seconds(config: MonarchTrainer.Config, estimate: JobEstimate, rates: HardwareRates) -> float:
     """Return the time in which ranks verify a checkpoint. They then load it from the page cache.
 
     A disk is assumed to read as fast as it writes.
@@ -248,17 +250,19 @@ def loading_seconds(config: MonarchTrainer.Config, estimate: Estimate, rates: Ra
     return loading_bytes(config, estimate) / min(rates.disk / estimate.procs_per_host, rates.hashing)
 
 
-def transfer_seconds(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates) -> float:
+def transfer_seconds(config: MonarchTrainer.Config, estimate: JobEstimate, rates: HardwareRates) -> float:
     """Return the time in which all hosts together upload or download a checkpoint."""
     return estimate.procs_per_host * checkpoint_bytes(config, estimate) / min(rates.disk, rates.bucket)
 
 
-def checkpoints(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step: float) -> tuple[Pause, float]:
+def checkpoints(
+    config: MonarchTrainer.Config, estimate: JobEstimate, rates: HardwareRates, step: float
+) -> tuple[TrainingPause, float]:
     """Return the cost of checkpoints, and the seconds for which each is written."""
     options = installed.titan_options(config)
     rank = estimate.worst
     if not options.checkpoints or options.load_only:
-        return Pause(), 0.0
+        return TrainingPause(), 0.0
     interval = max(options.checkpoint_interval, config.fault_tolerance.interval if config.fault_tolerance.enable else 1)
     writing = estimate.procs_per_host * checkpoint_bytes(config, estimate) / rates.disk
     seconds = rank.tensors * CHECKPOINT_SECONDS + _checking_seconds(rank, rates, with_state=True)
@@ -266,10 +270,10 @@ def checkpoints(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates,
         seconds += max(0.0, rank.memory.snapshot / rates.pinned - OVERLAP * step) + max(0.0, writing - interval * step)
     else:
         seconds += writing
-    return Pause(interval=interval, seconds=seconds), writing
+    return TrainingPause(interval=interval, seconds=seconds), writing
 
 
-def pinning_seconds(config: MonarchTrainer.Config, estimate: Estimate) -> float:
+def pinning_seconds(config: MonarchTrainer.Config, estimate: JobEstimate) -> float:
     """Return the time in which the ranks of a restarted replica pin the memory for their snapshots."""
     return (
         0.0
@@ -278,7 +282,7 @@ def pinning_seconds(config: MonarchTrainer.Config, estimate: Estimate) -> float:
     )
 
 
-def healing_seconds(estimate: Estimate, rate: float, rates: Rates) -> float:
+def healing_seconds(estimate: JobEstimate, rate: float, rates: HardwareRates) -> float:
     """Return the time of a state from a peer's GPU to its host, over the network at ``rate``, and to the GPU."""
     memory = estimate.worst.memory
     return (memory.snapshot - memory.residual) * (1 / rate + 2 / rates.pinned)

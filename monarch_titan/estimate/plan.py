@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import diloco_cost, overheads, repairs
 from monarch_titan.estimate.formats import format_error
-from monarch_titan.estimate.job import Estimate, measure
-from monarch_titan.estimate.overheads import Exchange, Pause
-from monarch_titan.estimate.rates import Rates
-from monarch_titan.estimate.reading import Seconds, Source, seconds_for
+from monarch_titan.estimate.job import JobEstimate, measure
+from monarch_titan.estimate.overheads import ReplicaTraffic, TrainingPause
+from monarch_titan.estimate.rates import HardwareRates
+from monarch_titan.estimate.reading import ReadingTime, SampledSource, seconds_for
 from monarch_titan.estimate.throughput import (
     NETWORK_EFFICIENCY,
-    Gpu,
-    Layout,
+    GpuSpec,
+    ReplicaLayout,
     find_gpu,
     overlap_share,
     sensitivity,
@@ -26,7 +26,7 @@ from monarch_titan.estimate.throughput import (
 from monarch_titan.options.given import at_least, require
 from monarch_titan.runtime.timeouts import RESIZE_SECONDS
 from monarch_titan.titan import installed
-from monarch_titan.titan.contract import Costs
+from monarch_titan.titan.contract import TokenCosts
 from monarch_titan.titan.user_code.inspection import inspecting
 from monarch_titan.titan.user_code.tree import deep_copy
 
@@ -38,7 +38,7 @@ DAY = 86_400
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Assumptions:
+class PlanAssumptions:
     """Inputs of a plan that are not part of the configuration."""
 
     days: float = repairs.MTBF_DAYS
@@ -51,27 +51,27 @@ class Assumptions:
     """Bytes per second from one GPU to other replicas. Defaults to the GPU's bandwidth to other hosts."""
     speed: float | None = None
     """Measured tokens per second and GPU of a single replica, if known."""
-    rates: Rates = field(default_factory=Rates)
-    sources: list[Source] = field(default_factory=list)
+    rates: HardwareRates = field(default_factory=HardwareRates)
+    sources: list[SampledSource] = field(default_factory=list)
     """The local files of the training data, if they can be listed."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Plan:
+class JobPlan:
     """The estimated performance of a job."""
 
-    estimate: Estimate
+    estimate: JobEstimate
     wrong_format: str
     """The error for a number format that the GPU lacks, or ""."""
-    costs: Costs
-    layout: Layout
-    gpu: Gpu
+    costs: TokenCosts
+    layout: ReplicaLayout
+    gpu: GpuSpec
     times: dict[str, float]
     """Seconds per step, by purpose."""
-    reading: Seconds = field(default_factory=Seconds)
+    reading: ReadingTime = field(default_factory=ReadingTime)
     """Seconds for which a process reads its data of a step, beside that step. 0 if that is unknown."""
     sync_steps: int
-    exchange: Exchange
+    exchange: ReplicaTraffic
     waiting: float
     """Seconds that an outer step adds to the steps before it."""
     orthogonalizing: float = 0.0
@@ -82,9 +82,9 @@ class Plan:
     """Seconds in which a restarted replica or a spare pins its host memory."""
     heals_at_once: bool
     """Whether a replica heals within the window. Otherwise it waits for an outer step, and all replicas wait for it."""
-    copies: Pause
+    copies: TrainingPause
     """The copies in host memory."""
-    checkpoints: Pause
+    checkpoints: TrainingPause
     checkpoint_bytes: float
     """The size of a checkpoint of all replicas."""
     writing: float
@@ -111,7 +111,7 @@ class Plan:
     """Bytes per second from one GPU to other replicas."""
     sensitivities: dict[str, float]
     """Relative gain in speed per relative gain in each hardware rate."""
-    assumed: Assumptions
+    assumed: PlanAssumptions
     sizes: dict[int, float] = field(default_factory=dict)
     """The hosts per replica with which the job could train during a repair -> their relative speed per GPU."""
     resizes: bool = False
@@ -249,7 +249,7 @@ class Plan:
         return self.waiting / window, min(1.0, self.failures * lost)
 
 
-def plan(config: MonarchTrainer.Config, *, gpu: str | None, hosts: int | None, assumed: Assumptions) -> Plan:
+def plan(config: MonarchTrainer.Config, *, gpu: str | None, hosts: int | None, assumed: PlanAssumptions) -> JobPlan:
     """Estimate a job. Raises ConfigError if it is invalid or cannot be divided among ``hosts``."""
     monarch = config.monarch
     monarch.target_gpu = gpu or monarch.target_gpu
@@ -274,7 +274,7 @@ def plan(config: MonarchTrainer.Config, *, gpu: str | None, hosts: int | None, a
     return job
 
 
-def alternatives(config: MonarchTrainer.Config, job: Plan) -> list[Plan]:
+def alternatives(config: MonarchTrainer.Config, job: JobPlan) -> list[JobPlan]:
     """Return ``job`` and the plans that fit in memory with the same hosts in fewer or more replicas."""
     current = job.estimate.hosts_per_replica
     plans = []
@@ -292,7 +292,7 @@ def alternatives(config: MonarchTrainer.Config, job: Plan) -> list[Plan]:
     return [each for each in plans if each is job or each.estimate.shortage() is None]
 
 
-def other_method(config: MonarchTrainer.Config, job: Plan) -> Plan | None:
+def other_method(config: MonarchTrainer.Config, job: JobPlan) -> JobPlan | None:
     """Return the plan of the same job with synchronous replicas in place of DiLoCo, or the reverse, if there is one."""
     if job.estimate.num_replicas == 1 or config.fault_tolerance.semi_sync_method == "local_sgd":
         return None
@@ -308,7 +308,7 @@ def other_method(config: MonarchTrainer.Config, job: Plan) -> Plan | None:
         return None
 
 
-def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -> Plan:
+def _build_plan(config: MonarchTrainer.Config, gpu: GpuSpec, assumed: PlanAssumptions) -> JobPlan:
     from monarch_titan.titan.model import model_size
 
     estimate = measure(config)
@@ -322,18 +322,18 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
     sync_steps = 1 if section.semi_sync_method == "none" else section.sync_steps
     exchange = overheads.exchange_with_host_traffic(config, estimate.worst)
 
-    def network(hardware: Gpu) -> float:
+    def network(hardware: GpuSpec) -> float:
         return hardware.network if assumed.network is None else assumed.network * hardware.network / gpu.network
 
-    def rate(hardware: Gpu, tcp_limit: float | None = None) -> float:
+    def rate(hardware: GpuSpec, tcp_limit: float | None = None) -> float:
         """Return the bytes per second from a rank to another replica."""
         wire = NETWORK_EFFICIENCY * network(hardware)
         return wire if tcp_limit is None else min(wire, overheads.tcp_rate(tcp_limit, hardware, rates, estimate))
 
-    def orthogonalizing(hardware: Gpu) -> float:
+    def orthogonalizing(hardware: GpuSpec) -> float:
         return max(group.orthogonalizing.seconds(hardware, group.ranks) for group in estimate.groups)
 
-    def times(hardware: Gpu) -> tuple[dict[str, float], float]:
+    def times(hardware: GpuSpec) -> tuple[dict[str, float], float]:
         """Return the seconds of a step by purpose, and the seconds of waiting per outer step."""
         step_times = step(model, hardware, replica_layout)
         overlap = 0.0 if installed.titan_options(config).offloads else overlap_share(step_times, replica_layout)
@@ -346,7 +346,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         waiting = exchange.seconds(hardware, sending, rates, backward=overlap * sum(step_times.values()))
         return step_times, within_replica + _exposed_seconds(waiting, section, sum(step_times.values()))
 
-    def seconds(hardware: Gpu) -> float:
+    def seconds(hardware: GpuSpec) -> float:
         step_times, waiting = times(hardware)
         return sum(step_times.values()) + waiting / sync_steps
 
@@ -357,7 +357,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
     healing = overheads.healing_seconds(estimate, rate(gpu, rates.healing), rates)
     loading = overheads.loading_seconds(config, estimate, rates) if checkpoints.interval else 0.0
     steps = installed.titan_options(config).steps
-    return Plan(
+    return JobPlan(
         estimate=estimate,
         wrong_format=str(format_error(config) or ""),
         costs=model,
@@ -372,7 +372,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         copying=healing if replicas > 1 or mirrored else loading,
         pinning=overheads.pinning_seconds(config, estimate),
         heals_at_once=monarch.recovery.heal_within_window and sync_steps > 1,
-        copies=Pause(interval=copies.interval) if assumed.speed else copies,  # a measured speed includes them
+        copies=TrainingPause(interval=copies.interval) if assumed.speed else copies,  # a measured speed includes them
         checkpoints=checkpoints,
         checkpoint_bytes=overheads.checkpoint_bytes(config, estimate) * replica_layout.ranks * replicas,
         writing=writing,
@@ -394,9 +394,11 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
     )
 
 
-def _reading_seconds(config: MonarchTrainer.Config, replica_layout: Layout, assumed: Assumptions) -> Seconds:
+def _reading_seconds(
+    config: MonarchTrainer.Config, replica_layout: ReplicaLayout, assumed: PlanAssumptions
+) -> ReadingTime:
     if assumed.speed:  # a measured speed includes any wait for the data
-        return Seconds()
+        return ReadingTime()
     options = installed.titan_options(config)
     readers = options.dp_ranks * (getattr(options.data.loader, "num_workers", 0) or 1)
     all_readers = readers * config.monarch.data_shards
@@ -409,14 +411,14 @@ def _exposed_seconds(seconds: float, section: FaultTolerance, step_seconds: floa
     return fragments * max(0.0, seconds / fragments - section.applied_delay * step_seconds)
 
 
-def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
+def layout(config: MonarchTrainer.Config, estimate: JobEstimate) -> ReplicaLayout:
     """Return the throughput model's description of a replica."""
 
     options = installed.titan_options(config)
     degrees = estimate.degrees
     float8 = config.float8_comm
     seq_len = min(options.seq_len, options.microbatch_tokens)
-    return Layout(
+    return ReplicaLayout(
         ranks=estimate.hosts_per_replica * estimate.procs_per_host,
         tensor=degrees["tp"],
         context=degrees["cp"],

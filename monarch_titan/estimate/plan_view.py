@@ -10,7 +10,7 @@ from rich.filesize import decimal
 
 from monarch_titan.estimate import diloco_cost, repairs
 from monarch_titan.estimate.job import host_lines, parameter_count
-from monarch_titan.estimate.plan import DAY, Plan
+from monarch_titan.estimate.plan import DAY, JobPlan
 from monarch_titan.estimate.throughput import ROCM
 from monarch_titan.titan import installed
 
@@ -34,7 +34,7 @@ BAR_WIDTH = 24
 """Characters of the longest bar."""
 
 
-def render(job: Plan, alternatives: Sequence[Plan] = (), other_method: Plan | None = None) -> RenderableType:
+def render(job: JobPlan, alternatives: Sequence[JobPlan] = (), other_method: JobPlan | None = None) -> RenderableType:
     """Render the speed, the breakdown of a step, the cost of synchronization and failures, and the sensitivities.
 
     Args:
@@ -91,14 +91,14 @@ def _table(*heads: str) -> Table:
     return table
 
 
-def _step_table(job: Plan) -> RenderableType:
+def _step_table(job: JobPlan) -> RenderableType:
     table = _table("a step", f"{job.step:.2f} s", "")
     for name, seconds in sorted(job.times.items(), key=lambda pair: -pair[1]):
         table.add_row(name, f"{seconds:.2f} s", f"{seconds / job.step:.0%}")
     return table
 
 
-def _rates_line(job: Plan) -> str:
+def _rates_line(job: JobPlan) -> str:
     """Name the rates outside the GPUs that this plan depends on."""
     rates = job.assumed.rates
     gloo = job.exchange.backend == "gloo" and job.estimate.num_replicas > 1
@@ -111,7 +111,7 @@ def _rates_line(job: Plan) -> str:
     )
 
 
-def _overhead_lines(job: Plan) -> Iterator[str]:
+def _overhead_lines(job: JobPlan) -> Iterator[str]:
     shares = job.shares
     replicas = job.estimate.num_replicas
     yield f"{job.efficiency:.2%} of the speed of a single replica that saves nothing:"
@@ -150,7 +150,7 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
         yield f"- reading the next step's data takes {reading:.2g} s of a core, during the step"
 
 
-def _storage_lines(job: Plan) -> Iterator[str]:
+def _storage_lines(job: JobPlan) -> Iterator[str]:
     yield f"a start from a checkpoint waits {job.loading:,.0f} s while the ranks verify and load it"
     if job.loading:
         yield (
@@ -172,7 +172,7 @@ def _storage_lines(job: Plan) -> Iterator[str]:
         yield f"a checkpoint is saved every {between:,.0f} s, so the bucket does not get all of them"
 
 
-def _failure_lines(job: Plan) -> Iterator[str]:
+def _failure_lines(job: JobPlan) -> Iterator[str]:
     replicas = job.estimate.num_replicas
     assumed = job.assumed
     days = 1 / (DAY * job.failures * replicas)
@@ -192,7 +192,7 @@ def _failure_lines(job: Plan) -> Iterator[str]:
     yield f"{expected} the failed replica {window} and {waits}, and {copying}: {share}"
 
 
-def _repair_lines(job: Plan) -> Iterator[str]:
+def _repair_lines(job: JobPlan) -> Iterator[str]:
     extra = job.extra_hosts
     pool = job.hosts + extra
     yield (
@@ -221,7 +221,7 @@ def _length(days: float) -> str:
     return f"{hours:.1f} hours" if hours >= 1 else f"{days * DAY:,.0f} s"
 
 
-def _extra_hosts_table(job: Plan) -> RenderableType:
+def _extra_hosts_table(job: JobPlan) -> RenderableType:
     headings = ["length", f"useful with {job.extra_hosts} extra", "best extra_hosts", "useful with those"]
     other = None if job.resizes or len(job.sizes) < 2 else dataclasses.replace(job, resizes=True)
     table = _table(*headings, *(["with smaller replicas"] if other else []))
@@ -236,7 +236,7 @@ def _extra_hosts_table(job: Plan) -> RenderableType:
     return table
 
 
-def _diloco_lines(job: Plan) -> Iterator[str]:
+def _diloco_lines(job: JobPlan) -> Iterator[str]:
     active = job.estimate.active
     replicas = job.estimate.num_replicas
     run = diloco_cost.nearest(active, replicas)
@@ -260,7 +260,7 @@ def _diloco_lines(job: Plan) -> Iterator[str]:
         yield "- this job is outside the published runs, so the fit may be further off (docs/reference/planning.md)"
 
 
-def _methods_table(methods: Sequence[Plan], job: Plan) -> RenderableType:
+def _methods_table(methods: Sequence[JobPlan], job: JobPlan) -> RenderableType:
     table = _table("method", "tokens/s per GPU", "token efficiency", "after loss and failures", "memory")
     table.columns[0].no_wrap = True  # in 80 columns, the headings wrap instead
     for each in sorted(methods, key=lambda each: each.sync_steps, reverse=True):
@@ -270,12 +270,12 @@ def _methods_table(methods: Sequence[Plan], job: Plan) -> RenderableType:
     return table
 
 
-def _progress(job: Plan) -> float:
+def _progress(job: JobPlan) -> float:
     """Return the tokens per second and GPU with which synchronous training without failures would be as fast."""
     return job.speed * job.kept * job.worth
 
 
-def _method_advice(methods: Sequence[Plan]) -> str:
+def _method_advice(methods: Sequence[JobPlan]) -> str:
     best = max(methods, key=lambda each: (each.estimate.shortage() is None, _progress(each)))
     advice = f'recommended: fault_tolerance.semi_sync_method = "{"diloco" if best.uses_diloco else "none"}"'
     if not best.uses_diloco and any(each.orthogonalizing for each in methods):
@@ -283,7 +283,7 @@ def _method_advice(methods: Sequence[Plan]) -> str:
     return advice
 
 
-def _sync_steps_table(job: Plan) -> RenderableType:
+def _sync_steps_table(job: JobPlan) -> RenderableType:
     """Tabulate the work lost with different values of ``sync_steps``."""
     losses = {steps: job.lost(steps) for steps in sorted({*SYNC_STEPS, job.sync_steps})}
     best = min(losses, key=lambda steps: sum(losses[steps]))
@@ -297,7 +297,7 @@ def _sync_steps_table(job: Plan) -> RenderableType:
     return table
 
 
-def _alternatives_table(plans: Sequence[Plan], job: Plan) -> RenderableType:
+def _alternatives_table(plans: Sequence[JobPlan], job: JobPlan) -> RenderableType:
     table = _table("replicas x hosts", "tokens/s per GPU, after failures and repairs", "memory of a GPU")
     for each in plans:
         estimate = each.estimate
@@ -308,7 +308,7 @@ def _alternatives_table(plans: Sequence[Plan], job: Plan) -> RenderableType:
     return table
 
 
-def _sensitivity_table(job: Plan) -> RenderableType:
+def _sensitivity_table(job: JobPlan) -> RenderableType:
     table = _table("10% more of", "adds to the speed", "")
     table.columns[-1].justify = "left"
     for name, gain in sorted(job.sensitivities.items(), key=lambda pair: -pair[1]):

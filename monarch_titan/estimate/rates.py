@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.throughput import COPY_EFFICIENCY, Gpu, gpu_model
+from monarch_titan.estimate.throughput import COPY_EFFICIENCY, GpuSpec, gpu_model
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Rates:
+class HardwareRates:
     """Bytes per second, or FLOPs per second for ``products``."""
 
     pinned: float = 25e9
@@ -41,7 +41,7 @@ class Rates:
     gpu: str | None = None
     """The model of the GPUs in the reports, if ``plan`` knows it."""
 
-    def applied_to(self, gpu: Gpu) -> Gpu:
+    def applied_to(self, gpu: GpuSpec) -> GpuSpec:
         """Return a GPU with the rates that were measured on it."""
         products = (self.products or gpu.bf16) / gpu.bf16
         return replace(
@@ -52,18 +52,18 @@ class Rates:
             link=self.link / COPY_EFFICIENCY if self.link else gpu.link,
         )
 
-    def with_measured(self, rates: dict[str, float]) -> Rates:
-        """Return new ``Rates`` with these measured values. Names that ``plan`` has no use for are ignored."""
+    def with_measured(self, rates: dict[str, float]) -> HardwareRates:
+        """Return new ``HardwareRates`` with these measured values. Names that ``plan`` has no use for are ignored."""
         used = {name: rate for name, rate in rates.items() if name in NAMES}
         return replace(self, **used, measured=self.measured | used.keys())  # type: ignore[arg-type]
 
 
-NAMES = {each.name for each in fields(Rates)} - {"measured", "gpu"}
+NAMES = {each.name for each in fields(HardwareRates)} - {"measured", "gpu"}
 
 
-def read_rates(reports: Iterable[Path]) -> Rates:
+def read_rates(reports: Iterable[Path]) -> HardwareRates:
     """Return the rates of reports, of which later ones win. Raises ConfigError."""
-    rates = Rates()
+    rates = HardwareRates()
     rule = "--rates must be a report of monarch-titan check with measured rates"
     for path in reports:
         try:

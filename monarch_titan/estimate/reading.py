@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from monarch_titan.data.content import UTF_8, Content
-from monarch_titan.data.files import File, suffixes
+from monarch_titan.data.file_ranges import FileRange, suffixes
 from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.reading.division import weight_of
+from monarch_titan.data.text_content import UTF_8, TextContent
 
 TOKENIZED_PER_SECOND = 1e6
 IDS_PER_SECOND = 2e7
@@ -29,34 +29,34 @@ SCANNED_PER_SECOND = {
 """Bytes of text in a file in which one cannot seek, so that each of its readers passes all of it."""
 
 
-class Source(NamedTuple):
+class SampledSource(NamedTuple):
     weight: float
-    files: list[File]
+    files: list[FileRange]
 
 
-class Seconds(NamedTuple):
+class ReadingTime(NamedTuple):
     """The time of one reader."""
 
     tokenizing: float = 0.0
     scanning: float = 0.0
 
 
-def seconds_for(tokens: float, sources: Sequence[Source], readers: int) -> Seconds:
+def seconds_for(tokens: float, sources: Sequence[SampledSource], readers: int) -> ReadingTime:
     """Return the time for some tokens of a mixture."""
     total = sum(source.weight for source in sources)
     shares = [(tokens * source.weight / total, source.files) for source in sources]
-    return Seconds(
+    return ReadingTime(
         sum(share / (IDS_PER_SECOND if files[0].has_tokens else TOKENIZED_PER_SECOND) for share, files in shares),
         sum(share * _scanning(files, readers) for share, files in shares),
     )
 
 
-def _scanning(files: list[File], readers: int) -> float:
+def _scanning(files: list[FileRange], readers: int) -> float:
     """Return the seconds for a token."""
     weights = [weight_of(file, file.size) for file in files]
     total = sum(weights)
     is_text = files[0].format in ("text", "jsonl")
-    is_decoded = is_text and not files[0].compressed and Content(files[0], UTF_8).size is None
+    is_decoded = is_text and not files[0].compressed and TextContent(files[0], UTF_8).size is None
     has_arrays = is_json_array(files[0])
     seconds = 0.0
     for file, weight in zip(files, weights, strict=True):

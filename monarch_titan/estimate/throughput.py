@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.contract import Costs
+from monarch_titan.titan.contract import TokenCosts
 
 MATMUL_EFFICIENCY = 0.75
 """The share of the best measured matmul rate that training reaches, with its less favorable shapes and clocks."""
@@ -59,7 +59,7 @@ ASYNC_TP_OVERLAP = 0.7
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Kernels:
+class KernelEfficiency:
     """The efficiency of PyTorch's and torchao's kernels on one vendor's GPUs."""
 
     attention: float
@@ -70,9 +70,9 @@ class Kernels:
     """The rate of routed experts in any precision, relative to bf16 linear layers. None for no separate rate."""
 
 
-CUDA = Kernels(attention=0.5)
+CUDA = KernelEfficiency(attention=0.5)
 
-ROCM = Kernels(attention=0.14, float8=0.7, experts=0.35)
+ROCM = KernelEfficiency(attention=0.14, float8=0.7, experts=0.35)
 """Without Primus-Turbo. Experts have one rate because AMD measured no gain from torchao's FP8 for them.
 
 The factors are fitted to whole steps, so ``experts`` includes all else that slows such a model, such as uneven routing.
@@ -80,7 +80,7 @@ The factors are fitted to whole steps, so ``experts`` includes all else that slo
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Gpu:
+class GpuSpec:
     """A GPU's memory, and its rates in FLOPs or bytes per second."""
 
     memory: float
@@ -98,14 +98,14 @@ class Gpu:
     """Bandwidth to other hosts, in one direction, with one network card per GPU."""
     per_host: int = 8
     """The number of GPUs that ``link`` connects."""
-    kernels: Kernels = CUDA
+    kernels: KernelEfficiency = CUDA
     host_memory: float = 2e12
     """The free bytes of the usual host of ``per_host`` GPUs. The system and the processes have the rest of 2 TiB."""
     formats: tuple[str, ...] = ("float8",)
     """The number formats that TorchTitan's converters accept it for, by the first word of their names."""
 
 
-_instinct = partial(Gpu, network=50e9, kernels=ROCM)
+_instinct = partial(GpuSpec, network=50e9, kernels=ROCM)
 
 # Memory is the total capacity that torch reports: the lowest value in the out-of-memory messages of public bug reports
 # ("a total capacity of 79.14 GiB"), which do not tell A100 from H100. It is below the nominal size because NVIDIA
@@ -118,7 +118,7 @@ _instinct = partial(Gpu, network=50e9, kernels=ROCM)
 #
 # Hosts: NVIDIA's DGX systems have 2 TB. Hosts of MI300X are commonly sold with 2 TB, and the later ones with 3 TB.
 GPUS = {
-    "A100-80GB": Gpu(
+    "A100-80GB": GpuSpec(
         memory=79.14,
         peak=312e12,
         bf16=271.2e12,
@@ -128,13 +128,13 @@ GPUS = {
         network=25e9,
         formats=(),
     ),
-    "H100-80GB": Gpu(
+    "H100-80GB": GpuSpec(
         memory=79.14, peak=989e12, bf16=794.5e12, float8=1402.6e12, bandwidth=3.35e12, link=450e9, network=50e9
     ),
-    "H200": Gpu(
+    "H200": GpuSpec(
         memory=139.72, peak=989e12, bf16=794.5e12, float8=1453.4e12, bandwidth=4.8e12, link=450e9, network=50e9
     ),
-    "B200": Gpu(
+    "B200": GpuSpec(
         memory=178.35,
         peak=2250e12,
         bf16=1745e12,
@@ -172,7 +172,7 @@ def gpu_model(device: str, memory: int) -> str | None:
     return None
 
 
-def find_gpu(name: str) -> Gpu:
+def find_gpu(name: str) -> GpuSpec:
     """Return the GPU with this name, ignoring case.
 
     Raises ConfigError with the nearest name if it is unknown.
@@ -194,7 +194,7 @@ def capacity(name: str) -> int:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Layout:
+class ReplicaLayout:
     """The parallelism, batch size and precision of a replica."""
 
     ranks: int
@@ -237,7 +237,7 @@ class Layout:
         return self.sequences * self.seq_len * self.passes * data
 
 
-def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
+def step(model: TokenCosts, gpu: GpuSpec, layout: ReplicaLayout) -> dict[str, float]:
     """Return the seconds of a step by purpose. They add up to the step time."""
     tokens = layout.sequences * layout.seq_len / layout.context / layout.pipeline
     share = tokens / layout.tensor
@@ -272,7 +272,7 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
     return {name: seconds for name, seconds in times.items() if seconds}
 
 
-def overlap_share(times: dict[str, float], layout: Layout) -> float:
+def overlap_share(times: dict[str, float], layout: ReplicaLayout) -> float:
     """Return the share of a ``step`` in which complete gradients can be sent: the last micro-batch's backward pass.
 
     A pipeline completes all gradients of a stage at once, so only the rank's other stages count.
@@ -283,7 +283,7 @@ def overlap_share(times: dict[str, float], layout: Layout) -> float:
     return backward if layout.pipeline == 1 else backward * (1 - 1 / layout.stages)
 
 
-def _product_seconds(model: Costs, gpu: Gpu, layout: Layout) -> float:
+def _product_seconds(model: TokenCosts, gpu: GpuSpec, layout: ReplicaLayout) -> float:
     """Return the seconds of the blocks' matrix products for one token in a forward pass."""
     kernels = gpu.kernels
     linear_rate = kernels.float8 * gpu.float8 if layout.float8 else gpu.bf16
@@ -292,7 +292,7 @@ def _product_seconds(model: Costs, gpu: Gpu, layout: Layout) -> float:
     return 2 * ((model.matrices - routed) / linear_rate + routed / expert_rate) / MATMUL_EFFICIENCY
 
 
-def routed_matrices(model: Costs) -> float:
+def routed_matrices(model: TokenCosts) -> float:
     """Return the part of ``model.matrices`` in routed experts. It is too high if the embedding is also the head."""
     if not model.experts:
         return 0.0
@@ -300,7 +300,7 @@ def routed_matrices(model: Costs) -> float:
     return model.matrices - max(0.0, linear)
 
 
-def _fsdp(model: Costs, gpu: Gpu, layout: Layout) -> tuple[float, float, float]:
+def _fsdp(model: TokenCosts, gpu: GpuSpec, layout: ReplicaLayout) -> tuple[float, float, float]:
     """Return the elements that a rank gathers in one pass, and the seconds of its all-gathers and reduce-scatters.
 
     The GPUs of a host share their network cards only for the parameters that they all gather. With tensor or expert
@@ -323,7 +323,7 @@ def _fsdp(model: Costs, gpu: Gpu, layout: Layout) -> tuple[float, float, float]:
     return elements, gather, all_to_all if layout.reduces_float8 else ring * layout.reduced_bytes
 
 
-def _fsdp_traffic(layout: Layout) -> float:
+def _fsdp_traffic(layout: ReplicaLayout) -> float:
     """Return the bytes per gathered element that two all-gathers and a reduce-scatter move in the GPU's memory."""
     gather = 2 * layout.gathered_bytes
     if layout.gathers_float8:
@@ -334,7 +334,7 @@ def _fsdp_traffic(layout: Layout) -> float:
     return 2 * gather + reduction
 
 
-def sensitivity(seconds: Callable[[Gpu], float], gpu: Gpu) -> dict[str, float]:
+def sensitivity(seconds: Callable[[GpuSpec], float], gpu: GpuSpec) -> dict[str, float]:
     """Return the relative gain in speed per small relative gain in each hardware rate.
 
     Args:
@@ -351,7 +351,7 @@ def sensitivity(seconds: Callable[[Gpu], float], gpu: Gpu) -> dict[str, float]:
     return {name: (base / seconds(each) - 1) / (factor - 1) for name, each in faster.items()}
 
 
-def _traffic(model: Costs, layout: Layout) -> float:
+def _traffic(model: TokenCosts, layout: ReplicaLayout) -> float:
     """Return the bytes per token that elementwise operations read and write."""
     passes = 1 + BACKWARD
     if layout.recomputed > 0:
@@ -362,14 +362,14 @@ def _traffic(model: Costs, layout: Layout) -> float:
     return 2 * model.between * passes * (1 if layout.compiled else EAGER) + logits
 
 
-def _tensor_parallel_seconds(model: Costs, gpu: Gpu, layout: Layout, tokens: float) -> float:
+def _tensor_parallel_seconds(model: TokenCosts, gpu: GpuSpec, layout: ReplicaLayout, tokens: float) -> float:
     others = (layout.tensor - 1) / layout.tensor
     sent = TENSOR_MESSAGES * 2 * model.layers * model.hidden * tokens * others
     exposed = 1 - ASYNC_TP_OVERLAP if layout.async_tp else 1.0
     return sent / (COPY_EFFICIENCY * gpu.link) * exposed
 
 
-def _expert_parallel_seconds(model: Costs, gpu: Gpu, layout: Layout, share: float) -> float:
+def _expert_parallel_seconds(model: TokenCosts, gpu: GpuSpec, layout: ReplicaLayout, share: float) -> float:
     """Return the seconds of expert dispatch and combine, forward and backward, without overlap."""
     if layout.expert == 1 or not model.dispatched:
         return 0.0

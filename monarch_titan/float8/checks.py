@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, Format, Layout
+from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, BlockFormat, SegmentLayout
 
 FLOATS = (torch.float32, torch.bfloat16)
 
@@ -47,7 +47,7 @@ def check_segments(segments: int) -> None:
         raise ValueError(f"segments must be at least 1, got {segments}.")
 
 
-def check_wire(wire: torch.Tensor, layout: Layout, rows: str) -> None:
+def check_wire(wire: torch.Tensor, layout: SegmentLayout, rows: str) -> None:
     check_dtype("wire", wire, (torch.uint8,))
     if wire.ndim != 2 or wire.shape[0] < 1 or wire.shape[1] != layout.stride:
         wanted = f"({rows}, {layout.stride}) for {layout.segment} elements per segment"
@@ -61,27 +61,27 @@ def dtype_name(dtype: torch.dtype) -> str:
 # One check per operation, for real and fake tensors. Each returns the format or layout that the arguments imply.
 
 
-def quantize_pack(x: torch.Tensor, segments: int, element: str) -> Format:
+def quantize_pack(x: torch.Tensor, segments: int, element: str) -> BlockFormat:
     check_dtype("x", x, FLOATS)
     check_segments(segments)
-    return Format(element=element)
+    return BlockFormat(element=element)
 
 
-def quantize_pack_ef(x: torch.Tensor, residual: torch.Tensor, segments: int, element: str) -> Format:
+def quantize_pack_ef(x: torch.Tensor, residual: torch.Tensor, segments: int, element: str) -> BlockFormat:
     check_dtype("residual", residual, FLOATS[:1])
     if residual.shape != x.shape:
         raise ValueError(f"residual must have the shape of x, {tuple(x.shape)}, got {tuple(residual.shape)}.")
     return quantize_pack(x, segments, element)
 
 
-def reduce_segments(wire: torch.Tensor, numel: int, element: str) -> Layout:
-    layout = Layout(format=Format(element=element), numel=numel)
+def reduce_segments(wire: torch.Tensor, numel: int, element: str) -> SegmentLayout:
+    layout = SegmentLayout(format=BlockFormat(element=element), numel=numel)
     check_wire(wire, layout, "ranks")
     return layout
 
 
-def reduce_requant(wire: torch.Tensor, element: str) -> Format:
-    format = Format(element=element)
+def reduce_requant(wire: torch.Tensor, element: str) -> BlockFormat:
+    format = BlockFormat(element=element)
     check_dtype("wire", wire, (torch.uint8,))
     if wire.ndim != 2 or format.blocks(wire.shape[1]) is None:
         wanted = f"(ranks, stride), where a stride of whole blocks of {BLOCK_BYTES} bytes is padded to 16"
@@ -89,24 +89,24 @@ def reduce_requant(wire: torch.Tensor, element: str) -> Format:
     return format
 
 
-def unpack(wire: torch.Tensor, numel: int, dtype: torch.dtype, element: str) -> Layout:
+def unpack(wire: torch.Tensor, numel: int, dtype: torch.dtype, element: str) -> SegmentLayout:
     check_output(dtype)
     segments = wire.shape[0] if wire.ndim else 0
-    layout = Layout(format=Format(element=element), numel=numel, segments=max(segments, 1))
+    layout = SegmentLayout(format=BlockFormat(element=element), numel=numel, segments=max(segments, 1))
     check_wire(wire, layout, "segments")
     return layout
 
 
-def quantize_rows(x: torch.Tensor, element: str) -> Format:
+def quantize_rows(x: torch.Tensor, element: str) -> BlockFormat:
     check_dtype("x", x, FLOATS)
     if x.ndim != 2 or x.shape[1] % BLOCK:
         raise ValueError(f"x must have the shape (rows, a multiple of {BLOCK}), got {tuple(x.shape)}.")
-    return Format(element=element)
+    return BlockFormat(element=element)
 
 
-def dequantize_rows(rows: torch.Tensor, dtype: torch.dtype, element: str) -> Format:
+def dequantize_rows(rows: torch.Tensor, dtype: torch.dtype, element: str) -> BlockFormat:
     check_output(dtype)
     check_dtype("rows", rows, (torch.uint8,))
     if rows.ndim != 2 or rows.shape[1] % BLOCK_BYTES:
         raise ValueError(f"rows must have the shape (rows, a multiple of {BLOCK_BYTES}), got {tuple(rows.shape)}.")
-    return Format(element=element)
+    return BlockFormat(element=element)

@@ -26,7 +26,7 @@ import torch.nn.functional as F
 from torch.distributed.distributed_c10d import AllgatherOptions, AllToAllOptions
 
 from monarch_titan.float8 import ops
-from monarch_titan.float8.format import Format, Layout
+from monarch_titan.float8.format import BlockFormat, SegmentLayout
 
 CHUNK = 1 << 20
 """Elements that a CPU quantizes, sends and sums at a time."""
@@ -41,13 +41,13 @@ AHEAD = 3 * DEPTH
 """Number of receive buffers: the receives of a chunk are posted this many chunks in advance."""
 
 
-class Waitable(Protocol):
+class PendingTransfer(Protocol):
     """A pending transfer."""
 
     def wait(self) -> Any: ...
 
 
-class Wire(Protocol):
+class ByteTransport(Protocol):
     """Byte transport between ranks. All ranks make the same calls in the same order; calls may overlap."""
 
     rank: int
@@ -58,11 +58,11 @@ class Wire(Protocol):
         saves the sender from waiting for the receiver."""
         ...
 
-    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> PendingTransfer:
         """Send row w of ``sent``, uint8 (ranks, bytes), to rank w, and receive row w of ``received`` from it."""
         ...
 
-    def all_gather(self, rows: torch.Tensor) -> Waitable:
+    def all_gather(self, rows: torch.Tensor) -> PendingTransfer:
         """Fill row w of ``rows``, uint8 (ranks, bytes), from the same row on rank w."""
         ...
 
@@ -83,23 +83,23 @@ class PairWire:
         self._members = range(size) if members is None else members
         # Each rank starts with its successor, so that they do not all send to the same peer at once.
         self._others = [(rank + distance) % size for distance in range(1, size)]
-        self._expected: tuple[deque[list[Waitable]], ...] = (deque(), deque())
+        self._expected: tuple[deque[list[PendingTransfer]], ...] = (deque(), deque())
 
     def expect(self, received: torch.Tensor, rows: torch.Tensor) -> None:
         for tag, incoming in enumerate((received, rows)):
             self._expected[tag].append(self._receive(incoming, tag))
 
-    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> PendingTransfer:
         received[self.rank].copy_(sent[self.rank])
         return self._exchange([sent[other] for other in self._others], received, 0)
 
-    def all_gather(self, rows: torch.Tensor) -> Waitable:
+    def all_gather(self, rows: torch.Tensor) -> PendingTransfer:
         return self._exchange([rows[self.rank]] * len(self._others), rows, 1)
 
-    def _receive(self, incoming: torch.Tensor, tag: int) -> list[Waitable]:
+    def _receive(self, incoming: torch.Tensor, tag: int) -> list[PendingTransfer]:
         return [self._group.recv([incoming[other]], self._members[other], tag) for other in reversed(self._others)]
 
-    def _exchange(self, outgoing: Sequence[torch.Tensor], incoming: torch.Tensor, tag: int) -> Waitable:
+    def _exchange(self, outgoing: Sequence[torch.Tensor], incoming: torch.Tensor, tag: int) -> PendingTransfer:
         # Messages of one tag between two ranks arrive in the order of their sends.
         expected = self._expected[tag]
         receives = expected.popleft() if expected else self._receive(incoming, tag)
@@ -126,10 +126,10 @@ class GroupWire:
     def expect(self, received: torch.Tensor, rows: torch.Tensor) -> None:
         """Do nothing: collectives have no receives to post."""
 
-    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> PendingTransfer:
         return next(self._scattering).alltoall_base(received, sent, [], [], AllToAllOptions())
 
-    def all_gather(self, rows: torch.Tensor) -> Waitable:
+    def all_gather(self, rows: torch.Tensor) -> PendingTransfer:
         segment = rows[self.rank].clone()  # gloo needs an input that does not alias the output
         return next(self._gathering).allgather([list(rows)], [segment], AllgatherOptions())
 
@@ -138,7 +138,7 @@ class GroupWire:
 class _PendingMessages:
     """Pending messages, with references that keep their buffers alive."""
 
-    works: list[Waitable]
+    works: list[PendingTransfer]
     memory: Sequence[torch.Tensor]
 
     def wait(self) -> None:
@@ -147,10 +147,10 @@ class _PendingMessages:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Sum:
+class QuantizedSum:
     """A quantized sum, with identical bytes on every rank."""
 
-    format: Format
+    format: BlockFormat
     chunks: list[torch.Tensor]
     """Wire buffers, uint8 (ranks, stride), of one chunk each; the last may have fewer."""
     sent: int
@@ -173,7 +173,7 @@ class Sum:
         return ((wire.to(out.device), chunk) for wire, chunk in zip(self.chunks, chunks, strict=True))
 
 
-def all_reduce(values: torch.Tensor, wire: Wire, format: Format) -> int:
+def all_reduce(values: torch.Tensor, wire: ByteTransport, format: BlockFormat) -> int:
     """Sum ``values`` over all ranks in place and return the bytes sent. Transport errors propagate.
 
     Args:
@@ -182,7 +182,9 @@ def all_reduce(values: torch.Tensor, wire: Wire, format: Format) -> int:
     return _Round(values, wire, format, None).run()
 
 
-def all_reduce_with_feedback(values: torch.Tensor, residual: torch.Tensor, wire: Wire, format: Format) -> Sum:
+def all_reduce_with_feedback(
+    values: torch.Tensor, residual: torch.Tensor, wire: ByteTransport, format: BlockFormat
+) -> QuantizedSum:
     """Return the sum of ``values + residual`` over all ranks. Transport errors propagate.
 
     Args:
@@ -192,24 +194,26 @@ def all_reduce_with_feedback(values: torch.Tensor, residual: torch.Tensor, wire:
     """
     round_ = _Round(values, wire, format, residual)
     sent = round_.run()
-    return Sum(format=format, chunks=round_.sums, sent=sent)
+    return QuantizedSum(format=format, chunks=round_.sums, sent=sent)
 
 
 def _chunks(flat: torch.Tensor, *, on_gpu: bool) -> Sequence[torch.Tensor]:
     return flat.split(GPU_CHUNK if on_gpu else CHUNK) if flat.numel() else ()
 
 
-def layouts(numel: int, ranks: int, format: Format, *, on_gpu: bool = False) -> list[Layout]:
+def layouts(numel: int, ranks: int, format: BlockFormat, *, on_gpu: bool = False) -> list[SegmentLayout]:
     """Return the layout of each chunk of a tensor with ``numel`` elements."""
     chunk = GPU_CHUNK if on_gpu else CHUNK
     sizes = (min(chunk, numel - start) for start in range(0, numel, chunk))
-    return [Layout(format=format, numel=size, segments=ranks) for size in sizes]
+    return [SegmentLayout(format=format, numel=size, segments=ranks) for size in sizes]
 
 
 class _Round:
     """One all-reduce, with error feedback if ``residual`` is given."""
 
-    def __init__(self, values: torch.Tensor, wire: Wire, format: Format, residual: torch.Tensor | None) -> None:
+    def __init__(
+        self, values: torch.Tensor, wire: ByteTransport, format: BlockFormat, residual: torch.Tensor | None
+    ) -> None:
         on_gpu = not values.is_cpu
         self._wire = wire
         self._format = format
@@ -223,8 +227,8 @@ class _Round:
         # With feedback the values hold the next residual, so every sum must stay in its receive buffer.
         self.sums = self._rows(AHEAD if residual is None else len(self._layouts))
         # Pending messages, oldest first. Each is dropped after its wait, which releases its buffers.
-        self._scattered: deque[Waitable] = deque()
-        self._gathered: deque[Waitable] = deque()
+        self._scattered: deque[PendingTransfer] = deque()
+        self._gathered: deque[PendingTransfer] = deque()
 
     def _rows(self, count: int) -> list[torch.Tensor]:
         """Allocate wire buffers for up to ``count`` chunks."""
@@ -287,7 +291,7 @@ class _Round:
         element = self._format.element
         error = self._values[chunk][rank * layout.segment : (rank + 1) * layout.segment]
         # The last segments may be shorter. The kernel pads a block with zeros, but adds no block.
-        has_all_blocks = Layout(format=self._format, numel=len(error)).blocks == layout.blocks
+        has_all_blocks = SegmentLayout(format=self._format, numel=len(error)).blocks == layout.blocks
         padded = error if has_all_blocks else F.pad(error, (0, layout.segment - len(error)))
         total = ops.reduce_segments(received, len(padded), element)
         ops.quantize_pack_ef_out(total, padded, segment.unsqueeze(0), 1, element)

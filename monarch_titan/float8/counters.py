@@ -16,7 +16,7 @@ import torch
 
 
 @dataclass(kw_only=True, slots=True, frozen=True)
-class Total:
+class TrafficTotal:
     """Totals of one path since the process started."""
 
     messages: int
@@ -30,7 +30,7 @@ class Total:
 
 
 @dataclass(slots=True)
-class Counter:
+class TrafficCounter:
     """Traffic counter of one path. Not thread-safe."""
 
     messages: int = 0
@@ -68,15 +68,15 @@ class Counter:
             begin, end = self._running.popleft()
             self._seconds += begin.elapsed_time(end) / 1000
 
-    def total(self) -> Total:
+    def total(self) -> TrafficTotal:
         """Return the totals, excluding the time of unfinished GPU work."""
         self._collect()
-        return Total(
+        return TrafficTotal(
             messages=self.messages, bytes=self.bytes, plain_bytes=self.plain_bytes, seconds=round(self._seconds, 6)
         )
 
 
 @functools.cache
-def counter(path: str) -> Counter:
+def counter(path: str) -> TrafficCounter:
     """Return this process's counter for a path, named as in ``[float8_comm]``."""
-    return Counter()
+    return TrafficCounter()

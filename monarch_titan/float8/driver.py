@@ -26,7 +26,7 @@ class DriverError(RuntimeError):
     """A driver call failed; the message names the call, its purpose and the driver's reason."""
 
 
-class Driver(ABC):
+class GpuDriver(ABC):
     """Driver API for one device. Modules and functions are raw driver handles.
 
     Args:
@@ -89,7 +89,7 @@ class Driver(ABC):
             raise DriverError(f"{name} failed for {purpose} on GPU {self.device} with error {code}: {reason}.")
 
 
-class HipDriver(Driver):
+class HipDriver(GpuDriver):
     """AMD's driver; by default the HIP library that torch has loaded."""
 
     load_call = "hipModuleLoadData"
@@ -117,7 +117,7 @@ class HipDriver(Driver):
             self.call("hipSetDevice", purpose, before)
 
 
-class CudaDriver(Driver):
+class CudaDriver(GpuDriver):
     """NVIDIA's driver."""
 
     load_call = "cuModuleLoadData"

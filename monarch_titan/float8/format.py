@@ -34,7 +34,7 @@ SMALLEST_SCALE = 2.0**-126
 
 
 @dataclass(kw_only=True, slots=True, frozen=True)
-class Format:
+class BlockFormat:
     """The encoding of a block."""
 
     element: str = "e4m3"
@@ -61,14 +61,14 @@ class Format:
 
 
 @dataclass(kw_only=True, slots=True, frozen=True)
-class Layout:
+class SegmentLayout:
     """The division of a flat tensor into segments.
 
     Segment w holds up to ``segment`` elements, starting at ``w * segment``. Partial blocks and segments are padded with
     zeros.
     """
 
-    format: Format
+    format: BlockFormat
     numel: int
     """Elements of the whole tensor."""
     segments: int = 1

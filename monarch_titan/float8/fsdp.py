@@ -34,8 +34,8 @@ from torch.distributed.fsdp import FSDPModule
 
 from monarch_titan.float8 import ops
 from monarch_titan.float8.checks import FLOATS
-from monarch_titan.float8.counters import Counter, counter
-from monarch_titan.float8.format import ALIGNMENT, Format, Layout, round_up
+from monarch_titan.float8.counters import TrafficCounter, counter
+from monarch_titan.float8.format import ALIGNMENT, BlockFormat, SegmentLayout, round_up
 from monarch_titan.options.sections import Float8Comm
 from monarch_titan.upstream import FsdpGroup
 
@@ -65,7 +65,7 @@ def install(model: nn.Module, config: Float8Comm, aliases: Aliases = lambda name
                 continue
             quantized += (sum(numels) - kept) * group.ranks
             exact += kept * group.ranks
-            layouts = functools.partial(_GroupLayouts, group, keep, Format(element=config.format))
+            layouts = functools.partial(_GroupLayouts, group, keep, BlockFormat(element=config.format))
             if config.all_gather and group.transforms:
                 gathered_as_they_are += sum(numels) * group.ranks
             elif config.all_gather:
@@ -92,19 +92,21 @@ def _exact(group: FsdpGroup, names: dict[int, str], skip: Sequence[str], aliases
     ]
 
 
-class Message:
+class MessageLayout:
     """The wire layout of rows of ``numel`` float32 or bfloat16 values.
 
     Args:
         exact: (first column, number of columns) of each unquantized range.
     """
 
-    def __init__(self, numel: int, dtype: torch.dtype, format: Format, exact: Sequence[tuple[int, int]] = ()) -> None:
+    def __init__(
+        self, numel: int, dtype: torch.dtype, format: BlockFormat, exact: Sequence[tuple[int, int]] = ()
+    ) -> None:
         self.numel = numel
         self.dtype = dtype
         self.format = format
         self.exact = exact
-        self._codes = Layout(format=format, numel=numel).stride
+        self._codes = SegmentLayout(format=format, numel=numel).stride
         self._exact_bytes = sum(count for _, count in exact) * dtype.itemsize
         self.stride = self._codes + round_up(self._exact_bytes, ALIGNMENT)
         """Bytes of a row."""
@@ -147,20 +149,20 @@ class _GroupLayouts:
     the group's parameters (FSDP omits parameters without a gradient).
     """
 
-    def __init__(self, group: FsdpGroup, exact: list[bool], format: Format, *, gradients: bool) -> None:
+    def __init__(self, group: FsdpGroup, exact: list[bool], format: BlockFormat, *, gradients: bool) -> None:
         self._group = group
         self._exact = exact
         self._format = format
         self._gradients = gradients
-        self._messages: dict[tuple[int, torch.dtype], Message | None] = {}
+        self._messages: dict[tuple[int, torch.dtype], MessageLayout | None] = {}
 
-    def message(self, numel: int, dtype: torch.dtype) -> Message | None:
+    def message(self, numel: int, dtype: torch.dtype) -> MessageLayout | None:
         """Return the layout for a shard of ``numel`` elements, or None to send it unquantized."""
         if (numel, dtype) not in self._messages:
             self._messages[numel, dtype] = self._new(numel, dtype)
         return self._messages[numel, dtype]
 
-    def _new(self, numel: int, dtype: torch.dtype) -> Message | None:
+    def _new(self, numel: int, dtype: torch.dtype) -> MessageLayout | None:
         numels = self._group.shard_numels()
         if dtype not in FLOATS or sum(numels) != numel:
             logger.warning(
@@ -179,7 +181,7 @@ class _GroupLayouts:
             elif exact and count:
                 exact_ranges.append((start, count))
             start += count
-        return Message(numel, dtype, self._format, exact_ranges)
+        return MessageLayout(numel, dtype, self._format, exact_ranges)
 
 
 class _Allocator:
@@ -192,7 +194,7 @@ class _Allocator:
 class Float8AllGather(_Allocator):
     """FP8 collective for one parameter group; implements ``torch.distributed.fsdp``'s ``AllGather``."""
 
-    def __init__(self, layout: _GroupLayouts, counter: Counter) -> None:
+    def __init__(self, layout: _GroupLayouts, counter: TrafficCounter) -> None:
         self._layout = layout
         self._counter = counter
 
@@ -248,7 +250,7 @@ class _DeferredWork(dist.Work):
 class Float8ReduceScatter(_Allocator):
     """FP8 collective for one parameter group; implements ``torch.distributed.fsdp``'s ``ReduceScatter``."""
 
-    def __init__(self, layout: _GroupLayouts, counter: Counter) -> None:
+    def __init__(self, layout: _GroupLayouts, counter: TrafficCounter) -> None:
         self._layout = layout
         self._counter = counter
 

@@ -13,9 +13,9 @@ from ctypes import c_void_p
 import torch
 
 from monarch_titan.float8 import compiled
-from monarch_titan.float8.driver import CudaDriver, Driver, HipDriver
+from monarch_titan.float8.driver import CudaDriver, GpuDriver, HipDriver
 from monarch_titan.float8.format import BLOCK
-from monarch_titan.float8.kernels import Kernels, Operation
+from monarch_titan.float8.kernels import Float8Kernels, KernelArguments
 from monarch_titan.kernels.build import ABI
 
 # Threads per workgroup, and the blocks it processes. Must match kernels/include/target.h.
@@ -26,7 +26,7 @@ MAX_BLOCKS = (2**32 - 1) // THREADS * TEAMS
 """Blocks of the largest grid: AMD's dispatch packet counts its threads in 32 bits."""
 
 
-class Launcher(Kernels):
+class KernelLauncher(Float8Kernels):
     """The kernels on one GPU. Use :meth:`on` to create one for a torch device.
 
     Args:
@@ -41,7 +41,7 @@ class Launcher(Kernels):
 
     def __init__(
         self,
-        driver: Driver,
+        driver: GpuDriver,
         architecture: str,
         units: int,
         stream: Callable[[], int],
@@ -54,7 +54,7 @@ class Launcher(Kernels):
         self.images = images
 
     @classmethod
-    def on(cls, device: torch.device) -> Launcher:
+    def on(cls, device: torch.device) -> KernelLauncher:
         """Create the launcher for a ``cuda`` device (CUDA or ROCm). Raises NoCodeObjects."""
         properties = torch.cuda.get_device_properties(device)
         if torch.version.hip:
@@ -79,7 +79,7 @@ class Launcher(Kernels):
     def function(self, operation: str, kernel: str) -> c_void_p:
         return self.driver.find(self.module(operation), f"{kernel}_{ABI}")
 
-    def launch(self, kernel: str, operation: Operation) -> None:
+    def launch(self, kernel: str, operation: KernelArguments) -> None:
         if operation.blocks == 0:
             return  # drivers reject an empty grid
         if operation.blocks > MAX_BLOCKS:

@@ -15,7 +15,7 @@ from typing import ClassVar
 
 import torch
 
-from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, Format, Layout
+from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, BlockFormat, SegmentLayout
 from monarch_titan.kernels.build import ABI
 
 U32 = ctypes.c_uint32
@@ -25,7 +25,7 @@ POINTER = ctypes.c_void_p
 DTYPES = {torch.float32: "f32", torch.bfloat16: "bf16"}
 
 
-class Operation(ctypes.Structure):
+class KernelArguments(ctypes.Structure):
     """A kernel's arguments; the last field is always the number of blocks."""
 
     name: ClassVar[str]
@@ -37,7 +37,7 @@ class Segment(ctypes.Structure):
     _fields_ = (("distance", U64), ("blocks", U32))
 
 
-class QuantizePack(Operation):
+class QuantizePack(KernelArguments):
     name = "quantize_pack"
     _fields_ = (
         *(("x", POINTER), ("wire", POINTER), ("numel", U64), ("segment_numel", U64)),
@@ -45,7 +45,7 @@ class QuantizePack(Operation):
     )
 
 
-class QuantizePackEf(Operation):
+class QuantizePackEf(KernelArguments):
     name = "quantize_pack_ef"
     _fields_ = (
         *(("x", POINTER), ("residual", POINTER), ("wire", POINTER), ("numel", U64), ("segment_numel", U64)),
@@ -53,7 +53,7 @@ class QuantizePackEf(Operation):
     )
 
 
-class ReduceSegments(Operation):
+class ReduceSegments(KernelArguments):
     name = "reduce_segments"
     _fields_ = (
         *(("wire", POINTER), ("out", POINTER), ("numel", U64)),
@@ -61,12 +61,12 @@ class ReduceSegments(Operation):
     )
 
 
-class ReduceRequant(Operation):
+class ReduceRequant(KernelArguments):
     name = "reduce_requant"
     _fields_ = (("wire", POINTER), ("out", POINTER), ("segment", Segment), ("ranks", U32), ("blocks", U32))
 
 
-class Unpack(Operation):
+class Unpack(KernelArguments):
     name = "unpack"
     _fields_ = (
         *(("wire", POINTER), ("out", POINTER), ("numel", U64), ("segment_numel", U64)),
@@ -74,7 +74,7 @@ class Unpack(Operation):
     )
 
 
-class QuantizeRows(Operation):
+class QuantizeRows(KernelArguments):
     name = "quantize_rows"
     _fields_ = (("input", POINTER), ("out", POINTER), ("row_blocks", U32), ("blocks", U32))
 
@@ -83,21 +83,21 @@ class DequantizeRows(QuantizeRows):
     name = "dequantize_rows"
 
 
-class Kernels(ABC):
+class Float8Kernels(ABC):
     """The FP8 operations. Subclasses implement the launch for their device."""
 
     @abstractmethod
-    def launch(self, kernel: str, operation: Operation) -> None:
+    def launch(self, kernel: str, operation: KernelArguments) -> None:
         """Run the named kernel, ordered after torch's earlier work on the device."""
 
-    def run(self, operation: Operation, *types: str) -> None:
+    def run(self, operation: KernelArguments, *types: str) -> None:
         """Run the operation's kernel for the given types, such as ``f32`` and ``e4m3``."""
         self.launch("_".join((operation.name, *types)), operation)
 
     def quantize_pack(
-        self, x: torch.Tensor, segments: int, format: Format, out: torch.Tensor | None = None
+        self, x: torch.Tensor, segments: int, format: BlockFormat, out: torch.Tensor | None = None
     ) -> torch.Tensor:
-        layout = Layout(format=format, numel=x.numel(), segments=segments)
+        layout = SegmentLayout(format=format, numel=x.numel(), segments=segments)
         wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out.view(layout.shape)
         sizes = (layout.numel, layout.segment, Segment(wire.stride(0), layout.blocks), segments * layout.blocks)
         self.run(QuantizePack(x.data_ptr(), wire.data_ptr(), *sizes), DTYPES[x.dtype], format.element)
@@ -108,10 +108,10 @@ class Kernels(ABC):
         x: torch.Tensor,
         residual: torch.Tensor,
         segments: int,
-        format: Format,
+        format: BlockFormat,
         out: torch.Tensor | None = None,
     ) -> torch.Tensor:
-        layout = Layout(format=format, numel=x.numel(), segments=segments)
+        layout = SegmentLayout(format=format, numel=x.numel(), segments=segments)
         wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out.view(layout.shape)
         sizes = (layout.numel, layout.segment, Segment(wire.stride(0), layout.blocks), segments * layout.blocks)
         self.run(
@@ -120,15 +120,15 @@ class Kernels(ABC):
         return wire
 
     def reduce_segments(
-        self, wire: torch.Tensor, numel: int, format: Format, out: torch.Tensor | None = None
+        self, wire: torch.Tensor, numel: int, format: BlockFormat, out: torch.Tensor | None = None
     ) -> torch.Tensor:
         out = wire.new_empty(numel, dtype=torch.float32) if out is None else out
-        blocks = Layout(format=format, numel=numel).blocks
+        blocks = SegmentLayout(format=format, numel=numel).blocks
         sizes = (numel, Segment(wire.stride(0), blocks), len(wire), blocks)
         self.run(ReduceSegments(wire.data_ptr(), out.data_ptr(), *sizes), DTYPES[out.dtype], format.element)
         return out
 
-    def reduce_requant(self, wire: torch.Tensor, format: Format, out: torch.Tensor | None = None) -> torch.Tensor:
+    def reduce_requant(self, wire: torch.Tensor, format: BlockFormat, out: torch.Tensor | None = None) -> torch.Tensor:
         out = wire.new_empty(wire.shape[1]) if out is None else out
         blocks = wire.shape[1] // BLOCK_BYTES
         sizes = (Segment(wire.stride(0), blocks), len(wire), blocks)
@@ -136,15 +136,15 @@ class Kernels(ABC):
         return out
 
     def unpack(
-        self, wire: torch.Tensor, numel: int, dtype: torch.dtype, format: Format, out: torch.Tensor | None = None
+        self, wire: torch.Tensor, numel: int, dtype: torch.dtype, format: BlockFormat, out: torch.Tensor | None = None
     ) -> torch.Tensor:
-        layout = Layout(format=format, numel=numel, segments=len(wire))
+        layout = SegmentLayout(format=format, numel=numel, segments=len(wire))
         out = wire.new_empty(numel, dtype=dtype) if out is None else out
         sizes = (numel, layout.segment, Segment(wire.stride(0), layout.blocks), len(wire) * layout.blocks)
         self.run(Unpack(wire.data_ptr(), out.data_ptr(), *sizes), DTYPES[dtype], format.element)
         return out
 
-    def quantize_rows(self, x: torch.Tensor, format: Format, out: torch.Tensor | None = None) -> torch.Tensor:
+    def quantize_rows(self, x: torch.Tensor, format: BlockFormat, out: torch.Tensor | None = None) -> torch.Tensor:
         rows, columns = x.shape
         out = x.new_empty(rows, columns + columns // 32, dtype=torch.uint8) if out is None else out
         self.run(
@@ -155,7 +155,7 @@ class Kernels(ABC):
         return out
 
     def dequantize_rows(
-        self, raw: torch.Tensor, dtype: torch.dtype, format: Format, out: torch.Tensor | None = None
+        self, raw: torch.Tensor, dtype: torch.dtype, format: BlockFormat, out: torch.Tensor | None = None
     ) -> torch.Tensor:
         rows = raw.shape[0]
         columns = raw.shape[1] // 33 * 32
@@ -168,7 +168,7 @@ class Kernels(ABC):
         return out
 
 
-class Library(Kernels):
+class CpuKernels(Float8Kernels):
     """The CPU kernels for one instruction set: ``avx512``, ``avx2`` or ``portable``; by default the best supported.
 
     Raises OSError if ``kernels/build.py`` has not built the library, or has built it for other arguments, and
@@ -194,7 +194,7 @@ class Library(Kernels):
     def kernel(self, name: str) -> int:
         return ctypes.cast(getattr(self.library, f"{self.variant}_{name}_{ABI}"), POINTER).value or 0
 
-    def launch(self, kernel: str, operation: Operation) -> None:
+    def launch(self, kernel: str, operation: KernelArguments) -> None:
         """Run a kernel on as many threads as torch would use, and return when it is done."""
         address = self.kernel(kernel)
         blocks = operation.blocks

@@ -21,15 +21,15 @@ from typing import Any
 import torch
 
 from monarch_titan.float8 import collectives, ops
-from monarch_titan.float8.collectives import PairWire, Sum
-from monarch_titan.float8.format import Format, Layout
+from monarch_titan.float8.collectives import PairWire, QuantizedSum
+from monarch_titan.float8.format import BlockFormat, SegmentLayout
 
 BUCKET = 1 << 24
 """Elements per pass through the three stages. Ranks without a segment wait for the owners; for a whole tensor, that
 wait could exceed the message timeout."""
 
 
-class Regions:
+class RegionTransport:
     """Byte transport between ranks that are grouped into regions.
 
     Args:
@@ -84,7 +84,7 @@ class Regions:
 class RegionalSum:
     """A quantized sum over all regions, with identical bytes on every rank."""
 
-    buckets: list[list[Sum]]
+    buckets: list[list[QuantizedSum]]
     """The segments of each bucket, zero-padded to equal size."""
     sent: int
     """Bytes that this rank sent."""
@@ -109,7 +109,9 @@ class RegionalSum:
             yield piece
 
 
-def all_reduce(values: torch.Tensor, residual: torch.Tensor | None, wire: Regions, format: Format) -> RegionalSum:
+def all_reduce(
+    values: torch.Tensor, residual: torch.Tensor | None, wire: RegionTransport, format: BlockFormat
+) -> RegionalSum:
     """Return the sum of ``values``, plus ``residual`` if given, over all ranks. Transport errors propagate.
 
     Args:
@@ -124,10 +126,10 @@ def all_reduce(values: torch.Tensor, residual: torch.Tensor | None, wire: Region
 
 
 def _all_reduce(
-    values: torch.Tensor, residual: torch.Tensor | None, wire: Regions, format: Format
-) -> tuple[list[Sum], int]:
+    values: torch.Tensor, residual: torch.Tensor | None, wire: RegionTransport, format: BlockFormat
+) -> tuple[list[QuantizedSum], int]:
     """All-reduce one bucket. Return the sum of each segment and the bytes sent."""
-    layout = Layout(format=format, numel=values.numel(), segments=wire.segments)
+    layout = SegmentLayout(format=format, numel=values.numel(), segments=wire.segments)
     codes = values.new_empty(layout.shape, dtype=torch.uint8)
     if residual is None:
         ops.quantize_pack_out(values, codes, wire.segments, format.element)
@@ -151,6 +153,6 @@ def _all_reduce(
     return [_sum(row, shapes, format) for row in rows], sent
 
 
-def _sum(row: torch.Tensor, shapes: list[tuple[int, int]], format: Format) -> Sum:
+def _sum(row: torch.Tensor, shapes: list[tuple[int, int]], format: BlockFormat) -> QuantizedSum:
     chunks = [chunk.view(shape) for chunk, shape in zip(row.split(list(map(math.prod, shapes))), shapes, strict=True)]
-    return Sum(format=format, chunks=chunks, sent=0)
+    return QuantizedSum(format=format, chunks=chunks, sent=0)

@@ -17,11 +17,11 @@ import torch
 
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.rates import Rates
+from monarch_titan.estimate.rates import HardwareRates
 from monarch_titan.gpu_check.host import HostCheck
 from monarch_titan.gpu_check.report import (
     TABLE_FOOT,
-    Finding,
+    CheckFinding,
     guarded,
     new_report,
     report_of,
@@ -30,11 +30,11 @@ from monarch_titan.gpu_check.report import (
     table_lines,
     verdict,
 )
-from monarch_titan.gpu_check.trainings import Trainings
+from monarch_titan.gpu_check.trainings import TrialTrainings
 from monarch_titan.host.rdma_cards import rdma_fault
+from monarch_titan.installation import versions
 from monarch_titan.launch.gpu_variables import needed_variables
-from monarch_titan.launch.local import Devices, local_devices
-from monarch_titan.upstream import versions
+from monarch_titan.launch.local import VisibleDevices, local_devices
 
 LOG_LINES = 60
 """Number of final lines of each log that the report includes if a test fails."""
@@ -56,10 +56,10 @@ def check(expected: int | None, report: Path | None, *, table: bool = False) -> 
         print(flush=True)
     if (gpus := local_devices()) is None:
         raise ConfigError(f"this host must have a GPU that torch {torch.__version__} can use, and has none.")
-    findings: list[Finding] = []
+    findings: list[CheckFinding] = []
 
-    def rates() -> Rates:
-        return Rates().with_measured(slowest_rates(findings))
+    def rates() -> HardwareRates:
+        return HardwareRates().with_measured(slowest_rates(findings))
 
     with new_report(report) as file, tempfile.TemporaryDirectory(prefix="monarch-titan-check-") as name:
         if table:
@@ -81,7 +81,7 @@ def check(expected: int | None, report: Path | None, *, table: bool = False) -> 
     return 1 if wrong else 0
 
 
-def _host_info(gpus: Devices) -> dict[str, Any]:
+def _host_info(gpus: VisibleDevices) -> dict[str, Any]:
     return {
         "versions": {
             "monarch-titan": importlib.metadata.version(versions.NAME),
@@ -97,35 +97,35 @@ def _tail(log: Path) -> list[str]:
     return log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]
 
 
-def rocm_findings() -> Iterator[Finding]:
+def rocm_findings() -> Iterator[CheckFinding]:
     """Yield the known faults of torch's ROCm version."""
     version = upstream.rocm_version()
     faults = upstream.rocm_faults().values()
     if version and not faults:
-        yield Finding(subject="ROCm", message=f"{version} has no known fault")
+        yield CheckFinding(subject="ROCm", message=f"{version} has no known fault")
     for fault in faults:
         message = f"{version}: {fault.describe()}"
-        yield Finding(subject="ROCm", note=True, message=message, figures={"source": fault.source})
+        yield CheckFinding(subject="ROCm", note=True, message=message, figures={"source": fault.source})
 
 
-def variable_findings() -> Iterator[Finding]:
+def variable_findings() -> Iterator[CheckFinding]:
     """Yield the value of each variable that this host's GPUs need."""
     for variable in needed_variables():
         name, value = variable.current()
         override = "" if value == variable.value else f" (your value; the default is {variable.value})"
         message = f"{name}={value}{override}: {variable.reason}"
-        yield Finding(subject="variable", message=message, figures={"source": variable.source})
+        yield CheckFinding(subject="variable", message=message, figures={"source": variable.source})
 
 
-def rdma_findings() -> Iterator[Finding]:
+def rdma_findings() -> Iterator[CheckFinding]:
     """Yield a finding if this host has RDMA cards that cannot be opened."""
     if fault := rdma_fault():
-        yield Finding(subject="RDMA", wrong=True, message=fault)
+        yield CheckFinding(subject="RDMA", wrong=True, message=fault)
 
 
 def _findings(
-    gpus: Devices, folder: Path, expected: int, *, table: bool, rates: Callable[[], Rates]
-) -> Iterator[Finding]:
+    gpus: VisibleDevices, folder: Path, expected: int, *, table: bool, rates: Callable[[], HardwareRates]
+) -> Iterator[CheckFinding]:
     """Run all tests and yield each finding as soon as it is known. ``rates`` returns the rates measured so far."""
     yield from rocm_findings()
     yield from variable_findings()
@@ -139,7 +139,7 @@ def _findings(
         yield host.operations()
         fault = host.experts_fault()
         if table:
-            yield Finding(
+            yield CheckFinding(
                 subject="FP8 experts", message=f"not available: {fault}" if fault else "their product is right"
             )
             yield host.against_plan(rates())
@@ -150,10 +150,10 @@ def _findings(
                 yield guarded(backend, functools.partial(host.sums, backend, rates()))
             yield host.lost_peer(table=table)
     runner = host.runner()
-    trainings = Trainings(runner, count, host.gpu, rates(), has_float8=not fault)
+    trainings = TrialTrainings(runner, count, host.gpu, rates(), has_float8=not fault)
     if upstream.accelerator() == "cuda":  # only CUDA and ROCm compile
         yield from trainings.compiled_gradients()
     yield from trainings.table() if table else [guarded("training", trainings.short)]
     yield from trainings.synchronous()
     for subject, reason in runner.fallbacks.items():
-        yield Finding(subject=subject, note=True, message=reason)
+        yield CheckFinding(subject=subject, note=True, message=reason)

@@ -26,7 +26,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.signals import interruptible, terminable
 from monarch_titan.gpu_check.cluster_sum import sum_between
-from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_of, verdict
+from monarch_titan.gpu_check.report import CheckFinding, guarded, new_report, report_of, verdict
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
 from monarch_titan.launch.agents.host_network import HostNetwork, probes
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
@@ -35,7 +35,7 @@ from monarch_titan.launch.network.links import LinkReport, LinkTest
 from monarch_titan.launch.network.probe import gigabits
 from monarch_titan.monitor.terminal import terminal
 from monarch_titan.options.sections import Monarch
-from monarch_titan.runtime.files import output_to, raise_open_file_limit
+from monarch_titan.runtime.file_io import output_to, raise_open_file_limit
 from monarch_titan.runtime.tasks import cancel, first_result
 
 SHOWN_LINKS = 10
@@ -71,7 +71,7 @@ def check_cluster(
     return 1 if any(finding.wrong for finding in check.findings) else 0
 
 
-def timed_write(folder: Path) -> Finding:
+def timed_write(folder: Path) -> CheckFinding:
     """Write to a file in the folder as a checkpoint does, for ``WRITE_SECONDS`` or up to ``WRITE_BYTES``."""
     block = os.urandom(BLOCK_BYTES)
     written = 0
@@ -84,7 +84,7 @@ def timed_write(folder: Path) -> Finding:
             os.fsync(file.fileno())
     rate = written / (time.monotonic() - began)
     message = f"this host writes {rate / 1e9:.2g} GB/s to dump_folder, while no other one does"
-    return Finding(subject="disk", message=message, rates={"disk": rate})
+    return CheckFinding(subject="disk", message=message, rates={"disk": rate})
 
 
 class _ClusterCheck:
@@ -94,7 +94,7 @@ class _ClusterCheck:
         self._monarch = monarch
         self._backend = backend
         self._output = output
-        self.findings: list[Finding] = []
+        self.findings: list[CheckFinding] = []
 
     async def run(self, folder: Path, needs: dict[str, Any]) -> None:
         raise_open_file_limit()
@@ -128,10 +128,10 @@ class _ClusterCheck:
             case JobNotCancelled():
                 print(event.describe(), file=self._output)
             case FallbackUsed():
-                self.findings += [Finding(subject=host, note=True, message=event.reason) for host in event.hosts]
+                self.findings += [CheckFinding(subject=host, note=True, message=event.reason) for host in event.hosts]
             case HostsLeftOut() | RdmaUnusable():
                 print(f"{', '.join(event.hosts)}: {event.reason}", file=self._output)
-                self.findings += [Finding(subject=host, wrong=True, message=event.reason) for host in event.hosts]
+                self.findings += [CheckFinding(subject=host, wrong=True, message=event.reason) for host in event.hosts]
 
     async def _test(self, hosts: AgentLauncher) -> None:
         hosts.network.stop_watching()  # it would disturb the measurements
@@ -143,13 +143,15 @@ class _ClusterCheck:
             waits.append(hosts.shortage(lambda: len(names)))
         try:
             if isinstance(reason := await first_result(*waits), str):
-                self.findings.append(Finding(subject="hosts", wrong=True, message=reason))
+                self.findings.append(CheckFinding(subject="hosts", wrong=True, message=reason))
             losses = [loss for job in jobs if job.done() and (loss := job.result()) is not None]
         finally:
             await cancel(*jobs)
         await self._test_links(hosts.network)
         await self._test_sums(hosts)
-        self.findings += [Finding(subject="hosts", wrong=True, message=loss.result()) for loss in losses if loss.done()]
+        self.findings += [
+            CheckFinding(subject="hosts", wrong=True, message=loss.result()) for loss in losses if loss.done()
+        ]
         await cancel(*losses)
 
     async def _allocate(self, hosts: AgentLauncher, name: str) -> asyncio.Task[str] | None:
@@ -157,14 +159,14 @@ class _ClusterCheck:
         try:
             return asyncio.create_task((await hosts.allocate(name)).lost())
         except (LaunchError, JobEnded, CommandFailed) as error:
-            self.findings.append(Finding(subject=name, wrong=True, message=str(error)))
+            self.findings.append(CheckFinding(subject=name, wrong=True, message=str(error)))
             return None
 
     async def _test_links(self, network: HostNetwork) -> None:
         if not (hosts := probes(network.hosts)):
             return
         message = network.option or network.choice.summary
-        self.findings.append(Finding(subject="network", wrong=bool(network.choice.obstacle), message=message))
+        self.findings.append(CheckFinding(subject="network", wrong=bool(network.choice.obstacle), message=message))
         if len(hosts) > 1:
             print(f"testing the links between {len(hosts)} hosts", file=self._output)
             began = time.monotonic()
@@ -180,7 +182,7 @@ class _ClusterCheck:
             self.findings += filter(None, await asyncio.gather(*sums))
 
 
-def link_findings(report: LinkReport, seconds: float) -> Iterator[Finding]:
+def link_findings(report: LinkReport, seconds: float) -> Iterator[CheckFinding]:
     """Yield the summary of a link test that took ``seconds``, then its faults."""
     figures = {
         report.name(pair): {"error": link.error}
@@ -194,11 +196,11 @@ def link_findings(report: LinkReport, seconds: float) -> Iterator[Finding]:
         result = f"median {gigabits(median.rate)}, round trip {median.latency * 1e3:.2f} ms"
     message = f"{len(report.links)} tested in {seconds:.0f} s; {result}"
     rates = {} if median is None else {"interface": median.rate / 8}
-    yield Finding(subject="links", wrong=median is None, message=message, figures=figures, rates=rates)
+    yield CheckFinding(subject="links", wrong=median is None, message=message, figures=figures, rates=rates)
     hosts, links = report.faults()
     for host, text in (hosts | dict.fromkeys(sorted(report.silent), "its agent does not answer")).items():
-        yield Finding(subject=report.names[host], wrong=True, message=text)
+        yield CheckFinding(subject=report.names[host], wrong=True, message=text)
     for pair in sorted(links)[:SHOWN_LINKS]:
-        yield Finding(subject=report.name(pair), wrong=True, message=links[pair])
+        yield CheckFinding(subject=report.name(pair), wrong=True, message=links[pair])
     if len(links) > SHOWN_LINKS:
-        yield Finding(subject="links", wrong=True, message=f"{len(links) - SHOWN_LINKS} more are bad")
+        yield CheckFinding(subject="links", wrong=True, message=f"{len(links) - SHOWN_LINKS} more are bad")

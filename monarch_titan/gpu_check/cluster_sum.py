@@ -22,9 +22,9 @@ import torch
 from monarch_titan import upstream
 from monarch_titan.errors import one_line
 from monarch_titan.gpu_check import devices, nccl
-from monarch_titan.gpu_check.report import Finding
+from monarch_titan.gpu_check.report import CheckFinding
 from monarch_titan.host.host_check import SUM_REQUEST
-from monarch_titan.launch.agents.ready_host import Host
+from monarch_titan.launch.agents.ready_host import ReadyHost
 from monarch_titan.launch.network.probe import gigabits
 from monarch_titan.rank.process_groups import AbortableNCCL, QuorumPeers
 from monarch_titan.runtime.addresses import host_port
@@ -36,7 +36,7 @@ BYTES = 2**27
 NO_GPU = "torch finds no GPU for NCCL"
 
 
-async def sum_between(hosts: Sequence[Host], gpus: int, address: str) -> Finding | None:
+async def sum_between(hosts: Sequence[ReadyHost], gpus: int, address: str) -> CheckFinding | None:
     """Sum on ``gpus`` GPUs of each host, or return None if no host has a GPU.
 
     ``address`` is the address at which the hosts reach this process.
@@ -50,7 +50,7 @@ async def sum_between(hosts: Sequence[Host], gpus: int, address: str) -> Finding
     return None if all(gpu.get("error") == NO_GPU for host in results.values() for gpu in host) else finding_of(results)
 
 
-def finding_of(results: dict[str, list[dict[str, Any]]]) -> Finding:
+def finding_of(results: dict[str, list[dict[str, Any]]]) -> CheckFinding:
     """Evaluate the result of each GPU of each host. The slowest GPU sets the rate."""
     subject = nccl.library_name("nccl")
     every = [result for host in results.values() for result in host]
@@ -60,7 +60,7 @@ def finding_of(results: dict[str, list[dict[str, Any]]]) -> Finding:
             failed.setdefault(error, {})[host] = None
     if failed:
         causes = "; ".join(f"{_first(list(hosts))}: {error}" for error, hosts in failed.items())
-        return Finding(subject=subject, wrong=True, message=f"no sum between the hosts: {causes}", figures=results)
+        return CheckFinding(subject=subject, wrong=True, message=f"no sum between the hosts: {causes}", figures=results)
     # In a ring, each rank sends all but its own chunk of the tensor twice.
     rate = 8 * BYTES * 2 * (1 - 1 / len(results)) / max(result["seconds"] for result in every)
     used = sorted({transport for result in every for transport in result["transports"]})
@@ -68,7 +68,7 @@ def finding_of(results: dict[str, list[dict[str, Any]]]) -> Finding:
     message = f"{len(every)} GPUs of {_first(list(results))} sum at once, each sends {gigabits(rate)} over "
     message += named or "a transport that its log does not name"
     figures = {"gigabits": rate / 1e9, "transports": used, "hosts": results}
-    return Finding(subject=subject, message=message, figures=figures)
+    return CheckFinding(subject=subject, message=message, figures=figures)
 
 
 def _first(hosts: list[str]) -> str:

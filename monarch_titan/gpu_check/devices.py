@@ -37,7 +37,7 @@ COPIED = 2**30
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Measurement:
+class GpuMeasurement:
     """The measurements of one GPU. The field names are keys of the JSON report."""
 
     name: str
@@ -50,13 +50,13 @@ class Measurement:
     gigabytes: float
     """Memory bandwidth of memcpy in GB/s, counting reads and writes."""
 
-    def merge(self, again: Measurement) -> Measurement:
+    def merge(self, again: GpuMeasurement) -> GpuMeasurement:
         """Combine two measurements, keeping the higher rates and the higher error count."""
         rates = {name: max(getattr(self, name), getattr(again, name)) for name in ("teraflops", "gigabytes")}
         return replace(self, wrong=max(self.wrong, again.wrong), **rates)
 
 
-def measure(index: int) -> Measurement:
+def measure(index: int) -> GpuMeasurement:
     """Measure the GPU with this index. Takes a few seconds."""
     device = select(index)
     properties = torch.get_device_module(device.type).get_device_properties(index)
@@ -68,7 +68,7 @@ def measure(index: int) -> Measurement:
     numbers = torch.zeros(copied_bytes(device), dtype=torch.uint8, device=device)
     target = torch.empty_like(numbers)
     rate = 2 * numbers.nbytes / seconds_of(lambda: target.copy_(numbers), device)
-    return Measurement(
+    return GpuMeasurement(
         name=properties.name,
         memory=properties.total_memory,
         wrong=wrong,
@@ -78,13 +78,13 @@ def measure(index: int) -> Measurement:
 
 
 def measure_all(
-    count: int, measure_one: Callable[[int], Measurement], limit: float
-) -> tuple[dict[int, Measurement], dict[int, RuntimeError]]:
+    count: int, measure_one: Callable[[int], GpuMeasurement], limit: float
+) -> tuple[dict[int, GpuMeasurement], dict[int, RuntimeError]]:
     """Measure ``count`` GPUs, and repeat the measurement of each GPU that is slow by ``limit`` (see :func:`slow`).
 
     Returns the measurements and the errors, both by GPU index. If only a repetition fails, the GPU stays slow.
     """
-    measurements: dict[int, Measurement] = {}
+    measurements: dict[int, GpuMeasurement] = {}
     errors: dict[int, RuntimeError] = {}
     for index in range(count):
         try:
@@ -98,7 +98,7 @@ def measure_all(
     return measurements, errors
 
 
-def slow(measurements: Mapping[int, Measurement], limit: float = SLOW) -> dict[int, float]:
+def slow(measurements: Mapping[int, GpuMeasurement], limit: float = SLOW) -> dict[int, float]:
     """Return index -> relative rate for GPUs that compute or copy below ``limit`` times their model's median."""
     shares = {}
     for index, gpu in measurements.items():

@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 
 from monarch_titan.float8 import reference
-from monarch_titan.float8.format import BLOCK, Format
+from monarch_titan.float8.format import BLOCK, BlockFormat
 
 SPECIAL = {
     "zeros": [0.0],
@@ -34,7 +34,7 @@ FILLER = 0x55
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Case:
+class QuantizationCase:
     """Values to quantize, and how they and their wire buffer lie in memory."""
 
     name: str
@@ -59,19 +59,21 @@ class Case:
         return buffer[shift:].view(*rows, distance)[..., :width].copy_(tensor)
 
 
-def hard_cases(format: Format) -> list[Case]:
+def hard_cases(format: BlockFormat) -> list[QuantizationCase]:
     """Return the cases that every kernel must get right."""
     special = special_blocks(torch.float32)
     many = 100 * BLOCK
     return [
-        Case(name="empty segments", values=spread(1, seed=1), segments=3),
-        Case(name="a partial block", values=spread(2 * BLOCK - 1, seed=2)),
-        Case(name="partial segments", values=spread(1031, seed=3), segments=3, gap=16),
-        Case(name="special values", values=special, is_special=True),
-        Case(name="misaligned special values", values=special, segments=2, shift=1, is_special=True),
-        Case(name="every code and tie", values=with_scale(codes_and_ties(format), format.max)),
-        Case(name="several workgroups", values=spread(many, seed=4), segments=2),
-        Case(name="misaligned segments with gaps", values=spread(many + 5, seed=5), segments=7, shift=3, gap=20),
+        QuantizationCase(name="empty segments", values=spread(1, seed=1), segments=3),
+        QuantizationCase(name="a partial block", values=spread(2 * BLOCK - 1, seed=2)),
+        QuantizationCase(name="partial segments", values=spread(1031, seed=3), segments=3, gap=16),
+        QuantizationCase(name="special values", values=special, is_special=True),
+        QuantizationCase(name="misaligned special values", values=special, segments=2, shift=1, is_special=True),
+        QuantizationCase(name="every code and tie", values=with_scale(codes_and_ties(format), format.max)),
+        QuantizationCase(name="several workgroups", values=spread(many, seed=4), segments=2),
+        QuantizationCase(
+            name="misaligned segments with gaps", values=spread(many + 5, seed=5), segments=7, shift=3, gap=20
+        ),
     ]
 
 
@@ -93,7 +95,7 @@ def spread(numel: int, seed: int, dtype: torch.dtype = torch.float32) -> torch.T
     return values.flatten()[:numel].to(dtype)
 
 
-def codes_and_ties(format: Format) -> torch.Tensor:
+def codes_and_ties(format: BlockFormat) -> torch.Tensor:
     """Return the value of every code, the values midway between two codes, and their neighbours on both sides."""
     grid = reference.decode(torch.arange(256).to(torch.uint8), format)
     grid = grid[grid.abs() <= format.max].sort().values

@@ -11,10 +11,10 @@ import torch
 import torch.nn.functional as F
 
 from monarch_titan.float8 import ops, reference
-from monarch_titan.float8.format import ELEMENTS, Format, Layout
-from monarch_titan.float8.kernels import DTYPES, Kernels
+from monarch_titan.float8.format import ELEMENTS, BlockFormat, SegmentLayout
+from monarch_titan.float8.kernels import DTYPES, Float8Kernels
 from monarch_titan.gpu_check import devices
-from monarch_titan.gpu_check.float8_inputs import FILLER, Case, hard_cases
+from monarch_titan.gpu_check.float8_inputs import FILLER, QuantizationCase, hard_cases
 
 COLUMNS = 4096
 RANKS = 4
@@ -27,7 +27,7 @@ TIMED = 2**28
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Call:
+class KernelCall:
     """One operation with its arguments and output buffer."""
 
     operation: str
@@ -57,15 +57,15 @@ class Call:
         """Bytes that the operation must read and write."""
         return sum(tensor.nbytes for tensor in (*self.inputs, *self.outputs))
 
-    def run(self, kernels: Kernels | None = None) -> None:
+    def run(self, kernels: Float8Kernels | None = None) -> None:
         """Run the operation into ``out``; by default with the kernels of its device."""
         getattr(kernels or ops.implementation(self.out.device), self.operation)(*self.arguments, out=self.out)
 
-    def matches_reference(self, kernels: Kernels | None = None) -> bool:
+    def matches_reference(self, kernels: Float8Kernels | None = None) -> bool:
         """Run the operation and compare its bytes with the reference's on the CPU. All NaNs count as equal."""
         copies = [arg.cpu().clone() if isinstance(arg, torch.Tensor) else arg for arg in self.arguments]
         expected = getattr(reference, self.operation)(*copies).to(self.out.dtype).view(self.out.shape)
-        on_cpu = Call(operation=self.operation, arguments=tuple(copies), out=expected)
+        on_cpu = KernelCall(operation=self.operation, arguments=tuple(copies), out=expected)
         self.run(kernels)
         pairs = zip(self.outputs, on_cpu.outputs, strict=True)
         return all(torch.equal(_bytes(got), _bytes(wanted)) for got, wanted in pairs)
@@ -77,18 +77,20 @@ def _bytes(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.masked_fill(tensor.isnan(), torch.nan).view(torch.uint8) if tensor.is_floating_point() else tensor
 
 
-def calls_of(case: Case, dtype: torch.dtype, format: Format, device: torch.device) -> Iterator[Call]:
+def calls_of(
+    case: QuantizationCase, dtype: torch.dtype, format: BlockFormat, device: torch.device
+) -> Iterator[KernelCall]:
     """Yield a call of each operation on a case. The reference makes their inputs, so no call depends on another."""
 
     def output(*shape: int, dtype: torch.dtype = torch.uint8, is_wire: bool = False) -> torch.Tensor:
         return case.place(torch.full(shape, FILLER, dtype=dtype), device, is_wire=is_wire)
 
-    def call(operation: str, *arguments: object, out: torch.Tensor) -> Call:
-        return Call(operation=operation, arguments=(*arguments, format), out=out)
+    def call(operation: str, *arguments: object, out: torch.Tensor) -> KernelCall:
+        return KernelCall(operation=operation, arguments=(*arguments, format), out=out)
 
     values = case.values.to(dtype)
     segments = case.segments
-    layout = Layout(format=format, numel=len(values), segments=segments)
+    layout = SegmentLayout(format=format, numel=len(values), segments=segments)
     x = case.place(values, device)
     residual = case.place(case.values.flip(0).nan_to_num() / 64, device)
     yield call("quantize_pack", x, segments, out=output(*layout.shape, is_wire=True))
@@ -103,38 +105,38 @@ def calls_of(case: Case, dtype: torch.dtype, format: Format, device: torch.devic
     yield call("dequantize_rows", case.place(rows, device), dtype, out=output(*matrix.shape, dtype=dtype))
 
 
-def hard_calls(device: torch.device, *, special: bool | None = None) -> Iterator[tuple[str, Call]]:
+def hard_calls(device: torch.device, *, special: bool | None = None) -> Iterator[tuple[str, KernelCall]]:
     """Yield a call of every kernel on every hard case, each with a label such as ``e4m3, empty segments``.
 
     Args:
         special: only the cases with NaN, infinity and subnormals, or only the others.
     """
     for element, dtype in itertools.product(ELEMENTS, DTYPES):
-        format = Format(element=element)
+        format = BlockFormat(element=element)
         for case in (each for each in hard_cases(format) if special in (None, each.is_special)):
             yield from ((f"{element}, {case.name}", call) for call in calls_of(case, dtype, format, device))
 
 
-def calls(x: torch.Tensor, format: Format) -> Iterator[Call]:
+def calls(x: torch.Tensor, format: BlockFormat) -> Iterator[KernelCall]:
     """Yield a call of each quantizing and dequantizing operation. ``len(x)`` must be a multiple of ``COLUMNS``."""
     kernels = ops.implementation(x.device)
     wire = kernels.quantize_pack(x, 1, format)
     residual = x.float() / 64
-    yield Call(operation="quantize_pack", arguments=(x, 1, format), out=torch.empty_like(wire))
-    yield Call(operation="quantize_pack_ef", arguments=(x, residual, 1, format), out=torch.empty_like(wire))
-    yield Call(operation="unpack", arguments=(wire, x.numel(), x.dtype, format), out=torch.empty_like(x))
+    yield KernelCall(operation="quantize_pack", arguments=(x, 1, format), out=torch.empty_like(wire))
+    yield KernelCall(operation="quantize_pack_ef", arguments=(x, residual, 1, format), out=torch.empty_like(wire))
+    yield KernelCall(operation="unpack", arguments=(wire, x.numel(), x.dtype, format), out=torch.empty_like(x))
     matrix = x.view(-1, COLUMNS)
     rows = kernels.quantize_rows(matrix, format)
-    yield Call(operation="quantize_rows", arguments=(matrix, format), out=torch.empty_like(rows))
-    yield Call(operation="dequantize_rows", arguments=(rows, x.dtype, format), out=torch.empty_like(matrix))
+    yield KernelCall(operation="quantize_rows", arguments=(matrix, format), out=torch.empty_like(rows))
+    yield KernelCall(operation="dequantize_rows", arguments=(rows, x.dtype, format), out=torch.empty_like(matrix))
 
 
-def sums(x: torch.Tensor, format: Format) -> Iterator[Call]:
+def sums(x: torch.Tensor, format: BlockFormat) -> Iterator[KernelCall]:
     """Yield a call of each reduction."""
     wires = ops.implementation(x.device).quantize_pack(x, 1, format).repeat(RANKS, 1)
     total = torch.empty_like(x, dtype=torch.float32)
-    yield Call(operation="reduce_segments", arguments=(wires, x.numel(), format), out=total)
-    yield Call(operation="reduce_requant", arguments=(wires, format), out=torch.empty_like(wires[0]))
+    yield KernelCall(operation="reduce_segments", arguments=(wires, x.numel(), format), out=total)
+    yield KernelCall(operation="reduce_requant", arguments=(wires, format), out=torch.empty_like(wires[0]))
 
 
 def wrong(index: int | None, special: bool | None = None) -> list[str]:
@@ -161,5 +163,5 @@ def rates(index: int) -> dict[str, float]:
     x = torch.randn(timed_numel(memory), device=device)
     copied = torch.empty_like(x)
     copy = 2 * x.nbytes / devices.seconds_of(lambda: copied.copy_(x), device)
-    all_calls = itertools.chain(calls(x, Format()), calls(x.bfloat16(), Format()), sums(x, Format()))
+    all_calls = itertools.chain(calls(x, BlockFormat()), calls(x.bfloat16(), BlockFormat()), sums(x, BlockFormat()))
     return {call.name: call.moved / devices.seconds_of(call.run, device) / copy for call in all_calls}

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
-from monarch_titan.gpu_check.report import Finding
+from monarch_titan.gpu_check.report import CheckFinding
 from monarch_titan.titan import installed
 
 FILE = "gradients.pt"
@@ -52,7 +52,7 @@ def take_gradients(folder: Path) -> dict[str, torch.Tensor]:
 
 def compare(
     model: str, compiled: Mapping[str, torch.Tensor], uncompiled: Mapping[str, torch.Tensor], limit: float
-) -> Finding:
+) -> CheckFinding:
     """Return the finding for the gradients of the same weights and the same batch."""
     expected = dict(_matrices(uncompiled))
     differences = {name: _difference(each, expected[name]) for name, each in _matrices(compiled)}
@@ -65,7 +65,7 @@ def compare(
     else:
         message = f"{len(differences)} gradients are within {largest:.1%} of the uncompiled ones"
     figures = {name: each if math.isfinite(each) else None for name, each in differences.items()}
-    return Finding(subject="compiled", message=f"{model}: {message}", wrong=bool(wrong), figures=figures)
+    return CheckFinding(subject="compiled", message=f"{model}: {message}", wrong=bool(wrong), figures=figures)
 
 
 def _matrices(gradients: Mapping[str, torch.Tensor]) -> Iterator[tuple[str, torch.Tensor]]:

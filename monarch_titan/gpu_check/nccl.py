@@ -19,7 +19,7 @@ from torchft.process_group import create_store_client
 
 from monarch_titan import upstream
 from monarch_titan.float8 import collectives
-from monarch_titan.float8.format import Format
+from monarch_titan.float8.format import BlockFormat
 from monarch_titan.gpu_check import devices
 from monarch_titan.rank.process_groups import AbortableGloo, AbortableNCCL, QuorumPeers, member_name
 
@@ -36,7 +36,7 @@ Group = AbortableGloo | AbortableNCCL
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Recovery:
+class AbortMeasurement:
     """The survivor's measurements. The field names are keys of the JSON report."""
 
     gigabytes: float
@@ -70,13 +70,13 @@ def time_sums(index: int, store: str, backend: str, rank: int, size: int) -> tup
     residual = torch.zeros_like(numbers)
 
     def in_float8(wire: Any) -> None:
-        collectives.all_reduce_with_feedback(numbers, residual, wire, Format()).read(numbers)
+        collectives.all_reduce_with_feedback(numbers, residual, wire, BlockFormat()).read(numbers)
 
     seconds = min(time_sum(group, numbers) for _ in range(3))
     return seconds, min(time_sum(group, numbers, lambda: group.run(in_float8)) for _ in range(2))
 
 
-def run_survivor(index: int, store: str, backend: str, size: int) -> Recovery:
+def run_survivor(index: int, store: str, backend: str, size: int) -> AbortMeasurement:
     """All-reduce with a peer, start another sum after its death, then all-reduce with its replacement.
 
     Raises ValueError if a sum is wrong, or if the one without the peer reports no error.
@@ -104,7 +104,7 @@ def run_survivor(index: int, store: str, backend: str, size: int) -> Recovery:
     _configure(group, store, rank=0, quorum=2)
     reconnected = time.monotonic() - begin
     time_sum(group, numbers)
-    return Recovery(gigabytes=numbers.nbytes / seconds / 1e9, let_go=let_go, reconnected=reconnected)
+    return AbortMeasurement(gigabytes=numbers.nbytes / seconds / 1e9, let_go=let_go, reconnected=reconnected)
 
 
 def run_victim(index: int, store: str, backend: str, size: int) -> None:

@@ -30,7 +30,7 @@ class NotFinished(ProbeFailed):
     """A training has reached its time limit. A healthy host may be that slow to compile."""
 
 
-class Prober:
+class ProbeProcess:
     """Calls functions in a subprocess, which is restarted after a crash or timeout.
 
     Args:
@@ -43,7 +43,7 @@ class Prober:
         self._environment = environment
         self._process: multiprocessing.process.BaseProcess | None = None
 
-    def __enter__(self) -> Prober:
+    def __enter__(self) -> ProbeProcess:
         return self
 
     def __exit__(self, *_: object) -> None:

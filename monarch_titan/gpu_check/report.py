@@ -20,7 +20,7 @@ TABLE_FOOT = (
 )
 
 
-class Row(NamedTuple):
+class TableRow(NamedTuple):
     """One measured value of ``--table``."""
 
     name: str
@@ -31,7 +31,7 @@ class Row(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Finding:
+class CheckFinding:
     """The result of one test."""
 
     subject: str
@@ -41,9 +41,9 @@ class Finding:
     """Whether it names a fault that the package works around. The check still passes."""
     finished: bool = True
     figures: dict[str, Any] = field(default_factory=dict)
-    rows: list[Row] = field(default_factory=list)
+    rows: list[TableRow] = field(default_factory=list)
     rates: dict[str, float] = field(default_factory=dict)
-    """Measured values of ``estimate.rates.Rates``."""
+    """Measured values of ``estimate.rates.HardwareRates``."""
 
     def line(self, width: int = 11) -> str:
         """Return the finding as a row of a table whose subjects have this width."""
@@ -56,19 +56,19 @@ class Finding:
         return {"subject": self.subject, "said": self.message, "wrong": self.wrong, "figures": figures}
 
 
-def guarded(subject: str, test: Callable[[], Finding]) -> Finding:
+def guarded(subject: str, test: Callable[[], CheckFinding]) -> CheckFinding:
     """Return the finding of a test, or its error as one, so that the later tests still run."""
     try:
         return test()
     except NotFinished as error:
-        return Finding(subject=subject, note=True, finished=False, message=str(error))
+        return CheckFinding(subject=subject, note=True, finished=False, message=str(error))
     except Exception as error:  # noqa: BLE001 (an untried GPU can surprise in any way)
-        return Finding(
+        return CheckFinding(
             subject=subject, wrong=True, message=str(error) if isinstance(error, ProbeFailed) else one_line(error)
         )
 
 
-def slowest_rates(findings: Iterable[Finding]) -> dict[str, float]:
+def slowest_rates(findings: Iterable[CheckFinding]) -> dict[str, float]:
     """Return the minimum of each rate over the tests that passed. The slowest GPU sets the pace of a replica."""
     rates: dict[str, float] = {}
     for name, rate in (pair for finding in findings if not finding.wrong for pair in finding.rates.items()):
@@ -76,7 +76,7 @@ def slowest_rates(findings: Iterable[Finding]) -> dict[str, float]:
     return rates
 
 
-def report_of(findings: list[Finding]) -> dict[str, Any]:
+def report_of(findings: list[CheckFinding]) -> dict[str, Any]:
     """Return the findings as JSON values, with the rates that ``plan --rates`` reads."""
     return {"findings": [finding.to_json() for finding in findings], "rates": slowest_rates(findings)}
 
@@ -90,7 +90,7 @@ def new_report(path: Path | None) -> TextIO:
         raise ConfigError(f"--output must be a new file, got {str(path)!r}: {error.strerror}.") from error
 
 
-def verdict(findings: list[Finding]) -> str:
+def verdict(findings: list[CheckFinding]) -> str:
     """Summarize the findings."""
     wrong = sum(finding.wrong for finding in findings)
     if wrong:
@@ -108,7 +108,7 @@ def table_heading(host: Mapping[str, Any], date: str) -> str:
     return f"`monarch-titan check --table` on {date}: {machine}; {names}\n\n{TABLE_HEAD}"
 
 
-def table_lines(finding: Finding) -> str:
+def table_lines(finding: CheckFinding) -> str:
     """Return the Markdown rows of a finding: its message, and then its measured values."""
     cells = [(f"**{finding.subject}**", f"{'**WRONG:** ' if finding.wrong else ''}{finding.message}", "", "")]
     for row in finding.rows:

@@ -83,7 +83,7 @@ def llama(gpus: int, memory: int) -> LocalJob:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class TrialResult:
     """A run that has succeeded."""
 
     folder: Path
@@ -101,7 +101,7 @@ class Result:
         return statistics.median(each.seconds for each in self.of(Step, replica)[1:])
 
 
-class Runner:
+class TrialRunner:
     """Runs jobs in subfolders of ``folder``, with the variables that select the GPUs."""
 
     def __init__(self, folder: Path, environment: Mapping[str, str]) -> None:
@@ -110,7 +110,7 @@ class Runner:
         self.fallbacks: dict[str, str] = {}
         """Subject -> reason of each fallback that a run has used."""
 
-    def run(self, name: str, job: LocalJob, *options: str, torchrun: int = 0) -> Result:
+    def run(self, name: str, job: LocalJob, *options: str, torchrun: int = 0) -> TrialResult:
         """Run a job, with ``torchrun`` ranks of TorchTitan's trainer if that is given. Raises ProbeFailed."""
         folder = self._folder / name
         log = self._folder / f"{name}.log"
@@ -121,7 +121,7 @@ class Runner:
             [*(launcher if torchrun else RUN_MODULE), "monarch_titan.cli.trial", *arguments], log
         )
         lines = RunFolder(folder).events.read_text(encoding="utf-8").splitlines()
-        result = Result(folder, [from_json(line) for line in lines], host_bytes)
+        result = TrialResult(folder, [from_json(line) for line in lines], host_bytes)
         self.fallbacks |= {event.subject: event.reason for event in result.of(FallbackUsed)}
         return result
 

@@ -28,14 +28,14 @@ from monarch_titan.control.events import (
     Step,
 )
 from monarch_titan.estimate.job import GIB, measure
-from monarch_titan.estimate.plan import Assumptions, Plan, plan
-from monarch_titan.estimate.rates import Rates
+from monarch_titan.estimate.plan import JobPlan, PlanAssumptions, plan
+from monarch_titan.estimate.rates import HardwareRates
 from monarch_titan.estimate.throughput import gpu_model
 from monarch_titan.gpu_check import gradients
-from monarch_titan.gpu_check.devices import Measurement
+from monarch_titan.gpu_check.devices import GpuMeasurement
 from monarch_titan.gpu_check.probe_process import ProbeFailed
-from monarch_titan.gpu_check.report import Finding, Row, guarded
-from monarch_titan.gpu_check.runs import LocalJob, Result, Runner, llama, local_job
+from monarch_titan.gpu_check.report import CheckFinding, TableRow, guarded
+from monarch_titan.gpu_check.runs import LocalJob, TrialResult, TrialRunner, llama, local_job
 from monarch_titan.monitor.summary import RunSummary
 
 LOSS_DIFFERENCE = 0.02
@@ -58,7 +58,7 @@ DEEPSEEK_BYTES = 100e9
 """Free disk space for two checkpoints of 3 layers of DeepSeek 16B."""
 
 
-class Trainings:
+class TrialTrainings:
     """Trains on ``count`` GPUs like ``gpu``.
 
     Args:
@@ -66,7 +66,9 @@ class Trainings:
         has_float8: whether the GPUs can compute FP8 experts.
     """
 
-    def __init__(self, runner: Runner, count: int, gpu: Measurement, rates: Rates, *, has_float8: bool) -> None:
+    def __init__(
+        self, runner: TrialRunner, count: int, gpu: GpuMeasurement, rates: HardwareRates, *, has_float8: bool
+    ) -> None:
         self._runner = runner
         self._count = count
         self._gpu = gpu
@@ -82,9 +84,9 @@ class Trainings:
     def _job(self) -> LocalJob:
         return llama(self._count, self._gpu.memory)
 
-    def _plan(self, job: LocalJob, *options: str) -> Plan:
+    def _plan(self, job: LocalJob, *options: str) -> JobPlan:
         """Predict a run. For an unknown GPU, the measured rates replace all those of the MI325X that matter here."""
-        assumed = Assumptions(network=self._rates.link, rates=self._rates)
+        assumed = PlanAssumptions(network=self._rates.link, rates=self._rates)
         return plan(
             job.config(*options),
             gpu=gpu_model(self._gpu.name, self._gpu.memory) or "MI325X",
@@ -92,18 +94,18 @@ class Trainings:
             assumed=assumed,
         )
 
-    def compiled_gradients(self) -> Iterator[Finding]:
+    def compiled_gradients(self) -> Iterator[CheckFinding]:
         """Yield the comparison of compiled and uncompiled gradients for Llama, and for DeepSeek with its experts."""
         yield guarded("compiled", lambda: self._gradients("llama", replace(self._job, layers=2), gradients.LIMIT))
         yield guarded("compiled", self._deepseek_gradients)
 
-    def _deepseek_gradients(self) -> Finding:
+    def _deepseek_gradients(self) -> CheckFinding:
         """Compare a dense block and one with experts. Its routing is fixed, or rounding would decide near ties."""
         float8 = "on" if self._float8 == "on" else "off"  # TorchTitan does not compile emulated FP8
         job = self._deepseek_job(2, f"float8={float8}", "float8_comm=off", "debug.moe_force_load_balance=true")
         return self._gradients("deepseek", job, gradients.FLOAT8_LIMIT if float8 == "on" else gradients.LIMIT)
 
-    def _gradients(self, name: str, job: LocalJob, limit: float) -> Finding:
+    def _gradients(self, name: str, job: LocalJob, limit: float) -> CheckFinding:
         def first_step(kind: str, *options: str) -> dict[str, torch.Tensor]:
             run = self._runner.run(f"{name}_{kind}", job, *ALONE, *FIRST_STEP, *options, torchrun=self._ranks)
             return gradients.take_gradients(run.folder)
@@ -112,7 +114,7 @@ class Trainings:
         uncompiled = first_step("uncompiled", "compile.enable=false")
         return gradients.compare(job.name, compiled, uncompiled, limit)
 
-    def short(self) -> Finding:
+    def short(self) -> CheckFinding:
         """Train for ten steps and measure memory. With two replicas, also kill a rank and time the recovery."""
         job = self._job
         kill = ["monarch.faults.schedule=['SIGKILL replica 1 at step 7']"] if self._count > 1 else []
@@ -128,23 +130,23 @@ class Trainings:
             # A replica that returns after its peer's last step only heals, and trains no step.
             figures["recovery"] = failure.recovery_seconds or run.of(ReplicaFinished, 1)[-1].time - failure.since
             message += f"; a rank was killed, and its replica was back after {figures['recovery']:.1f} s"
-        return Finding(subject="training", message=message, figures=figures)
+        return CheckFinding(subject="training", message=message, figures=figures)
 
-    def synchronous(self) -> Iterator[Finding]:
+    def synchronous(self) -> Iterator[CheckFinding]:
         """With two replicas, yield the finding of the synchronous mode. Its run fails if they differ in any bit."""
         if self._count > 1:
             yield guarded("synchronous", self._synchronous)
 
-    def _synchronous(self) -> Finding:
+    def _synchronous(self) -> CheckFinding:
         options = "training.steps=10", "fault_tolerance.semi_sync_method=none"
         run = self._runner.run("synchronous", self._job, *options)
         if failed := [each.error for each in run.of(OuterStep) if not each.committed]:
             raise ProbeFailed(f"a sum of gradients did not commit: {failed[0]}")
         figures = {"tokens": _speed(run), "waiting": statistics.median(each.seconds for each in run.of(OuterStep))}
         message = "2 replicas stayed equal for 10 steps; {tokens:,.0f} tokens/s per replica, {waiting:.2f} s for a sum"
-        return Finding(subject="synchronous", message=message.format(**figures), figures=figures)
+        return CheckFinding(subject="synchronous", message=message.format(**figures), figures=figures)
 
-    def table(self) -> Iterator[Finding]:
+    def table(self) -> Iterator[CheckFinding]:
         """Yield the findings of ``--table``."""
         yield guarded("one replica", self._against_torchrun)
         if self._count > 1:
@@ -153,7 +155,7 @@ class Trainings:
                 yield guarded(subject, functools.partial(self._kill, subject, options))
         yield guarded("DeepSeek", self._deepseek)
 
-    def _against_torchrun(self) -> Finding:
+    def _against_torchrun(self) -> CheckFinding:
         options = "training.steps=25", *ALONE
         plain = self._runner.run("torchrun", self._job, *options, torchrun=self._ranks)
         self._alone = plain.step_seconds()
@@ -162,14 +164,16 @@ class Trainings:
         predicted = self._plan(self._job, *options)
         difference = max(abs(a.loss - b.loss) for a, b in zip(plain.of(Step), ours.of(Step), strict=True))
         rows = [
-            Row("torchrun, median", tokens / self._alone, "tokens/s per GPU", predicted.speed / predicted.efficiency),
-            Row("monarch-titan, median", tokens / ours.step_seconds(), "tokens/s per GPU", predicted.speed),
-            Row("largest difference of the losses", difference, "", 0.0),
+            TableRow(
+                "torchrun, median", tokens / self._alone, "tokens/s per GPU", predicted.speed / predicted.efficiency
+            ),
+            TableRow("monarch-titan, median", tokens / ours.step_seconds(), "tokens/s per GPU", predicted.speed),
+            TableRow("largest difference of the losses", difference, "", 0.0),
         ]
         message = f"25 steps of {self._job.name} on {_gpus(self._ranks)}"
-        return Finding(subject="one replica", message=message, rows=rows, wrong=not difference <= LOSS_DIFFERENCE)
+        return CheckFinding(subject="one replica", message=message, rows=rows, wrong=not difference <= LOSS_DIFFERENCE)
 
-    def _two_replicas(self) -> Finding:
+    def _two_replicas(self) -> CheckFinding:
         options = "training.steps=60", "fault_tolerance.sync_steps=20"
         run = self._runner.run("two", self._job, *options)
         predicted = self._plan(self._job, *options)
@@ -184,17 +188,19 @@ class Trainings:
         off = run.of(CopiesOff)
         copy = statistics.median(step.seconds for step in steps[3:6]) - alone  # the first 6 steps each take a copy
         rows = [
-            Row(
+            TableRow(
                 "speed of steps 21 to 60",
                 100 * 40 * alone / (steps[59].time - steps[19].time),
                 "% of torchrun's",
                 100 * predicted.efficiency,
             ),
-            Row("outer step", statistics.median(each.seconds for each in run.of(OuterStep)), "s", predicted.waiting),
-            *([] if off else [Row("delay of a step by a copy", copy, "s", predicted.copies.seconds)]),
-            Row("GPU memory in use", max(step.memory for step in steps), "GiB", estimate.worst.memory.total / GIB),
-            Row("GPU memory reserved", reserved, "GiB"),
-            Row(
+            TableRow(
+                "outer step", statistics.median(each.seconds for each in run.of(OuterStep)), "s", predicted.waiting
+            ),
+            *([] if off else [TableRow("delay of a step by a copy", copy, "s", predicted.copies.seconds)]),
+            TableRow("GPU memory in use", max(step.memory for step in steps), "GiB", estimate.worst.memory.total / GIB),
+            TableRow("GPU memory reserved", reserved, "GiB"),
+            TableRow(
                 "host memory, with the processes",
                 run.host_bytes / GIB,
                 "GiB",
@@ -203,9 +209,9 @@ class Trainings:
         ]
         copies = f"in-memory checkpoints were off: {off[0].reason}" if off else "with in-memory checkpoints"
         message = f"60 steps in windows of 20; {copies}"
-        return Finding(subject="two replicas", message=message, rows=rows)
+        return CheckFinding(subject="two replicas", message=message, rows=rows)
 
-    def _kill(self, subject: str, options: tuple[str, ...]) -> Finding:
+    def _kill(self, subject: str, options: tuple[str, ...]) -> CheckFinding:
         """Kill a rank and time each phase of the recovery. The run fails unless the replicas end equal bit for bit."""
         options += (f"training.steps={self._window}", f"fault_tolerance.sync_steps={self._window}")
         fault = f"monarch.faults.schedule=['SIGKILL replica 1 at step {KILLED_AT}']"
@@ -218,18 +224,20 @@ class Trainings:
         longest = max(step.seconds for step in run.of(Step, 0) if step.time > killed)
         transfer = self._plan(self._job, *options).copying if source.source == "peer" else None
         rows = [
-            Row("noticed", failed - killed, "s"),
-            Row("processes started", started - failed, "s"),
-            Row(
+            TableRow("noticed", failed - killed, "s"),
+            TableRow("processes started", started - failed, "s"),
+            TableRow(
                 "model built, kernels compiled, state loaded (plan: only the last)",
                 source.time - started,
                 "s",
                 transfer,
             ),
-            Row("first step", stepped - source.time, "s"),
-            Row("longest delay of a peer's step", longest - run.step_seconds(), "s"),
+            TableRow("first step", stepped - source.time, "s"),
+            TableRow("longest delay of a peer's step", longest - run.step_seconds(), "s"),
         ]
-        return Finding(subject=subject, message=f"returned from: {source.source}; the replicas ended equal", rows=rows)
+        return CheckFinding(
+            subject=subject, message=f"returned from: {source.source}; the replicas ended equal", rows=rows
+        )
 
     @property
     def _float8(self) -> str:
@@ -249,7 +257,7 @@ class Trainings:
             return job
         return make("model=deepseek_v3_debug", "training.seq_len=128", "training.local_batch_size=1")
 
-    def _deepseek(self) -> Finding:
+    def _deepseek(self) -> CheckFinding:
         options = (
             f"float8={self._float8}",
             "fault_tolerance.sync_steps=5",
@@ -267,9 +275,11 @@ class Trainings:
         if [each.step for each in run.of(Resumed)] != [10] or len(steps) != 20:
             raise ProbeFailed("the second run did not resume from step 10")
         rows = [
-            Row("speed, median", _speed(run) / self._ranks, "tokens/s per GPU", predicted.speed / predicted.efficiency),
-            *(Row(f"loss at step {step}", steps[step - 1].loss, "") for step in (1, 10, 11, 20)),
-            Row("checkpoint to the temporary folder", saved.seconds, "s", predicted.writing),
+            TableRow(
+                "speed, median", _speed(run) / self._ranks, "tokens/s per GPU", predicted.speed / predicted.efficiency
+            ),
+            *(TableRow(f"loss at step {step}", steps[step - 1].loss, "") for step in (1, 10, 11, 20)),
+            TableRow("checkpoint to the temporary folder", saved.seconds, "s", predicted.writing),
         ]
         layers = {
             "on": "FP8 layers and experts",
@@ -277,10 +287,10 @@ class Trainings:
             "off": "no torchao",
         }
         message = f"{job.name}, FP8 communication, {layers[self._float8]}: saved at step 10 and resumed"
-        return Finding(subject="DeepSeek", message=message, rows=rows, wrong=not steps[-1].loss < steps[0].loss)
+        return CheckFinding(subject="DeepSeek", message=message, rows=rows, wrong=not steps[-1].loss < steps[0].loss)
 
 
-def _speed(run: Result) -> float:
+def _speed(run: TrialResult) -> float:
     return run.of(Step, 0)[0].tokens / run.step_seconds()
 
 

@@ -9,7 +9,7 @@ import torch
 
 from monarch_titan import upstream
 from monarch_titan.gpu_check import devices
-from monarch_titan.snapshots.memory import Memory
+from monarch_titan.snapshots.memory import WriterMemory
 
 KINDS = ("first touch", "pinned", "pageable")
 """A snapshot into new memory, one into memory that is pinned by now, and a transfer into a plain tensor."""
@@ -21,7 +21,7 @@ _transfers: dict[str, Callable[[], object]] = {}
 def prepare(index: int) -> int:
     """Allocate the tensors on a GPU, and return their size in bytes."""
     device = devices.select(index)
-    memory = Memory(upstream.memfd_create("check"), [])
+    memory = WriterMemory(upstream.memfd_create("check"), [])
     values = torch.zeros(devices.copied_bytes(device), dtype=torch.uint8, device=device)
     (offset,) = memory.allocate([values.nbytes], ())
     plain = torch.zeros(values.nbytes, dtype=torch.uint8)

@@ -43,7 +43,7 @@ def run_proc(server: str) -> int:
     if (code := _receive_number(connection)) is not None:
         return code
     if pid is not None:  # the server is dead, and the kernel kills only the proc itself
-        Leftovers(pid).wait()
+        SessionCleaner(pid).wait()
     return -signal.SIGKILL
 
 
@@ -62,7 +62,7 @@ def send_number(connection: socket.socket, number: int) -> None:
         connection.send(number.to_bytes(NUMBER_BYTES, signed=True))
 
 
-class Leftovers:
+class SessionCleaner:
     """Kills all that the leader of a session has started, except programs that have begun a session of their own.
 
     Killing a process group would miss programs such as ``timeout``, which lead their own group. A process that ignores

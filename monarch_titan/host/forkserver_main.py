@@ -32,10 +32,10 @@ from setproctitle import getproctitle
 from monarch_titan import upstream
 from monarch_titan.errors import message_of
 from monarch_titan.host.forkserver import MODULE_VARIABLE, READY, START_VARIABLE, ForkServerError
-from monarch_titan.host.forkserver_client import POLL_SECONDS, Leftovers, send_number
+from monarch_titan.host.forkserver_client import POLL_SECONDS, SessionCleaner, send_number
 from monarch_titan.host.processes import end_with_parent
 from monarch_titan.runtime import stop_signals
-from monarch_titan.runtime.files import raise_open_file_limit
+from monarch_titan.runtime.file_io import raise_open_file_limit
 from monarch_titan.runtime.timeouts import GPU_CHECK_SECONDS
 
 logger = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ REQUEST_SECONDS = 5.0
 
 
 @dataclass(kw_only=True, slots=True, frozen=True)
-class Request:
+class ForkRequest:
     """Working directory, environment and streams that a client passes to its proc."""
 
     folder: bytes
@@ -57,7 +57,7 @@ class Request:
     """File descriptors of standard input, output and error."""
 
     @classmethod
-    def receive(cls, connection: socket.socket) -> Request:
+    def receive(cls, connection: socket.socket) -> ForkRequest:
         """Read the message of the client's ``send_request``. Raises OSError if the client dies or stalls."""
         header, streams, _, _ = socket.recv_fds(connection, 4, 3)
         try:
@@ -85,7 +85,7 @@ def close_all(descriptors: Sequence[int]) -> None:
 
 
 @dataclass(kw_only=True, slots=True)
-class Proc:
+class ForkedProc:
     """A forked proc and the client that stands in for it."""
 
     pid: int
@@ -97,15 +97,15 @@ class Proc:
     reaped: bool = False
 
 
-class Server:
+class ForkListener:
     """Forks procs and ties their lifetimes to their clients, in a single-threaded poll loop."""
 
     def __init__(self, lifeline: socket.socket, listener: socket.socket) -> None:
         self.lifeline = lifeline
         self.pid = os.getpid()
         self.orphaned = False
-        self.procs: list[Proc] = []
-        self.leftovers: list[Leftovers] = []
+        self.procs: list[ForkedProc] = []
+        self.leftovers: list[SessionCleaner] = []
         # Not epoll: its kernel object would be shared with the forked procs.
         self.events = selectors.PollSelector()
         self.events.register(lifeline, selectors.EVENT_READ, self._owner_exited)
@@ -119,7 +119,7 @@ class Server:
             self.leftovers = [each for each in self.leftovers if not each.poll()]
         for proc in self.procs:
             os.kill(proc.pid, signal.SIGKILL)  # a new proc may not lead its session yet
-            self.leftovers.append(Leftovers(proc.pid))
+            self.leftovers.append(SessionCleaner(proc.pid))
         for each in self.leftovers:
             each.wait()
         for proc in self.procs:
@@ -142,8 +142,8 @@ class Server:
         self.events.register(proc.pidfd, selectors.EVENT_READ, partial(self._proc_exited, proc))
         self.events.register(client, selectors.EVENT_READ, partial(self._forward_signals, proc))
 
-    def _fork(self, client: socket.socket) -> Proc:
-        request = Request.receive(client)
+    def _fork(self, client: socket.socket) -> ForkedProc:
+        request = ForkRequest.receive(client)
         try:
             pid = os.fork()
             if pid == 0:
@@ -152,11 +152,11 @@ class Server:
         finally:
             close_all(request.streams)
         start = request.environment.get(START_VARIABLE.encode(), b"").decode()
-        return Proc(pid=pid, pidfd=FileIO(upstream.pidfd_open(pid)), client=client, start=start)
+        return ForkedProc(pid=pid, pidfd=FileIO(upstream.pidfd_open(pid)), client=client, start=start)
 
-    def _proc_exited(self, proc: Proc) -> None:
+    def _proc_exited(self, proc: ForkedProc) -> None:
         """Kill what a proc has started, reap it, and send its exit code to its client and to the owner."""
-        self.leftovers.append(Leftovers(proc.pid))  # once it is reaped, another process may get its id
+        self.leftovers.append(SessionCleaner(proc.pid))  # once it is reaped, another process may get its id
         _, status = os.waitpid(proc.pid, 0)
         proc.reaped = True
         self.procs.remove(proc)
@@ -167,7 +167,7 @@ class Server:
         with contextlib.suppress(OSError):  # never block on an owner that does not read
             self.lifeline.send(f"{proc.pid} {code} {proc.start}\n".encode(), socket.MSG_DONTWAIT)
 
-    def _forward_signals(self, proc: Proc) -> None:
+    def _forward_signals(self, proc: ForkedProc) -> None:
         """Forward a client's signals to its proc, and kill the proc if the client has died."""
         try:
             signals = proc.client.recv(64)
@@ -186,7 +186,7 @@ class Server:
             cast(socket.socket | FileIO, key.fileobj).close()
 
 
-def become_proc(request: Request, server: Server) -> NoReturn:
+def become_proc(request: ForkRequest, server: ForkListener) -> NoReturn:
     """Turn a fork of the server into the requested proc.
 
     The proc ends with ``os._exit``, because a normal exit would also run the server's exit handlers.
@@ -205,7 +205,7 @@ def become_proc(request: Request, server: Server) -> NoReturn:
         os._exit(code)
 
 
-def run_proc(request: Request) -> int:
+def run_proc(request: ForkRequest) -> int:
     """Run Monarch's main, or the requested module, in the client's environment; return the exit code."""
     from monarch_titan.upstream import monarch_bootstrap_main
 
@@ -225,7 +225,7 @@ def run_proc(request: Request) -> int:
     return 0
 
 
-def apply_request(request: Request) -> None:
+def apply_request(request: ForkRequest) -> None:
     """Give this process the client's streams, environment, working directory and import path."""
     for target, stream in enumerate(request.streams):
         os.dup2(stream, target)
@@ -315,7 +315,7 @@ def main(path: str, *modules: str) -> int:
             preload(modules)
         sys.stdout.flush()  # or each proc would print it again
         lifeline.send(READY)
-        Server(lifeline, listener).serve()
+        ForkListener(lifeline, listener).serve()
     except ForkServerError as error:
         lifeline.send(str(error).encode())
         return 1

@@ -30,7 +30,7 @@ from monarch_titan.checkpoints.bucket.mover import run_mover
 from monarch_titan.errors import one_line
 from monarch_titan.float8 import compiled
 from monarch_titan.host.forkserver import PRELOADED, ForkServer
-from monarch_titan.host.forkserver_client import Leftovers
+from monarch_titan.host.forkserver_client import SessionCleaner
 from monarch_titan.host.host_check import KERNELS, GpuCheck, identity, unmet_requirement
 from monarch_titan.host.job_end import JobEnd
 from monarch_titan.host.orphans import AGENT_SOCKET, LocalRanks
@@ -38,6 +38,7 @@ from monarch_titan.host.probe_server import ProbeServer
 from monarch_titan.host.processes import container_memory_kills, watched
 from monarch_titan.host.rdma_cards import rdma_fault
 from monarch_titan.host.services import HostServices
+from monarch_titan.installation.versions import running
 from monarch_titan.launch.agents import certificates
 from monarch_titan.launch.agents.agent_connection import (
     AgentConnection,
@@ -45,14 +46,14 @@ from monarch_titan.launch.agents.agent_connection import (
     ControllerEndpoint,
     NotOurController,
 )
-from monarch_titan.launch.agents.leases import Lease, starting_stamp
-from monarch_titan.launch.agents.session import AgentSession, Session, monarch_timeouts
+from monarch_titan.launch.agents.leases import SessionLease, starting_stamp
+from monarch_titan.launch.agents.session import AgentSession, ReliableSession, monarch_timeouts
 from monarch_titan.launch.contracts import ADDRESS, host_name, job_log, job_owner, other_reserved_port
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.network.interfaces import NoInterface
 from monarch_titan.runtime import shared_files, stop_signals
 from monarch_titan.runtime.addresses import host_port
-from monarch_titan.runtime.files import lossy, raise_open_file_limit
+from monarch_titan.runtime.file_io import lossy, raise_open_file_limit
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import (
     CONTROLLER_WAIT_SECONDS,
@@ -61,7 +62,6 @@ from monarch_titan.runtime.timeouts import (
     SILENCE_SECONDS,
     START_SECONDS,
 )
-from monarch_titan.upstream.versions import running
 
 TOO_SMALL = "OOMKilled: the memory limit of its container is too small even to load the libraries"
 
@@ -305,7 +305,7 @@ class HostAgent:
         self._session = request["session"]
         timeout = request["timeout"]
         address = connection.local_address
-        lease = Lease(self._folder, self._session)
+        lease = SessionLease(self._folder, self._session)
         ranks = LocalRanks(self._folder, lease)
         self._services.server.verbs["follow"] = ranks.follow
 
@@ -377,13 +377,13 @@ class HostAgent:
                 for task in (*waits, *reporters):
                     task.cancel()
 
-    async def _report_exit(self, connection: Session, pid: int) -> None:
+    async def _report_exit(self, connection: ReliableSession, pid: int) -> None:
         """Wait until a process exits, and send its exit code to the controller."""
         with watched(pid) as ended:
             await ended.wait()
         connection.send(pid=pid, code=await self._services.exit_code(pid))
 
-    async def _report_first_exit(self, connection: Session, start: str) -> None:
+    async def _report_first_exit(self, connection: ReliableSession, start: str) -> None:
         """Send the exit code if a process of a replica's start ends within the time that a start may take."""
         with contextlib.suppress(TimeoutError):
             code = await asyncio.wait_for(self._fork_server.first_exit(start), 2 * START_SECONDS)
@@ -394,7 +394,7 @@ class HostAgent:
         self._services.close()
 
 
-async def _move(connection: Session, share: str) -> None:
+async def _move(connection: ReliableSession, share: str) -> None:
     """Upload or download this host's share of a checkpoint, and send the outcome to the controller."""
     connection.send(moved=share, outcome=dataclasses.asdict(await run_mover(Path(share))))
 
@@ -451,7 +451,7 @@ async def _worker(
                 yield port, process
             finally:
                 process.kill()
-                Leftovers(process.pid).wait()
+                SessionCleaner(process.pid).wait()
 
 
 def _write_to(log: Path) -> None:

@@ -15,10 +15,10 @@ from typing import Any
 
 from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.host.processes import describe_exit
+from monarch_titan.installation.versions import running
 from monarch_titan.launch.contracts import HOST_INDEX, host_name
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.timeouts import CLUSTER_SUM_SECONDS, GPU_CHECK_SECONDS
-from monarch_titan.upstream.versions import running
 
 INDEX_VARIABLES = (HOST_INDEX, "SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
 """Environment variables in which schedulers give the index of a host within its job."""

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.folder import requests
-from monarch_titan.launch.agents.leases import Lease, wait_until_over
+from monarch_titan.launch.agents.leases import SessionLease, wait_until_over
 from monarch_titan.launch.contracts import CommandFailed
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.slurm_commands import CONTROLLER_NODE, OWNS_JOB, end_request
@@ -57,7 +57,7 @@ class JobEnd:
         """Have the job cancelled after this agent's exit, if it is of no more use."""
         with contextlib.suppress(OSError):  # without the folder, this host cannot tell who is cut off
             if self._has_lost_controller_node or (has_given_up and self._owns_job and await self._is_run_silent()):
-                await wait_until_over(Lease.all(self._folder), or_idle=True)
+                await wait_until_over(SessionLease.all(self._folder), or_idle=True)
                 end_request(self._folder).touch()
                 _say(f"job {self._job} has no controller, so it is cancelled")
 

@@ -16,10 +16,10 @@ import functools
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from monarch_titan.launch.agents.leases import Lease, wait_until_over
+from monarch_titan.launch.agents.leases import SessionLease, wait_until_over
 from monarch_titan.runtime.tasks import first_result, run_in_thread
 from monarch_titan.runtime.timeouts import HEARTBEAT_SECONDS, LEASE_RENEWAL_SECONDS, ORPHAN_SAVE_SECONDS
-from monarch_titan.snapshots.connection import Connection, stream_to_host
+from monarch_titan.snapshots.connection import MessageConnection, stream_to_host
 
 AGENT_SOCKET = "MONARCH_TITAN_AGENT_SOCKET"
 """Environment variable with the path of the host's server, if an agent runs it."""
@@ -37,13 +37,13 @@ class LocalRanks:
         lease: this host's lease.
     """
 
-    def __init__(self, folder: Path, lease: Lease) -> None:
+    def __init__(self, folder: Path, lease: SessionLease) -> None:
         self._folder = folder
         self._lease = lease
-        self._busy: dict[Connection, bool] = {}
+        self._busy: dict[MessageConnection, bool] = {}
         self._saving = False
 
-    def follow(self, connection: Connection) -> None:
+    def follow(self, connection: MessageConnection) -> None:
         """Receive a rank's reports until it closes the connection."""
         self._busy[connection] = True
         try:
@@ -72,7 +72,7 @@ class LocalRanks:
     async def _all_saved(self) -> None:
         while self._any_busy():
             await asyncio.sleep(HEARTBEAT_SECONDS)
-        await wait_until_over(await run_in_thread(functools.partial(Lease.all, self._folder)), or_idle=True)
+        await wait_until_over(await run_in_thread(functools.partial(SessionLease.all, self._folder)), or_idle=True)
 
 
 async def follow_agent(path: str, end: Callable[[], Awaitable[bool]]) -> None:

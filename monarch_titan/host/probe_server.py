@@ -1,7 +1,7 @@
 """The host agent's server for link tests, the choice of the data interface and the stacks of hung ranks.
 
-It lasts for one session with a controller, and has its own key and port: see ``Probe``. It runs on threads, so that a
-measurement does not delay the agent's heartbeats. ``launch/network/probe.py`` is its client.
+It lasts for one session with a controller, and has its own key and port: see ``ProbeAddress``. It runs on threads, so
+that a measurement does not delay the agent's heartbeats. ``launch/network/probe.py`` is its client.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from monarch_titan import upstream
 from monarch_titan.control.data_interface import CHOICE_FILE, GLOO_INTERFACE, write_choice
 from monarch_titan.host.host_check import sum_on_gpus
 from monarch_titan.host.stacks import dump_stacks
-from monarch_titan.launch.network.interfaces import Interface, initial_interface, local_interfaces
-from monarch_titan.launch.network.probe import BLOCK_BYTES, GREETING_BYTES, Link, Probe, measure
+from monarch_titan.launch.network.interfaces import InterfaceAddress, initial_interface, local_interfaces
+from monarch_titan.launch.network.probe import BLOCK_BYTES, GREETING_BYTES, MeasuredLink, ProbeAddress, measure
 from monarch_titan.runtime.tasks import start
 from monarch_titan.runtime.timeouts import LINK_SECONDS
-from monarch_titan.snapshots.connection import Connection, Server, Verb
+from monarch_titan.snapshots.connection import MessageConnection, ThreadedServer, Verb
 
 
 class ProbeServer:
@@ -62,8 +62,8 @@ class ProbeServer:
             "echo": _echo,
             "stream": _stream,
         }
-        self._server = Server(listener, secrets.token_urlsafe(16), self._verbs, LINK_SECONDS)
-        self.probe = Probe(self._address, self._server.port, self._server.secret)
+        self._server = ThreadedServer(listener, secrets.token_urlsafe(16), self._verbs, LINK_SECONDS)
+        self.probe = ProbeAddress(self._address, self._server.port, self._server.secret)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -84,11 +84,11 @@ class ProbeServer:
         return {**unset, CHOICE_FILE: str(self._file)}
 
     def _use(self, interface: list[Any], reason: str) -> None:
-        if (chosen := Interface(*interface)) != self._interface:
+        if (chosen := InterfaceAddress(*interface)) != self._interface:
             self._publish(chosen)
         self._log(reason)
 
-    def _publish(self, interface: Interface) -> None:
+    def _publish(self, interface: InterfaceAddress) -> None:
         write_choice(self._file, interface.address, os.environ.get(GLOO_INTERFACE) or interface.name)
         self._interface = interface
 
@@ -107,18 +107,18 @@ def _answering(function: Callable[..., object]) -> Verb:
     return lambda connection, **arguments: connection.send(answer=function(**arguments))
 
 
-def _links(peers: list[list[Any]], timed: bool) -> list[Link]:
-    links = [start(functools.partial(measure, Probe(*peer), timed=timed)) for peer in peers]
+def _links(peers: list[list[Any]], timed: bool) -> list[MeasuredLink]:
+    links = [start(functools.partial(measure, ProbeAddress(*peer), timed=timed)) for peer in peers]
     return [link.result() for link in links]
 
 
-def _echo(connection: Connection) -> None:
+def _echo(connection: MessageConnection) -> None:
     connection.send(answer="." * GREETING_BYTES)
     while ping := connection.stream.recv(1):
         connection.stream.sendall(ping)
 
 
-def _stream(connection: Connection) -> None:
+def _stream(connection: MessageConnection) -> None:
     connection.send(answer=None)
     block = bytes(BLOCK_BYTES)
     while True:  # the client ends it by closing the connection

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from monarch_titan import upstream
 from monarch_titan.launch.contracts import host_name
-from monarch_titan.runtime.files import COLOURS, read_tail
+from monarch_titan.runtime.file_io import COLOURS, read_tail
 from monarch_titan.runtime.timeouts import FROZEN_SECONDS
 
 PR_SET_PDEATHSIG = 1

@@ -23,7 +23,7 @@ PROVIDERS = {"bnxt_en": "bnxt_re", "mlx4_core": "mlx4", "mlx5_core": "mlx5", "i4
 """Kernel driver -> its provider in libibverbs, where their names differ."""
 
 
-class Card(NamedTuple):
+class RdmaCard(NamedTuple):
     """A card with an active port."""
 
     name: str
@@ -54,7 +54,7 @@ def rdma_fault() -> str:
     return f"libibverbs cannot open {'; '.join(causes)}. Collectives between hosts {result}"
 
 
-def _wanted_cards() -> Iterator[Card]:
+def _wanted_cards() -> Iterator[RdmaCard]:
     """Yield the cards with an active port, unless NCCL's variables exclude them."""
     if os.environ.get("NCCL_IB_DISABLE") == "1" or os.environ.get("NCCL_NET", "").lower() == "socket":
         return
@@ -64,7 +64,7 @@ def _wanted_cards() -> Iterator[Card]:
         if _is_selected(folder.name) and any(_read(port).endswith("ACTIVE") for port in folder.glob("ports/*/state")):
             driver = folder / "device" / "driver"
             name = driver.resolve().name if driver.exists() else "unknown"
-            yield Card(folder.name, name, folder.name in files and _can_open(files[folder.name]))
+            yield RdmaCard(folder.name, name, folder.name in files and _can_open(files[folder.name]))
 
 
 def _is_selected(card: str) -> bool:
@@ -90,7 +90,7 @@ def _can_open(path: Path) -> bool:
     return False
 
 
-def _try_to_open(cards: list[Card]) -> dict[Card, str]:
+def _try_to_open(cards: list[RdmaCard]) -> dict[RdmaCard, str]:
     """Return the reason for each card that does not open. A provider may crash or hang, so another process tries."""
     command = [sys.executable, "-m", __name__]
     try:
@@ -106,7 +106,7 @@ def _try_to_open(cards: list[Card]) -> dict[Card, str]:
     return {card: _reason(card, errors.get(card.name), done.stderr) for card in cards if errors.get(card.name) != "0"}
 
 
-def _reason(card: Card, error: str | None, warnings: str) -> str:
+def _reason(card: RdmaCard, error: str | None, warnings: str) -> str:
     """Explain a card for which libibverbs has returned an error number, or that it has not listed."""
     provider = f"lib{PROVIDERS.get(card.driver, card.driver)}"
     if error is not None:

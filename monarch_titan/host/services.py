@@ -13,8 +13,8 @@ from monarch_titan.host.forkserver import SOCKET_VARIABLE, ForkServer, ForkServe
 from monarch_titan.host.forkserver_client import FOLDER_VARIABLE
 from monarch_titan.host.processes import HUNG
 from monarch_titan.host.watchdog import Watchdog
-from monarch_titan.snapshots.connection import Connection, Server, Verb, listening_socket, socket_path
-from monarch_titan.snapshots.store import Store
+from monarch_titan.snapshots.connection import MessageConnection, ThreadedServer, Verb, listening_socket, socket_path
+from monarch_titan.snapshots.store import SnapshotStore
 
 THREADS_OF_A_RANK = 32
 
@@ -34,7 +34,7 @@ class HostServices:
         self._warn = warn
         self.working_folder = os.getcwd()
         """The path by which new processes enter their folder."""
-        self.server = HostServer(upstream.socket_folder(), Store(shared=shared))
+        self.server = HostServer(upstream.socket_folder(), SnapshotStore(shared=shared))
 
     async def start_command(self, *, single_rank: bool, fallback: bool) -> tuple[list[str], dict[str, str]]:
         """Wait for the fork server, and return the command that starts a process, with the variables that it needs.
@@ -91,7 +91,7 @@ class HostServer:
         folder: the run's socket folder, which only its user can enter.
     """
 
-    def __init__(self, folder: str, store: Store) -> None:
+    def __init__(self, folder: str, store: SnapshotStore) -> None:
         self.path = socket_path(folder)
         self.store = store
         self.watchdog = Watchdog()
@@ -107,16 +107,16 @@ class HostServer:
             "watch": self.watchdog.watch,
         }
         """The requests of this host's processes. An agent adds ``follow`` for each of its sessions."""
-        self._network: Server | None = None
+        self._network: ThreadedServer | None = None
         self._lock = threading.Lock()
         Path(self.path).unlink(missing_ok=True)  # left by a run of this process that was interrupted as it started
         listener = socket.create_server(self.path, family=socket.AF_UNIX, backlog=upstream.LISTEN_BACKLOG)
-        self._local = Server(listener, "", self.verbs)
+        self._local = ThreadedServer(listener, "", self.verbs)
 
-    def _listen(self, connection: Connection, host: str, secret: str) -> None:
+    def _listen(self, connection: MessageConnection, host: str, secret: str) -> None:
         """Serve other hosts that know the secret, and reply with the port."""
         with self._lock:
-            self._network = self._network or Server(listening_socket(host), secret, self._network_verbs)
+            self._network = self._network or ThreadedServer(listening_socket(host), secret, self._network_verbs)
             self._network.secret = secret  # each controller has its own
         connection.send(port=self._network.port)
 

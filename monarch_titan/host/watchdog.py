@@ -11,7 +11,7 @@ import os
 import signal
 
 from monarch_titan.runtime.timeouts import FROZEN_SECONDS, HEARTBEAT_SECONDS
-from monarch_titan.snapshots.connection import Connection, socket_path, stream_to_host
+from monarch_titan.snapshots.connection import MessageConnection, socket_path, stream_to_host
 
 
 async def send_heartbeats() -> None:
@@ -31,7 +31,7 @@ class Watchdog:
         self.killed: set[int] = set()
         """Ids of the processes that it has killed."""
 
-    def watch(self, connection: Connection, pid: int) -> None:
+    def watch(self, connection: MessageConnection, pid: int) -> None:
         """Receive the heartbeats of a process until it closes the connection or has to be killed."""
         self.killed.discard(pid)  # process ids are reused
         connection.stream.settimeout(HEARTBEAT_SECONDS)

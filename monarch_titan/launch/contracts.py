@@ -14,15 +14,15 @@ import subprocess
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
-from monarch_titan.control.contracts import Allocation, HostShortage, HostsLost, Launcher, LaunchError
+from monarch_titan.control.contracts import HostAllocation, HostLauncher, HostShortage, HostsLost, LaunchError
 from monarch_titan.runtime.secret_values import fully_redacted
 from monarch_titan.runtime.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, POLL_SECONDS
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
-    from monarch_titan.checkpoints.bucket.transfers import Mover
-    from monarch_titan.launch.network.probe import Probe
+    from monarch_titan.checkpoints.bucket.transfers import TransferHost
+    from monarch_titan.launch.network.probe import ProbeAddress
 
 
 ADDRESS = "MONARCH_TITAN_ADDRESS"
@@ -159,7 +159,7 @@ async def output_of(*command: str, text: str = "", environment: Mapping[str, str
     return stdout.decode(errors="replace").strip()
 
 
-class MeshAllocation(Allocation, Protocol):
+class MeshAllocation(HostAllocation, Protocol):
     """Hosts on which Monarch can start processes."""
 
     @property
@@ -179,7 +179,7 @@ class MeshAllocation(Allocation, Protocol):
         """Command that starts a process on the hosts; None for the controller's host, which has no agent."""
 
     @property
-    def probes(self) -> Sequence[Probe | None]:
+    def probes(self) -> Sequence[ProbeAddress | None]:
         """The probe server of each host, or None if it has none."""
 
     async def diagnose_links(self, cause: str) -> str:
@@ -198,7 +198,7 @@ class MeshAllocation(Allocation, Protocol):
         """Return the exit code of a dead process, or None if no agent knows it."""
 
 
-class MeshLauncher(Launcher, Protocol):
+class MeshLauncher(HostLauncher, Protocol):
     """Allocates hosts on which Monarch can start processes."""
 
     @property
@@ -220,7 +220,7 @@ class MeshLauncher(Launcher, Protocol):
     def keep_jobs(self, *, same_process: bool = False) -> None:
         """Leave the jobs to the next controller, instead of cancelling them at the end."""
 
-    def movers(self) -> Sequence[Mover]:
+    def movers(self) -> Sequence[TransferHost]:
         """Return the hosts whose agents can upload and download files now."""
 
     def signal(self, host: str, pid: int, number: int) -> None:

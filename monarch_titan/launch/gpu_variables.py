@@ -26,7 +26,7 @@ INSTINCT = ("gfx90a", "gfx942", "gfx950")
 BUFFER_OPS = "AMDGCN_USE_BUFFER_OPS"
 
 
-class Variable(NamedTuple):
+class GpuVariable(NamedTuple):
     """A default for the GPUs of some architectures."""
 
     name: str
@@ -44,7 +44,7 @@ class Variable(NamedTuple):
 
 
 VARIABLES = (
-    Variable(
+    GpuVariable(
         "PYTORCH_ALLOC_CONF",
         "expandable_segments:True",
         (NVIDIA,),  # ROCm can hang with them on an older driver: ROCm/rocm-systems#9820
@@ -52,35 +52,35 @@ VARIABLES = (
         "TorchTitan's run_train.sh",
         other_names=("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF"),
     ),
-    Variable(
+    GpuVariable(
         "NCCL_GRAPH_REGISTER",
         "0",
         (NVIDIA, *INSTINCT),  # a user may turn expandable segments on
         "Collectives in a CUDA graph can hang if NCCL registers expandable segments",
         "https://github.com/pytorch/torchtitan/issues/3306",
     ),
-    Variable(
+    GpuVariable(
         "RCCL_WARP_SPEED_AUTO",
         "0",
         ("gfx950",),
         "RCCL's WarpSpeed can cause NaN losses",
         "https://github.com/AMD-AGI/Primus/pull/1178",
     ),
-    Variable(
+    GpuVariable(
         "HSA_NO_SCRATCH_RECLAIM",
         "1",
         ("gfx942", "gfx950"),
         "RCCL requires it with older firmware, and is slow or aborts without it",
         "validHsaScratchEnvSetting in RCCL's rccl_wrap.cc",
     ),
-    Variable(
+    GpuVariable(
         BUFFER_OPS,
         "0",
         ("gfx942",),
         "Triton's buffer stores can write wrong gradients",
         "https://github.com/AMD-AGI/Primus/pull/962",
     ),
-    Variable(
+    GpuVariable(
         "TORCHINDUCTOR_EMULATE_PRECISION_CASTS",
         "1",
         INSTINCT,
@@ -90,7 +90,7 @@ VARIABLES = (
 )
 
 
-def needed_variables() -> list[Variable]:
+def needed_variables() -> list[GpuVariable]:
     """Return the defaults for this host's GPUs, without initializing them."""
     present = {compiled.amd_architecture(), NVIDIA if NVIDIA_DRIVER.exists() else None}
     return [each for each in VARIABLES if present.intersection(each.architectures)]

@@ -14,18 +14,18 @@ import psutil
 from monarch_titan import upstream
 from monarch_titan.control.events import Event
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
-from monarch_titan.launch.agents.host_table import Health
+from monarch_titan.launch.agents.host_table import MachineHealth
 from monarch_titan.launch.agents.job_queue import agent_command
 from monarch_titan.launch.agents.lending import EXTRA
 from monarch_titan.launch.contracts import MeshLauncher, Scheduler
 from monarch_titan.launch.local import LocalLauncher, local_devices
 from monarch_titan.launch.schedulers import own_job
-from monarch_titan.launch.schedulers.kubernetes import Kubernetes, label
+from monarch_titan.launch.schedulers.kubernetes import KubernetesScheduler, label
 from monarch_titan.launch.schedulers.monarch_job import MonarchJobs
-from monarch_titan.launch.schedulers.skypilot import SkyPilot
-from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.launch.schedulers.skypilot import SkyPilotScheduler
+from monarch_titan.launch.schedulers.slurm import SlurmScheduler
 from monarch_titan.launch.schedulers.slurm_allocation import SlurmAllocation
-from monarch_titan.launch.schedulers.ssh import Ssh
+from monarch_titan.launch.schedulers.ssh import SshScheduler
 from monarch_titan.options.schedulers import BUILT_IN, PLUGINS
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.addresses import address_towards, is_external
@@ -43,19 +43,19 @@ RESOLVED_HOSTS = 8
 def scheduler(monarch: Monarch, folder: Path) -> Scheduler:
     """Build the scheduler that ``monarch.scheduler`` names. Its jobs write their logs to the run's folder."""
     if monarch.scheduler == "ssh":
-        return Ssh(monarch.ssh, folder)
+        return SshScheduler(monarch.ssh, folder)
     if monarch.scheduler == "allocation":
         return SlurmAllocation(monarch.slurm, folder, own_job.slurm_job())
     if monarch.scheduler == "kubernetes":
-        return Kubernetes(monarch.kubernetes, folder.name)
+        return KubernetesScheduler(monarch.kubernetes, folder.name)
     if monarch.scheduler == "skypilot":
-        return SkyPilot(monarch.skypilot, label(folder.name))
+        return SkyPilotScheduler(monarch.skypilot, label(folder.name))
     if monarch.scheduler == "monarch":
         return MonarchJobs(monarch.job, folder)
     if monarch.scheduler not in BUILT_IN:
         return PLUGINS[monarch.scheduler].load()(monarch, folder)
     gpus = 0 if monarch.require_gpus is False else monarch.procs_per_host
-    return Slurm(monarch.slurm, folder, gpus, outlives_nodes=monarch.extra_hosts > 0)
+    return SlurmScheduler(monarch.slurm, folder, gpus, outlives_nodes=monarch.extra_hosts > 0)
 
 
 def planned(monarch: Monarch, folder: Path) -> list[str]:
@@ -82,13 +82,13 @@ async def launcher(
     needs: dict[str, Any],
     log: Callable[[Event], None],
     lacking: int = 0,
-    health: dict[str, Health] | None = None,
+    health: dict[str, MachineHealth] | None = None,
 ) -> AsyncGenerator[MeshLauncher]:
     """Yield the run's launcher, and release all its hosts on exit.
 
     Args:
         needs: files and package versions that remote hosts must have, see ``AgentLauncher``.
-        lacking: see ``Lending``.
+        lacking: see ``HostLender``.
         health: what the command's earlier starts know about the machines. It gets what this one finds.
     """
     if monarch.scheduler == "local":
@@ -138,7 +138,9 @@ async def default_address(backend: Scheduler) -> str:
 
     The default route of a login node leads to the internet, and compute nodes often cannot reach that address.
     """
-    hosts = await backend.host_addresses() if isinstance(backend, Slurm | SlurmAllocation | Ssh) else []
+    hosts = (
+        await backend.host_addresses() if isinstance(backend, SlurmScheduler | SlurmAllocation | SshScheduler) else []
+    )
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(RESOLVE_SECONDS):
             if address := await run_in_thread(lambda: address_towards(hosts[:RESOLVED_HOSTS])):

@@ -9,30 +9,30 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
-from monarch_titan.control.contracts import Allocation
+from monarch_titan.control.contracts import HostAllocation
 from monarch_titan.control.faults import send_here
-from monarch_titan.control.strikes import Strikes
+from monarch_titan.control.strikes import HostStrikes
 from monarch_titan.launch.contracts import ADDRESS
 from monarch_titan.launch.gpu_variables import CUDA, HIP
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
-    from monarch_titan.checkpoints.bucket.transfers import Mover
+    from monarch_titan.checkpoints.bucket.transfers import TransferHost
 
 MIG_PREFIX = "MIG-"
 """Prefix of the names of MIG instances. A process sees only the first instance that it is given."""
 
 
 @dataclass(frozen=True, slots=True)
-class Devices:
+class VisibleDevices:
     """GPUs by their names or indices in an environment variable."""
 
     variable: str
     names: tuple[str, ...]
 
     @classmethod
-    def visible(cls, environment: Mapping[str, str], count: int, *, rocm: bool) -> Devices:
+    def visible(cls, environment: Mapping[str, str], count: int, *, rocm: bool) -> VisibleDevices:
         """Return the GPUs that are visible in an environment.
 
         Args:
@@ -55,14 +55,14 @@ class Devices:
         return {self.variable: ",".join(names), **host_id}
 
 
-def local_devices() -> Devices | None:
+def local_devices() -> VisibleDevices | None:
     """Return this host's GPUs without initializing them, or None if it has none."""
     if (kind := upstream.accelerator()) is None:
         return None
     import torch
 
     count = torch.get_device_module(kind).device_count()
-    return Devices.visible(os.environ, count, rocm=torch.version.hip is not None)
+    return VisibleDevices.visible(os.environ, count, rocm=torch.version.hip is not None)
 
 
 class LocalLauncher:
@@ -76,7 +76,7 @@ class LocalLauncher:
     address = upstream.LOOPBACK
     signal = staticmethod(send_here)
 
-    def __init__(self, devices: Devices | None = None, per_replica: int = 0) -> None:
+    def __init__(self, devices: VisibleDevices | None = None, per_replica: int = 0) -> None:
         self._devices = devices
         self._per_replica = per_replica
         self._free = list(devices.names) if devices is not None else []
@@ -106,7 +106,7 @@ class LocalLauncher:
     def keep_jobs(self, *, same_process: bool = False) -> None:
         """Do nothing: there are no jobs."""
 
-    def movers(self) -> list[Mover]:
+    def movers(self) -> list[TransferHost]:
         """Return no host: this one has no agent."""
         return []
 
@@ -116,7 +116,7 @@ class LocalLauncher:
         self._released.set()
 
 
-class LocalHost(Allocation):
+class LocalHost(HostAllocation):
     """The controller's host with a share of its GPUs."""
 
     start = None
@@ -127,7 +127,7 @@ class LocalHost(Allocation):
         self.environment = {ADDRESS: launcher.address, **environment}
         self._launcher = launcher
         self._devices = devices
-        self._strikes = Strikes()
+        self._strikes = HostStrikes()
 
     def note_wrong_numbers(self) -> bool:
         return self._strikes.add()

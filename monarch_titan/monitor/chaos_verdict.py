@@ -18,7 +18,7 @@ MIN_OUTER_STEPS = 2
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Verdict:
+class ChaosVerdict:
     """The results of a soak test."""
 
     replicas: int
@@ -46,8 +46,8 @@ class Verdict:
         return self.outer_steps > 0 and not (self.lost or self.repeated or self.differences)
 
 
-class Soak:
-    """Folds the events of a run into a Verdict."""
+class ChaosObserver:
+    """Folds the events of a run into a ``ChaosVerdict``."""
 
     def __init__(self) -> None:
         self._replicas = 0
@@ -72,11 +72,11 @@ class Soak:
             case events.ReplicasDiffer():
                 self._different.add(event.outer_step)
 
-    def verdict(self) -> Verdict:
+    def verdict(self) -> ChaosVerdict:
         """Return the verdict for the events so far."""
         undisturbed = self._undisturbed()
         lost, repeated = self._lost_and_repeated()
-        return Verdict(
+        return ChaosVerdict(
             replicas=self._replicas,
             outer_steps=len(self._commits),
             faults=self._faults,
@@ -126,7 +126,7 @@ class Soak:
         return lost, repeated
 
 
-def print_verdict(console: Console, verdict: Verdict) -> None:
+def print_verdict(console: Console, verdict: ChaosVerdict) -> None:
     """Print the results of a soak test and whether it passed."""
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, show_header=False)
     table.add_row("outer steps committed", str(verdict.outer_steps))

@@ -13,7 +13,7 @@ EXACT_POINTS = 256
 """The newest points stay apart, so that a discarded window can be taken out of a curve."""
 
 
-class Range(NamedTuple):
+class CurveRange(NamedTuple):
     """The values of a curve from one step to another."""
 
     first: int
@@ -26,15 +26,15 @@ class Range(NamedTuple):
     has_nan: bool
 
     @classmethod
-    def of(cls, step: int, value: float, steps: int) -> Range:
+    def of(cls, step: int, value: float, steps: int) -> CurveRange:
         if math.isfinite(value):
             return cls(step, step, steps, steps * value, value, value, has_nan=False)
         return cls(step, step, 0, 0.0, math.inf, -math.inf, has_nan=True)
 
-    def joined(self, later: Range) -> Range:
+    def joined(self, later: CurveRange) -> CurveRange:
         extremes = min(self.low, later.low), max(self.high, later.high)
         sums = self.weight + later.weight, self.total + later.total
-        return Range(self.first, later.last, *sums, *extremes, self.has_nan or later.has_nan)
+        return CurveRange(self.first, later.last, *sums, *extremes, self.has_nan or later.has_nan)
 
     def as_point(self) -> tuple[Any, ...]:
         """Return the last step and the mean, or None for NaN. Several values add the other fields for the page."""
@@ -50,12 +50,12 @@ def width_for(steps: int, points: int) -> int:
     return 1 << max(0, (steps - 1) // points).bit_length()
 
 
-class Curve:
+class MetricCurve:
     """Values at ascending steps. Its ranges end at the multiples of a width, like those of the other curves."""
 
     def __init__(self) -> None:
-        self._older: list[Range] = []
-        self._exact: deque[Range] = deque()
+        self._older: list[CurveRange] = []
+        self._exact: deque[CurveRange] = deque()
         self.width = 1
 
     @property
@@ -71,7 +71,7 @@ class Curve:
         if not self._exact or step <= self._exact[-1].last:
             self.forget_from(step)
         # Of a long file, a curve gets a sample of the steps and each spike, which must not weigh as much as the others.
-        self._exact.append(Range.of(step, value, step - self._exact[-1].last if self._exact else 1))
+        self._exact.append(CurveRange.of(step, value, step - self._exact[-1].last if self._exact else 1))
         if len(self._exact) > EXACT_POINTS:
             _append(self._older, self._exact.popleft(), self.width)
         while len(self._older) > CURVE_POINTS:
@@ -93,15 +93,15 @@ class Curve:
         return [each.as_point() for each in _merged([each for each in ranges if each.last <= until], width)]
 
 
-def _append(ranges: list[Range], new: Range, width: int) -> None:
+def _append(ranges: list[CurveRange], new: CurveRange, width: int) -> None:
     if ranges and (ranges[-1].last - 1) // width == (new.last - 1) // width:
         ranges[-1] = ranges[-1].joined(new)
     else:
         ranges.append(new)
 
 
-def _merged(ranges: list[Range], width: int) -> list[Range]:
-    merged: list[Range] = []
+def _merged(ranges: list[CurveRange], width: int) -> list[CurveRange]:
+    merged: list[CurveRange] = []
     for each in ranges:
         _append(merged, each, width)
     return merged

@@ -18,7 +18,7 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.monitor.event_file import BLOCK, EventFile
 from monarch_titan.monitor.history import PageData
 from monarch_titan.monitor.report import read_run
-from monarch_titan.runtime.files import COLOURS, read_tail
+from monarch_titan.runtime.file_io import COLOURS, read_tail
 
 POLL_SECONDS = 0.25
 

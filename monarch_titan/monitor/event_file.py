@@ -11,7 +11,7 @@ from monarch_titan.control import events
 from monarch_titan.control.folder.event_log import SeenBatches
 from monarch_titan.monitor.merged_events import parse, parse_merged
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import read_tail
+from monarch_titan.runtime.file_io import read_tail
 
 BLOCK = 8 * 2**20
 """Bytes per read."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from monarch_titan.control import events
 from monarch_titan.monitor.host_states import HostStates
-from monarch_titan.monitor.hour_shares import Cause
+from monarch_titan.monitor.hour_shares import GpuTimeUse
 from monarch_titan.monitor.outliers import DISCARDING
 from monarch_titan.monitor.step_totals import StepTotals
 
@@ -23,7 +23,7 @@ class _Window:
     """The time of a running replica that is not booked yet. Its moments are those of ``GpuHours._clock``."""
 
     began: float
-    rest: Cause = Cause.STARTS
+    rest: GpuTimeUse = GpuTimeUse.STARTS
     """The cause of the time that no event explains."""
     training_began: float = math.inf
     first_step: int = 0
@@ -53,8 +53,8 @@ class GpuHours:
         self._ranks = started.ranks_per_replica if started else 0
         self._has_outer_steps = started is None or started.method != "none"
         self._hosts_per_replica = 0
-        self._replica_seconds = dict.fromkeys(Cause, 0.0)
-        self._host_seconds = dict.fromkeys(Cause, 0.0)
+        self._replica_seconds = dict.fromkeys(GpuTimeUse, 0.0)
+        self._host_seconds = dict.fromkeys(GpuTimeUse, 0.0)
         """Separate from ``_replica_seconds``, because the hosts per replica are unknown until the first are lent."""
         self._useful = StepTotals()
         """Useful time by step, in microseconds summed over the replicas."""
@@ -70,14 +70,14 @@ class GpuHours:
         self._kept_hosts = 0
         self._kept_until = 0.0
 
-    def seconds(self, *, now: float = 0.0, up_to_step: int | None = None) -> dict[Cause, float]:
+    def seconds(self, *, now: float = 0.0, up_to_step: int | None = None) -> dict[GpuTimeUse, float]:
         """Return the GPU seconds of each cause until ``now``. Training after ``up_to_step`` counts as lost."""
         replicas = dict(self._replica_seconds)
         hosts = dict(self._host_seconds)
         self._add_idle(now, replicas, hosts)
         if up_to_step is not None:
             self._undo(up_to_step, replicas)
-        return {cause: self._ranks * (replicas[cause] + self._as_replicas(hosts[cause])) for cause in Cause}
+        return {cause: self._ranks * (replicas[cause] + self._as_replicas(hosts[cause])) for cause in GpuTimeUse}
 
     def __call__(self, event: events.Event) -> None:
         if self.outage is not None and self.ends_outage(event):
@@ -91,7 +91,7 @@ class GpuHours:
             case events.OuterStep():
                 self._add_outer_step(event)
             case events.Quorum(healing=True) if event.replica in self._windows:
-                self._windows[event.replica].rest = Cause.STARTS
+                self._windows[event.replica].rest = GpuTimeUse.STARTS
             case events.Quorum() | events.Metrics() | events.ReplicaState():
                 pass  # frequent, and without effect
             case _:
@@ -111,7 +111,7 @@ class GpuHours:
         self._advance(time)
         for replica in list(self._windows):
             self._stop(replica, time)
-        self._host_seconds[Cause.STARTS] += self._kept_hosts * max(0.0, min(next_start, self._kept_until) - time)
+        self._host_seconds[GpuTimeUse.STARTS] += self._kept_hosts * max(0.0, min(next_start, self._kept_until) - time)
         self._ended = True
         self.outage = None
 
@@ -173,22 +173,22 @@ class GpuHours:
         self._add_idle(time, self._replica_seconds, self._host_seconds)
         self._booked_until = max(self._booked_until, time)
 
-    def _add_idle(self, time: float, replicas: dict[Cause, float], hosts: dict[Cause, float]) -> None:
+    def _add_idle(self, time: float, replicas: dict[GpuTimeUse, float], hosts: dict[GpuTimeUse, float]) -> None:
         """Add the seconds since the last booking that belong to no window."""
         passed = 0.0 if self._ended else max(0.0, time - self._booked_until)
         paid = self._hosts.paid
-        hosts[Cause.FREE_HOSTS] += passed * paid["free"]
-        hosts[Cause.BAD_HOSTS] += passed * (paid["bad"] + paid["down"])
-        hosts[Cause.STARTS] += passed * paid["checking"]
-        replicas[Cause.SPARES] += passed * len(self._spares)
+        hosts[GpuTimeUse.FREE_HOSTS] += passed * paid["free"]
+        hosts[GpuTimeUse.BAD_HOSTS] += passed * (paid["bad"] + paid["down"])
+        hosts[GpuTimeUse.STARTS] += passed * paid["checking"]
+        replicas[GpuTimeUse.SPARES] += passed * len(self._spares)
         if self._hosts.is_complete:
             launching = max(0.0, self._as_replicas(paid["lent"]) - len(self._windows) - len(self._spares))
         else:
             launching = len(self._launching)
         if self.outage is None:
-            replicas[Cause.STARTS] += passed * launching
+            replicas[GpuTimeUse.STARTS] += passed * launching
         else:
-            replicas[Cause.OUTAGES] += passed * (launching + len(self._windows))
+            replicas[GpuTimeUse.OUTAGES] += passed * (launching + len(self._windows))
 
     def _as_replicas(self, hosts: float) -> float:
         return hosts / self._hosts_per_replica if self._hosts_per_replica else 0.0
@@ -226,10 +226,10 @@ class GpuHours:
     def _finish(self, event: events.ReplicaFinished) -> None:
         window = self._windows[event.replica]
         self._commit(event, window.seconds_up_to(event.step))  # the last steps may be in no event
-        window.rest = Cause.WAITING
-        if all(each.rest is Cause.WAITING for each in self._windows.values()):
+        window.rest = GpuTimeUse.WAITING
+        if all(each.rest is GpuTimeUse.WAITING for each in self._windows.values()):
             for each in self._windows.values():
-                self._book(each, event.time, Cause.WAITING)
+                self._book(each, event.time, GpuTimeUse.WAITING)
                 each.training_began = math.inf  # so that the shutdown counts like a start
 
     def _commit(
@@ -243,16 +243,16 @@ class GpuHours:
         """Book the window that ends with this event, and begin the next."""
         window = self._windows[event.replica]
         is_useful = is_useful and not window.is_discarded
-        trained = self._book(window, event.time, Cause.USEFUL if is_useful else Cause.LOST_WORK, trained)
-        self._book(window, event.time, Cause.WAITING, window.waited)
-        self._book(window, event.time, Cause.SYNC_AND_SAVING, synced)
+        trained = self._book(window, event.time, GpuTimeUse.USEFUL if is_useful else GpuTimeUse.LOST_WORK, trained)
+        self._book(window, event.time, GpuTimeUse.WAITING, window.waited)
+        self._book(window, event.time, GpuTimeUse.SYNC_AND_SAVING, synced)
         self._book(window, event.time, window.rest)
         if is_useful:
-            _move(self._replica_seconds, window.restored, Cause.LOST_WORK, Cause.USEFUL)
+            _move(self._replica_seconds, window.restored, GpuTimeUse.LOST_WORK, GpuTimeUse.USEFUL)
             self._useful.add(event.step, round((trained + window.restored) * MICROSECONDS))
         self._failed.pop(event.replica, None)
-        if window.rest is Cause.STARTS:
-            window.rest = Cause.SYNC_AND_SAVING
+        if window.rest is GpuTimeUse.STARTS:
+            window.rest = GpuTimeUse.SYNC_AND_SAVING
         window.training_began = window.began
         window.first_step = event.step
         window.logged_step = min(window.logged_step, event.step)
@@ -264,24 +264,24 @@ class GpuHours:
         self._launching.discard(replica)
         if (window := self._windows.pop(replica, None)) is None:
             return
-        self._book(window, time, Cause.STARTS, window.training_began - window.began)
-        self._book(window, time, Cause.WAITING, math.inf if window.rest is Cause.WAITING else window.waited)
-        window.lost = self._book(window, time, Cause.LOST_WORK)
+        self._book(window, time, GpuTimeUse.STARTS, window.training_began - window.began)
+        self._book(window, time, GpuTimeUse.WAITING, math.inf if window.rest is GpuTimeUse.WAITING else window.waited)
+        window.lost = self._book(window, time, GpuTimeUse.LOST_WORK)
         if window.lost:
             self._failed[replica] = window
 
-    def _book(self, window: _Window, time: float, cause: Cause, limit: float = math.inf) -> float:
+    def _book(self, window: _Window, time: float, cause: GpuTimeUse, limit: float = math.inf) -> float:
         """Book up to ``limit`` of a window's unbooked seconds before ``time`` to ``cause``, and return the amount."""
         seconds = max(0.0, min(limit, self._clock(time) - window.began))
         window.began += seconds
         self._replica_seconds[cause] += seconds
         return seconds
 
-    def _undo(self, step: int, replicas: dict[Cause, float]) -> None:
-        _move(replicas, self._useful.after(step) / MICROSECONDS, Cause.USEFUL, Cause.LOST_WORK)
+    def _undo(self, step: int, replicas: dict[GpuTimeUse, float]) -> None:
+        _move(replicas, self._useful.after(step) / MICROSECONDS, GpuTimeUse.USEFUL, GpuTimeUse.LOST_WORK)
 
 
-def _move(seconds: dict[Cause, float], amount: float, source: Cause, target: Cause) -> None:
+def _move(seconds: dict[GpuTimeUse, float], amount: float, source: GpuTimeUse, target: GpuTimeUse) -> None:
     amount = min(amount, seconds[source])
     seconds[source] -= amount
     seconds[target] += amount

@@ -15,15 +15,15 @@ from statistics import fmean
 from typing import Any
 
 from monarch_titan.control import events
-from monarch_titan.monitor.curves import CURVE_POINTS, Curve, width_for
+from monarch_titan.monitor.curves import CURVE_POINTS, MetricCurve, width_for
 from monarch_titan.monitor.formats import duration, first_line, loss_text, spaced
 from monarch_titan.monitor.notes import outlier_line, paragraph
 from monarch_titan.monitor.outliers import DISCARDING
 from monarch_titan.monitor.readings import READINGS
-from monarch_titan.monitor.replica_summary import State
+from monarch_titan.monitor.replica_summary import ReplicaStatus
 from monarch_titan.monitor.step_means import StepMeans
 from monarch_titan.monitor.summary import RunSummary
-from monarch_titan.monitor.timeline import Timeline
+from monarch_titan.monitor.timeline import ReplicaTimeline
 from monarch_titan.monitor.trained_lines import token_lines
 
 MAX_SHOWN = 300
@@ -41,17 +41,17 @@ class PageData:
 
     def __init__(self) -> None:
         self.summary = RunSummary()
-        self._loss: dict[int, Curve] = defaultdict(Curve)
-        self._run_loss = Curve()
-        self._validation = Curve()
-        self._throughput = Curve()
-        self._custom: dict[str, Curve] = defaultdict(Curve)
+        self._loss: dict[int, MetricCurve] = defaultdict(MetricCurve)
+        self._run_loss = MetricCurve()
+        self._validation = MetricCurve()
+        self._throughput = MetricCurve()
+        self._custom: dict[str, MetricCurve] = defaultdict(MetricCurve)
         """Custom metrics, averaged over replicas."""
-        self._readings = {reading: Curve() for reading in READINGS}
-        self._update_norms: dict[int, Curve] = defaultdict(Curve)
+        self._readings = {reading: MetricCurve() for reading in READINGS}
+        self._update_norms: dict[int, MetricCurve] = defaultdict(MetricCurve)
         self._valid_until: int | None = None
         """Step after which all curves are truncated when the next point arrives."""
-        self._timeline = Timeline()
+        self._timeline = ReplicaTimeline()
         self._reset()
 
     def _reset(self) -> None:
@@ -64,7 +64,7 @@ class PageData:
         self._bytes = 0
         self._devices: dict[str, str] = {}
 
-    def _curves(self) -> list[Curve]:
+    def _curves(self) -> list[MetricCurve]:
         groups = self._loss, self._custom, self._readings, self._update_norms
         return [self._run_loss, self._validation, self._throughput, *(each for by in groups for each in by.values())]
 
@@ -91,7 +91,7 @@ class PageData:
             case events.Step() | events.Metrics() if self.summary.outliers.is_discarded(event):
                 pass
             case events.Step():
-                if self.summary.replicas[event.replica].state is not State.HEALING:
+                if self.summary.replicas[event.replica].state is not ReplicaStatus.HEALING:
                     self._loss[event.replica].add(self._on_axis(event.step), event.loss)
             case events.Metrics():
                 for name, value in event.values.items():
@@ -315,7 +315,7 @@ class PageData:
         }
 
 
-def _of_replicas(curves: Mapping[int, Curve]) -> dict[str, Curve]:
+def _of_replicas(curves: Mapping[int, MetricCurve]) -> dict[str, MetricCurve]:
     return {f"replica {number}": curve for number, curve in sorted(curves.items())}
 
 
@@ -323,7 +323,7 @@ def _loss_text(loss: float | None) -> str | None:
     return None if loss is None else loss_text(loss)
 
 
-def _chart(curves: Mapping[str, Curve], until: float) -> dict[str, Any]:
+def _chart(curves: Mapping[str, MetricCurve], until: float) -> dict[str, Any]:
     """Return the lines of one chart, whose ranges end at the same steps."""
     drawn = {name: curve for name, curve in curves.items() if curve.steps}
     steps = max((len(curve.steps) for curve in drawn.values()), default=0)

@@ -8,7 +8,7 @@ from enum import Enum
 CAUSES_IN_A_LINE = 3
 
 
-class Cause(Enum):
+class GpuTimeUse(Enum):
     """A use of GPU time. The value is the text shown to users."""
 
     USEFUL = "useful"
@@ -23,15 +23,15 @@ class Cause(Enum):
 
 
 MEANINGS = {
-    Cause.USEFUL: "training that is in the model",
-    Cause.SYNC_AND_SAVING: "outer steps, checkpoints (also in memory), validation",
-    Cause.WAITING: "waiting for slow or failed peers",
-    Cause.STARTS: "starts, restarts, healing and the shutdown",
-    Cause.LOST_WORK: "training that was dropped or undone, hangs",
-    Cause.OUTAGES: "replicas that wait for storage or hosts",
-    Cause.SPARES: "hot spares",
-    Cause.FREE_HOSTS: "healthy hosts without a replica",
-    Cause.BAD_HOSTS: "bad or down hosts that the run holds",
+    GpuTimeUse.USEFUL: "training that is in the model",
+    GpuTimeUse.SYNC_AND_SAVING: "outer steps, checkpoints (also in memory), validation",
+    GpuTimeUse.WAITING: "waiting for slow or failed peers",
+    GpuTimeUse.STARTS: "starts, restarts, healing and the shutdown",
+    GpuTimeUse.LOST_WORK: "training that was dropped or undone, hangs",
+    GpuTimeUse.OUTAGES: "replicas that wait for storage or hosts",
+    GpuTimeUse.SPARES: "hot spares",
+    GpuTimeUse.FREE_HOSTS: "healthy hosts without a replica",
+    GpuTimeUse.BAD_HOSTS: "bad or down hosts that the run holds",
 }
 
 
@@ -39,7 +39,7 @@ MEANINGS = {
 class HourShares:
     """The GPU seconds of each cause."""
 
-    seconds: dict[Cause, float]
+    seconds: dict[GpuTimeUse, float]
     unit: str
     """``GPU hours``, or ``Rank hours`` on a CPU."""
     since_step: int
@@ -51,7 +51,7 @@ class HourShares:
     @property
     def useful(self) -> float | None:
         """The useful share from 0 to 1; None if no time is counted yet."""
-        return self.seconds[Cause.USEFUL] / self.total if self.total else None
+        return self.seconds[GpuTimeUse.USEFUL] / self.total if self.total else None
 
     @property
     def title(self) -> str:
@@ -73,14 +73,14 @@ class HourShares:
         return [
             (cause.value, f"{percent:.1f}%", self._hours(self.seconds[cause]), MEANINGS[cause])
             for cause, percent in self._percents().items()
-            if self.seconds[cause] or cause is Cause.USEFUL
+            if self.seconds[cause] or cause is GpuTimeUse.USEFUL
         ]
 
-    def _percents(self) -> dict[Cause, float]:
+    def _percents(self) -> dict[GpuTimeUse, float]:
         """Round the shares to tenths of a percent that add up to 100, by the largest remainders."""
         if not self.total:
             return {}
-        causes = sorted(Cause, key=lambda cause: (cause is not Cause.USEFUL, -self.seconds[cause]))
+        causes = sorted(GpuTimeUse, key=lambda cause: (cause is not GpuTimeUse.USEFUL, -self.seconds[cause]))
         exact = {cause: 1000 * self.seconds[cause] / self.total for cause in causes}
         tenths = {cause: int(share) for cause, share in exact.items()}
         missing = 1000 - sum(tenths.values())

@@ -20,7 +20,7 @@ from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import COLOURS
+from monarch_titan.runtime.file_io import COLOURS
 from monarch_titan.runtime.log_times import LogClock
 from monarch_titan.runtime.rotation import OLDER, rotated_path
 

@@ -19,7 +19,7 @@ from monarch_titan.monitor import repeats
 from monarch_titan.monitor.formats import duration, first_line, spaced
 from monarch_titan.monitor.host_states import UNUSABLE
 from monarch_titan.monitor.outliers import DISCARDING, is_refused
-from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, Failure, ReplicaSummary, State
+from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, FailureSummary, ReplicaStatus, ReplicaSummary
 from monarch_titan.monitor.run_state import RunState
 from monarch_titan.monitor.trained_data import LONG_IDLE_STEPS
 from monarch_titan.runtime import stop_signals
@@ -85,7 +85,7 @@ Lines = Iterator[tuple[Kind, str]]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Note:
+class RunNote:
     """A message for the user, ``seconds`` after the start of the run."""
 
     seconds: float
@@ -425,8 +425,8 @@ def _replica_failed(event: events.ReplicaFailed, run: RunState) -> str:
     process = f"replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
     if event.rank is not None and len({host for each in run.replicas.values() for host in each.hosts}) > 1:
         process += f" on {_replica(run, event.replica).hosts[event.rank]}"
-    state = AFTER_FAILURE.get(event.action, State.RESPAWNING)
-    action = "giving up" if state is State.LOST else state.value
+    state = AFTER_FAILURE.get(event.action, ReplicaStatus.RESPAWNING)
+    action = "giving up" if state is ReplicaStatus.LOST else state.value
     if event.awaits_peer:
         action += " once a peer has tried that batch"
     log = f", log: {event.log}" if event.log else ""
@@ -476,7 +476,10 @@ def _hosts_awaited(event: events.HostsAwaited, run: RunState) -> str:
     subject = f"{spaced(event.job)} is waiting for hosts"
     if event.job == "extra":
         subject = "waiting for an extra host"
-    elif any(event.job == f"replica{number}" and each.state is State.TRAINING for number, each in run.replicas.items()):
+    elif any(
+        event.job == f"replica{number}" and each.state is ReplicaStatus.TRAINING
+        for number, each in run.replicas.items()
+    ):
         subject = f"{spaced(event.job)} keeps training and waits for its next hosts"
     job = f" (job {event.number})" if event.number else ""
     return f"{subject}{job}: {event.reason}"
@@ -497,7 +500,7 @@ def _hosts_are(names: list[str]) -> str:
     return f"{', '.join(names[:MAX_HOST_NAMES])}{more} {'is' if len(names) == 1 else 'are'}"
 
 
-def paragraph(failure: Failure, summary: RunState, *, earlier: bool = False) -> str:
+def paragraph(failure: FailureSummary, summary: RunState, *, earlier: bool = False) -> str:
     """Describe a failure in prose: its location and cause, the peers' next commit, and the recovery time.
 
     Args:

@@ -23,17 +23,17 @@ def build_observers(config: MonarchTrainer.Config, folder: Path) -> list[Callabl
     telemetry = config.monarch.telemetry
     options = installed.titan_options(config)
     if telemetry.prometheus:
-        from monarch_titan.monitor.prometheus import Prometheus
+        from monarch_titan.monitor.prometheus import PrometheusServer
 
-        observers.append(Prometheus(telemetry.prometheus))
+        observers.append(PrometheusServer(telemetry.prometheus))
     if telemetry.opentelemetry:
-        from monarch_titan.monitor.opentelemetry import Spans
+        from monarch_titan.monitor.opentelemetry import SpanSender
 
-        observers.append(Spans())
+        observers.append(SpanSender())
     if options.tensorboard or options.wandb:
-        from monarch_titan.monitor.trackers import Tracker
+        from monarch_titan.monitor.trackers import TrackerWriter
 
-        observers.append(Tracker(config, folder))
+        observers.append(TrackerWriter(config, folder))
     if callbacks := callback_observer(config.monarch):
         observers.append(callbacks)
     return observers

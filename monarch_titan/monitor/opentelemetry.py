@@ -18,7 +18,7 @@ from monarch_titan.control import events
 from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.monitor.formats import first_line
 from monarch_titan.monitor.outliers import is_refused
-from monarch_titan.monitor.replica_summary import Failure
+from monarch_titan.monitor.replica_summary import FailureSummary
 from monarch_titan.monitor.summary import RunSummary
 
 logger = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class _RateLimit(logging.Filter):
 _rate_limit = _RateLimit()
 
 
-class Spans:
+class SpanSender:
     """Sends a span for each outer step of each replica and for each recovery.
 
     Each is a trace of its own, with the run's id. Collectors cut a trace off at a few megabytes.
@@ -121,7 +121,7 @@ class Spans:
         error = None if event.committed or is_refused(event) else event.error or "not committed"
         self._add("outer step", event.time - event.seconds, event.time, attributes, error)
 
-    def _add_recovery(self, failure: Failure, end: float, error: str | None = None) -> None:
+    def _add_recovery(self, failure: FailureSummary, end: float, error: str | None = None) -> None:
         event = failure.event
         attributes = {
             "replica": event.replica,

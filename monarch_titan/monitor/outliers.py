@@ -23,7 +23,7 @@ def is_refused(event: events.OuterStep) -> bool:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Finding:
+class OutlierFinding:
     """An outlier or a spike, with the first step of its window."""
 
     event: events.OutlierFound
@@ -34,7 +34,7 @@ class Finding:
     """``OuterStep.repeated_steps`` at that time."""
 
 
-class Outliers:
+class OutlierSummary:
     """Folds the events of one start of a run."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class Outliers:
         """Replica -> its findings other than spikes."""
         self.spikes = 0
         """Spikes in all replicas. One that lasts for several windows counts once."""
-        self.findings: dict[object, Finding] = {}
+        self.findings: dict[object, OutlierFinding] = {}
         """The recent findings, oldest first. All replicas' reports of a spike are one finding."""
         self.last_with_checkpoint: events.OutlierFound | None = None
         self.skipped_batches = 0
@@ -121,7 +121,7 @@ class Outliers:
             self.alone[event.replica] += 1
         elif not before:
             self.spikes += 1
-        finding = Finding(
+        finding = OutlierFinding(
             event=event, first_step=self.first_step(event), in_a_row=before + 1, repeated_steps=self._repeated_steps
         )
         self.findings[_key(event, event.step)] = finding

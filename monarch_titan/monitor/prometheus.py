@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 from monarch_titan.control import events
 from monarch_titan.errors import ConfigError
 from monarch_titan.monitor.formats import first_line
-from monarch_titan.monitor.readings import READINGS, Reading
-from monarch_titan.monitor.replica_summary import ReplicaSummary, State
+from monarch_titan.monitor.readings import READINGS, StepReading
+from monarch_titan.monitor.replica_summary import ReplicaStatus, ReplicaSummary
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.given import require
 from monarch_titan.runtime.timeouts import LAST_VALUES_SECONDS
@@ -44,7 +44,7 @@ Values = Mapping[tuple[str, ...], float]
 """Label values -> sample value."""
 
 
-class Prometheus:
+class PrometheusServer:
     """An observer that serves a run's metrics at ``HOST:PORT``.
 
     ``:PORT`` listens on all interfaces. Raises ConfigError if the server cannot start.
@@ -186,7 +186,7 @@ class RunMetrics:
         yield _gauge("replicas_needed", "monarch.min_replicas, or by default a majority of the replicas", self._needed)
         yield _gauge("replicas_in_quorum", "Replicas in the newest quorum", run.participants or 0)
         yield _gauge("spares_wanted", "Target number of hot spares", started.spares)
-        ready = sum(state is State.READY for state in run.spares.values())
+        ready = sum(state is ReplicaStatus.READY for state in run.spares.values())
         yield _gauge("spares_ready", "Hot spares ready to replace a replica", ready)
         deadlines: Values = {
             (place, event.suspect, first_line(event.cause)[:MAX_REASON_LENGTH]): event.time + event.seconds_left
@@ -227,7 +227,9 @@ class RunMetrics:
             values = {(str(number),): value(replica) for number, replica in replicas.items()}
             return {labels: each for labels, each in values.items() if each is not None}
 
-        names = [state.name.lower() for state in State if state is not State.READY]  # only spares are READY
+        names = [
+            state.name.lower() for state in ReplicaStatus if state is not ReplicaStatus.READY
+        ]  # only spares are READY
         states: Values = {
             (str(number), *state): value
             for number, replica in replicas.items()
@@ -270,7 +272,7 @@ class RunMetrics:
         yield _gauge("host_failures", "Failures of a host in this start, if it has any", failures, "host")
 
 
-def _newest(reading: Reading, replica: ReplicaSummary) -> float | None:
+def _newest(reading: StepReading, replica: ReplicaSummary) -> float | None:
     value = getattr(replica.newest, reading.field, None)
     return None if value is None else value * reading.gauge_factor
 

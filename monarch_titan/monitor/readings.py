@@ -11,7 +11,7 @@ from monarch_titan.control import events
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Reading:
+class StepReading:
     """One field of ``events.Step``."""
 
     field: str
@@ -28,21 +28,21 @@ class Reading:
 
 
 READINGS = (
-    Reading(
+    StepReading(
         field="grad_norm",
         title="Gradient norm",
         tracked="optimizer/grad_norm",
         gauge="replica_grad_norm",
         gauge_help="Newest gradient norm of a replica, before clipping",
     ),
-    Reading(
+    StepReading(
         field="lr",
         title="Learning rate",
         tracked="optimizer/lr",
         gauge="replica_learning_rate",
         gauge_help="Newest learning rate of a replica",
     ),
-    Reading(
+    StepReading(
         field="mfu",
         title="MFU, %",
         tracked="device/mfu_percent",
@@ -50,7 +50,7 @@ READINGS = (
         gauge_help="Newest model FLOPs utilization of a replica",
         gauge_factor=0.01,
     ),
-    Reading(
+    StepReading(
         field="memory",
         title="Peak memory of a rank, GiB",
         tracked="device/memory_gib",
@@ -62,7 +62,7 @@ READINGS = (
 )
 
 
-def readings_of(steps: Iterable[events.Step]) -> Mapping[Reading, float]:
+def readings_of(steps: Iterable[events.Step]) -> Mapping[StepReading, float]:
     """Combine the replicas' readings of a step. A reading that none has, or that is not finite, is left out."""
     steps = list(steps)
     found = {}

@@ -9,7 +9,7 @@ from monarch_titan.control import events
 from monarch_titan.monitor.formats import first_line
 
 
-class State(Enum):
+class ReplicaStatus(Enum):
     """The state of a replica or spare. The value is the text shown to users."""
 
     STARTING = "starting"
@@ -30,13 +30,17 @@ QUIET_SECONDS = 60.0
 QUIET_INTERVALS = 3
 """A replica has no present speed once it has logged no step for both these seconds and this many of its intervals."""
 
-SHARING = {State.TRAINING, State.WAITING, State.FINISHED, State.STOPPED}
-ALIVE = {State.STARTING, State.BEHIND, State.TRAINING, State.HEALING}
-AFTER_FAILURE = {"respawn": State.RESPAWNING, "reallocate": State.REALLOCATING, "give up": State.LOST}
+SHARING = {ReplicaStatus.TRAINING, ReplicaStatus.WAITING, ReplicaStatus.FINISHED, ReplicaStatus.STOPPED}
+ALIVE = {ReplicaStatus.STARTING, ReplicaStatus.BEHIND, ReplicaStatus.TRAINING, ReplicaStatus.HEALING}
+AFTER_FAILURE = {
+    "respawn": ReplicaStatus.RESPAWNING,
+    "reallocate": ReplicaStatus.REALLOCATING,
+    "give up": ReplicaStatus.LOST,
+}
 
 
 @dataclass(kw_only=True, slots=True)
-class Failure:
+class FailureSummary:
     """One failure of a replica and its recovery."""
 
     event: events.ReplicaFailed
@@ -72,7 +76,7 @@ class ReplicaSummary:
     """The status of one replica."""
 
     replica: int
-    state: State = State.STARTING
+    state: ReplicaStatus = ReplicaStatus.STARTING
     attempts: int = 0
     step: int = 0
     loss: float | None = None
@@ -95,7 +99,7 @@ class ReplicaSummary:
     """Outer steps that it took part in and that did not commit."""
     sums_refused: int = 0
     """Number of ``outer_failures`` whose sum was wrong or had an outlier."""
-    failures: list[Failure] = field(default_factory=list)
+    failures: list[FailureSummary] = field(default_factory=list)
     heals: bool = False
     """Whether its current or next attempt starts without a state."""
     healed: bool = False
@@ -127,14 +131,14 @@ class ReplicaSummary:
         return f"replica {self.replica}" + (f" on {hosts}" if hosts else "")
 
     @property
-    def open_failures(self) -> list[Failure]:
+    def open_failures(self) -> list[FailureSummary]:
         """Failures that it has not come back from, oldest first."""
         return [failure for failure in self.failures if failure.back is None]
 
     @property
     def tokens_per_second(self) -> float | None:
         """Throughput over the last few steps of this attempt; None unless it trains."""
-        is_known = self.state is State.TRAINING and self.recent_seconds > 0
+        is_known = self.state is ReplicaStatus.TRAINING and self.recent_seconds > 0
         return self.recent_tokens / self.recent_seconds if is_known else None
 
     def has_logged_recently(self, now: float) -> bool:

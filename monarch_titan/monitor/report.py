@@ -18,15 +18,15 @@ from rich.text import Text
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.choice import newest as newest_checkpoint
-from monarch_titan.checkpoints.folder.files import read_manifests
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import read_manifests
 from monarch_titan.control.events import Event
 from monarch_titan.control.folder import requests
 from monarch_titan.errors import ConfigError
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.formats import duration, loss_text
-from monarch_titan.monitor.notes import REPEAT_TO_STOP, Note, missed_on_end, paragraph, skip_option
-from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
+from monarch_titan.monitor.notes import REPEAT_TO_STOP, RunNote, missed_on_end, paragraph, skip_option
+from monarch_titan.monitor.replica_summary import FailureSummary, ReplicaStatus, ReplicaSummary
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
 from monarch_titan.monitor.trained_lines import (
@@ -36,10 +36,10 @@ from monarch_titan.monitor.trained_lines import (
     token_lines,
     trained_steps,
 )
-from monarch_titan.resume.look import find_run
+from monarch_titan.resume.read_only import find_run
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.plurals import plural
-from monarch_titan.runtime.shared_files import Unreadable
+from monarch_titan.runtime.shared_files import UnreadablePath
 from monarch_titan.stored.config import config_text, read_config, without_version
 from monarch_titan.titan.configuration.stored_options import overrides_to_resume, target_step
 
@@ -86,7 +86,7 @@ def read_run(run_dir: Path, fold: Callable[[Event], None], summary: RunSummary) 
         with contextlib.closing(EventFile(path)) as file:
             for event in file.rest():
                 fold(event)
-    except Unreadable:
+    except UnreadablePath:
         raise
     except OSError as error:
         raise ConfigError(f"RUN_DIR must be the dump folder of a run: {path}: {error.strerror}.") from error
@@ -161,7 +161,7 @@ def _with_earlier_starts(summary: RunSummary, run_dir: Path) -> RunSummary:
 
 def equal_models(summary: RunSummary) -> Text:
     """Say that the replicas' models are equal if the run has succeeded: the controller compares them before that."""
-    finished = sum(replica.state is State.FINISHED for replica in summary.replicas.values())
+    finished = sum(replica.state is ReplicaStatus.FINISHED for replica in summary.replicas.values())
     if summary.status != "succeeded" or finished < 2:
         return Text()
     return Text(f"All {finished} replicas ended with the same model: their weights have equal hashes.\n", style="green")
@@ -175,7 +175,7 @@ def _print_hosts(console: Console, summary: RunSummary) -> None:
     limit = sum(host.is_unusable for host in troubled) + MAX_EARLIER_HOSTS
     for host in troubled[:limit]:
         kind = "bad" if host.is_unusable else "info"
-        note = Note(time=host.since, seconds=summary.seconds_at(host.since), kind=kind, text=str(host))
+        note = RunNote(time=host.since, seconds=summary.seconds_at(host.since), kind=kind, text=str(host))
         console.print(note_line(note))
     if len(troubled) > limit:
         console.print(f"and {len(troubled) - limit:,} more in monarch-titan dashboard")
@@ -233,7 +233,7 @@ def _cells(replica: ReplicaSummary, summary: RunSummary, steps: int) -> list[str
     ]
 
 
-def _recovery(failures: list[Failure], summary: RunSummary) -> str:
+def _recovery(failures: list[FailureSummary], summary: RunSummary) -> str:
     """Seconds from fault to recovery, as a range for several failures."""
     seconds = [failure.recovery_seconds for failure in failures if failure.recovery_seconds is not None]
     if not seconds:

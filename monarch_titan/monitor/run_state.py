@@ -17,10 +17,17 @@ from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.formats import first_line, loss_at, loss_text
 from monarch_titan.monitor.gpu_hours import GpuHours
 from monarch_titan.monitor.host_states import HostStates
-from monarch_titan.monitor.hour_shares import Cause, HourShares
-from monarch_titan.monitor.outliers import DISCARDING, Outliers, is_refused
-from monarch_titan.monitor.readings import Reading
-from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, SHARING, Failure, ReplicaSummary, State
+from monarch_titan.monitor.hour_shares import GpuTimeUse, HourShares
+from monarch_titan.monitor.outliers import DISCARDING, OutlierSummary, is_refused
+from monarch_titan.monitor.readings import StepReading
+from monarch_titan.monitor.replica_summary import (
+    AFTER_FAILURE,
+    ALIVE,
+    SHARING,
+    FailureSummary,
+    ReplicaStatus,
+    ReplicaSummary,
+)
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoints
 from monarch_titan.monitor.step_means import StepMeans
 from monarch_titan.monitor.trained_data import TrainedData
@@ -50,7 +57,7 @@ class RunState:
         self.started = started
         self.finished: events.RunFinished | None = None
         self.replicas = {r: ReplicaSummary(replica=r) for r in range(started.num_replicas if started else 0)}
-        self.spares = dict.fromkeys(range(started.spares if started else 0), State.STARTING)
+        self.spares = dict.fromkeys(range(started.spares if started else 0), ReplicaStatus.STARTING)
         """Number of each hot spare -> its state."""
         self.step = 0
         """Furthest inner step of any replica."""
@@ -81,20 +88,20 @@ class RunState:
         self._with_checkpoint: list[int] | None = None
         """The replicas that have a part of that checkpoint."""
         self.follows_change = started is not None and started.follows_change
-        self.recovered: list[Failure] = []
+        self.recovered: list[FailureSummary] = []
         """The failures that the newest event has ended."""
         self.highest_learning_rate = 0.0
         self.parent: dict[str, Any] | None = None
         self.hosts = HostStates()
         self.hours = GpuHours(started, self.hosts)
-        self._seconds_before = dict.fromkeys(Cause, 0.0)
+        self._seconds_before = dict.fromkeys(GpuTimeUse, 0.0)
         """GPU seconds of the earlier starts."""
         self._outer_steps_before = 0
         """Outer steps committed before the checkpoint that this run resumed from."""
         self.skipped_rows: set[int] = set()
         """Indices of the unusable documents, as far as the ranks have listed them."""
         self._more_left_out = 0
-        self.outliers = Outliers()
+        self.outliers = OutlierSummary()
         self.data_ended = False
         self.missed_on_end: events.OnEndMissed | None = None
         self.lighthouse_failures = 0
@@ -112,7 +119,7 @@ class RunState:
         self._last = started.time if started else 0.0
         self._first_step: tuple[float, int] | None = None
         self._scaled_to = 0
-        self._awaiting_peer_commit: list[Failure] = []
+        self._awaiting_peer_commit: list[FailureSummary] = []
         """Failures after which no peer has committed an outer step yet."""
 
     @classmethod
@@ -178,7 +185,7 @@ class RunState:
 
     def state_text(self, replica: ReplicaSummary) -> str:
         """Return a replica's state. It is unknown once the controller is gone, since no further event is logged."""
-        is_known = self.finished or self.is_alive or replica.state in (State.LEFT, State.LOST)
+        is_known = self.finished or self.is_alive or replica.state in (ReplicaStatus.LEFT, ReplicaStatus.LOST)
         return replica.state.value if is_known else "unknown"
 
     @property
@@ -187,7 +194,7 @@ class RunState:
         return self.finished.seconds if self.finished else self.seconds_at(self._last)
 
     @property
-    def failures(self) -> list[Failure]:
+    def failures(self) -> list[FailureSummary]:
         """Failures of all replicas, oldest first."""
         failures = (failure for replica in self.replicas.values() for failure in replica.failures)
         return sorted(failures, key=lambda failure: failure.event.time)
@@ -201,7 +208,7 @@ class RunState:
         return parts
 
     @property
-    def all_failures(self) -> list[tuple[Failure, Self]]:
+    def all_failures(self) -> list[tuple[FailureSummary, Self]]:
         """Failures in all starts of the run (``parts``), oldest first, each with its start."""
         return [(failure, start) for start in self.parts for failure in start.failures]
 
@@ -255,7 +262,7 @@ class RunState:
         """Whether a mean waits for a replica's first step. One that starts later, or has to heal, would hold it up."""
         has_checkpoint = self._with_checkpoint is None or replica.replica in self._with_checkpoint
         is_added = self.started is not None and replica.replica >= self.started.num_replicas
-        return replica.state is State.STARTING and replica.attempts < 2 and has_checkpoint and not is_added
+        return replica.state is ReplicaStatus.STARTING and replica.attempts < 2 and has_checkpoint and not is_added
 
     @property
     def mean_loss(self) -> tuple[int, float] | None:
@@ -263,7 +270,7 @@ class RunState:
         return self.losses.newest(self.training)
 
     @property
-    def readings(self) -> Mapping[Reading, float]:
+    def readings(self) -> Mapping[StepReading, float]:
         """The gradient norm and the other readings of the run at the step of ``mean_loss``."""
         return self.losses.readings() if self.mean_loss else {}
 
@@ -331,7 +338,7 @@ class RunState:
         """Return the GPU time of all recorded starts by cause, until the epoch time ``now`` or the last event."""
         own = self.hours.seconds(now=max(now, self._last))
         return HourShares(
-            seconds={cause: self._seconds_before[cause] + own[cause] for cause in Cause},
+            seconds={cause: self._seconds_before[cause] + own[cause] for cause in GpuTimeUse},
             unit="Rank hours" if self.started and self.started.device == "cpu" else "GPU hours",
             since_step=self.parts[0].resumed,
         )
@@ -420,7 +427,7 @@ class RunState:
             case events.ReplicaStarted():
                 self._add_start(event)
             case events.ReplicaBehind():
-                self._replica(event.replica).state = State.BEHIND
+                self._replica(event.replica).state = ReplicaStatus.BEHIND
             case events.ReplicaRejoined():
                 self._add_rejoined(event)
             case events.SourceUsed() if self.is_back_at_once(event):
@@ -434,13 +441,13 @@ class RunState:
             case events.CopiesOff():
                 self.copies_off = True
             case events.SpareStarted():
-                self.spares[event.spare] = State.STARTING
+                self.spares[event.spare] = ReplicaStatus.STARTING
             case events.SpareReady():
-                self.spares[event.spare] = State.READY
+                self.spares[event.spare] = ReplicaStatus.READY
             case events.SpareLeft():
                 self.spares.pop(event.spare, None)
             case events.SpareFailed():
-                self.spares[event.spare] = AFTER_FAILURE.get(event.action, State.RESPAWNING)
+                self.spares[event.spare] = AFTER_FAILURE.get(event.action, ReplicaStatus.RESPAWNING)
             case events.ReplicaFailed():
                 self._add_failure(event)
                 if event.place:
@@ -450,19 +457,19 @@ class RunState:
             case events.CheckpointDamaged():
                 self._replica(event.replica).heals = True
             case events.ReplicaLost():
-                self._replica(event.replica).state = State.LOST
+                self._replica(event.replica).state = ReplicaStatus.LOST
             case events.OnEndMissed():
                 self.missed_on_end = event
             case events.ReplicaLeft():
                 replica = self._replica(event.replica)
-                replica.state = State.LEFT
+                replica.state = ReplicaStatus.LEFT
                 replica.heals = True
                 replica.has_left = True
             case events.Scaled():
                 self._scale(event)
             case events.ReplicaFinished():
                 replica = self._replica(event.replica)
-                replica.state = State.WAITING
+                replica.state = ReplicaStatus.WAITING
                 replica.step = event.step
                 replica.outer_step = event.outer_step
                 self.step = max(self.step, event.step)
@@ -494,7 +501,7 @@ class RunState:
 
     def _add_start(self, event: events.ReplicaStarted) -> None:
         replica = self._replica(event.replica)
-        replica.state = State.STARTING
+        replica.state = ReplicaStatus.STARTING
         replica.attempts = event.attempt + 1
         replica.healed = False
         replica.hosts = event.hosts
@@ -502,17 +509,21 @@ class RunState:
         for failure in replica.failures:
             failure.started = failure.started or event.time
         if event.spare is not None:
-            self.spares[event.spare] = State.STARTING  # a new spare reuses the number
+            self.spares[event.spare] = ReplicaStatus.STARTING  # a new spare reuses the number
 
     def _scale(self, event: events.Scaled) -> None:
         self._scaled_to = event.to_replicas
         for number in range(event.to_replicas):
-            if (replica := self._replica(number)).state in (State.LEFT, State.LOST):
-                replica.state = State.STARTING
+            if (replica := self._replica(number)).state in (ReplicaStatus.LEFT, ReplicaStatus.LOST):
+                replica.state = ReplicaStatus.STARTING
         for number, replica in self.replicas.items():
             # Running replicas report their own ReplicaLeft.
-            if number >= event.to_replicas and replica.state in (State.RESPAWNING, State.REALLOCATING, State.LOST):
-                replica.state = State.LEFT
+            if number >= event.to_replicas and replica.state in (
+                ReplicaStatus.RESPAWNING,
+                ReplicaStatus.REALLOCATING,
+                ReplicaStatus.LOST,
+            ):
+                replica.state = ReplicaStatus.LEFT
 
     def _find_resumed_run(self) -> None:
         """Find the run that wrote the checkpoint. A run in between may have started from scratch and saved nothing.
@@ -534,10 +545,10 @@ class RunState:
             self._counted_before = self._resumed_run.tokens_up_to(self.resumed)
             self._seconds_before = self._seconds_of(runs)
 
-    def _seconds_of(self, earlier: list[Self]) -> dict[Cause, float]:
+    def _seconds_of(self, earlier: list[Self]) -> dict[GpuTimeUse, float]:
         """Sum the GPU seconds of this run's starts among ``earlier``, newest first, also if they saved nothing."""
         parts = self.parts
-        total = dict.fromkeys(Cause, 0.0)
+        total = dict.fromkeys(GpuTimeUse, 0.0)
         step = self.resumed
         for run in earlier[: earlier.index(parts[0]) + 1]:
             if run.resumed or run in parts:
@@ -550,7 +561,7 @@ class RunState:
         self.step = event.step
         self._first_step = None
         for number in event.stopped:
-            self._replica(number).state = State.RESPAWNING
+            self._replica(number).state = ReplicaStatus.RESPAWNING
         for number, replica in self.replicas.items():
             replica.heals = number not in event.replicas
             replica.outer_step = min(replica.outer_step, event.outer_step)
@@ -571,12 +582,12 @@ class RunState:
         self.repeated_steps = max(self.repeated_steps, replica.repeated_steps)
         if self._first_step is None:
             self._first_step = event.time, event.step + self.repeated_steps
-        if replica.state is State.STARTING:
+        if replica.state is ReplicaStatus.STARTING:
             # A restarted replica's steps do not count until it has healed.
             heals = replica.heals and len(self.replicas) > 1 and self.method != "none"
-            replica.state = State.HEALING if heals else State.TRAINING
-        elif replica.state is State.HEALING and self.method == "none":
-            replica.state = State.TRAINING
+            replica.state = ReplicaStatus.HEALING if heals else ReplicaStatus.TRAINING
+        elif replica.state is ReplicaStatus.HEALING and self.method == "none":
+            replica.state = ReplicaStatus.TRAINING
             replica.reports_from = event.step
         if self.outliers.is_discarded(event):
             replica.loss = None
@@ -609,7 +620,7 @@ class RunState:
         replica.healed = replica.healed or event.healing
         # A finished replica still joins quorums for unfinished peers, which does not change its state.
         if replica.state in ALIVE:
-            replica.state = State.HEALING if event.healing else State.TRAINING
+            replica.state = ReplicaStatus.HEALING if event.healing else ReplicaStatus.TRAINING
 
     def _add_outer_step(self, event: events.OuterStep) -> None:
         replica = self._replica(event.replica)
@@ -631,7 +642,7 @@ class RunState:
         replica.step = event.step
         if not event.contributed:
             replica.loss = None  # it has healed, so its last loss belongs to a discarded state
-        if not event.contributed or replica.state in (State.HEALING, State.BEHIND):
+        if not event.contributed or replica.state in (ReplicaStatus.HEALING, ReplicaStatus.BEHIND):
             replica.reports_from = event.step + 1
         self.step = max(self.step, event.step)
         replica.went_back = event.made_up if event.repeated_steps > replica.repeated_steps else 0
@@ -642,7 +653,7 @@ class RunState:
             self.last_make_up = event
             replica.reports_from = min(replica.reports_from, event.step + 1)
         if replica.state in ALIVE:
-            replica.state = State.TRAINING
+            replica.state = ReplicaStatus.TRAINING
             self._mark_recovered(replica, event.time)
 
     def _add_cut(self, event: events.OuterStep, replica: ReplicaSummary) -> None:
@@ -656,7 +667,7 @@ class RunState:
         replica = self._replica(event.replica)
         if replica.state not in ALIVE:
             return
-        replica.state = State.TRAINING
+        replica.state = ReplicaStatus.TRAINING
         replica.loss = None
         replica.outer_step = event.outer_step
         replica.step = event.step
@@ -676,19 +687,19 @@ class RunState:
         replica = self._replica(event.replica)
         faults = [fault for fault in replica.faults if 0 <= event.time - fault.time <= FAULT_WINDOW]
         since = min((fault.time for fault in faults), default=event.time)
-        replica.failures.append(Failure(event=event, since=since, injected=bool(faults)))
+        replica.failures.append(FailureSummary(event=event, since=since, injected=bool(faults)))
         self._awaiting_peer_commit.append(replica.failures[-1])
         replica.faults.clear()
         replica.heals = True
-        replica.state = AFTER_FAILURE.get(event.action, State.RESPAWNING)
+        replica.state = AFTER_FAILURE.get(event.action, ReplicaStatus.RESPAWNING)
         replica.recent_tokens = replica.recent_seconds = 0.0
 
     def _end(self, event: events.RunFinished) -> None:
         self.finished = event
         for replica in self.replicas.values():
-            gone = replica.state in (State.LOST, State.LEFT)
-            trained_all = replica.state is State.WAITING and (replica.step >= self.steps or self.data_ended)
+            gone = replica.state in (ReplicaStatus.LOST, ReplicaStatus.LEFT)
+            trained_all = replica.state is ReplicaStatus.WAITING and (replica.step >= self.steps or self.data_ended)
             if trained_all or (event.status == "succeeded" and not gone):
-                replica.state = State.FINISHED
+                replica.state = ReplicaStatus.FINISHED
             elif not gone:
-                replica.state = State.STOPPED
+                replica.state = ReplicaStatus.STOPPED

@@ -6,12 +6,12 @@ import json
 from pathlib import Path
 
 from monarch_titan.checkpoints.folder.choice import newest
-from monarch_titan.checkpoints.folder.files import read_manifests
+from monarch_titan.checkpoints.folder.step_files import read_manifests
 from monarch_titan.control import events
 from monarch_titan.control.folder import requests
 from monarch_titan.errors import RunFailed
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoints
-from monarch_titan.resume.look import find_run
+from monarch_titan.resume.read_only import find_run
 
 
 class SaveProgress:
@@ -52,14 +52,14 @@ class SaveProgress:
 
 
 def save_and_wait(folder: Path) -> int:
-    """Make the run in a folder save, and return that step. Raises Refused and RunFailed."""
+    """Make the run in a folder save, and return that step. Raises RequestRefused and RunFailed."""
     if (answer := requests.ask(folder, {"save": True})) == requests.NO_ANSWER:
         raise RunFailed(answer)
     first = int(answer)
     while True:
         try:
             answer = requests.ask(folder, {"saved_since": first})
-        except requests.Refused as refused:  # the run may have ended with that checkpoint
+        except requests.RequestRefused as refused:  # the run may have ended with that checkpoint
             if (last := newest(find_run(folder).all_checkpoints(), manifests_of=read_manifests).step) >= first:
                 return last
             raise RunFailed(f"no checkpoint was saved: {refused}") from refused

@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from monarch_titan.control.events import OutlierFound, Step
-from monarch_titan.monitor.readings import Reading, readings_of
+from monarch_titan.monitor.readings import StepReading, readings_of
 
 MAX_STEPS = 1000
 """Maximum number of steps buffered while a replica lags behind."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Mean:
+class StepMean:
     """The values that count at one step."""
 
     step: int
@@ -29,7 +29,7 @@ class Mean:
         return fmean(values, tokens if all(tokens) and len(set(tokens)) > 1 else None)
 
     @property
-    def readings(self) -> Mapping[Reading, float]:
+    def readings(self) -> Mapping[StepReading, float]:
         return readings_of(event for _, _, event in self.reports.values() if event)
 
 
@@ -53,7 +53,7 @@ class StepMeans:
         self._repeated = False
         """Whether any replica has reported twice. By then every reporting replica should have reported once."""
         self._newest: tuple[int, float] | None = None
-        self._means: deque[Mean] = deque(maxlen=min(2 * window + 1, MAX_STEPS))
+        self._means: deque[StepMean] = deque(maxlen=min(2 * window + 1, MAX_STEPS))
         """The means that ``newest`` has returned, in ascending order of the steps."""
 
     def add(self, replica: int, step: int, value: float, tokens: int = 0, event: Step | None = None) -> None:
@@ -93,7 +93,7 @@ class StepMeans:
                 self._means.remove(mean)
         self._newest = (self._means[-1].step, self._means[-1].value) if self._means else None
 
-    def since(self, step: int) -> list[Mean]:
+    def since(self, step: int) -> list[StepMean]:
         """Return the recent means from ``step`` on."""
         return [mean for mean in self._means if mean.step >= step]
 
@@ -116,14 +116,14 @@ class StepMeans:
                     break
                 counted = {replica: each for replica, each in values.items() if replica in training}
                 self._forget_means_from(step)
-                self._means.append(Mean(step=step, reports=counted))
+                self._means.append(StepMean(step=step, reports=counted))
                 self._newest = step, self._means[-1].value
                 for earlier in [each for each in self._reported if each < step]:
                     del self._reported[earlier]
                 break
         return self._newest
 
-    def readings(self) -> Mapping[Reading, float]:
+    def readings(self) -> Mapping[StepReading, float]:
         """Return the run's readings at the step that ``newest`` has returned last."""
         return self._means[-1].readings if self._means else {}
 

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from monarch_titan.control import events
-from monarch_titan.monitor.notes import Note, notes_on
-from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary, State
+from monarch_titan.monitor.notes import RunNote, notes_on
 from monarch_titan.monitor.run_state import RunState
-
-__all__ = ["Failure", "Note", "ReplicaSummary", "RunSummary", "State"]
 
 
 class RunSummary(RunState):
@@ -21,9 +18,9 @@ class RunSummary(RunState):
 
     def _clear(self, started: events.RunStarted | None) -> None:
         super()._clear(started)
-        self.notes: list[Note] = []
+        self.notes: list[RunNote] = []
 
     def _update(self, event: events.Event) -> None:
         for kind, text in notes_on(event, self):  # from the state before the event
-            self.notes.append(Note(time=event.time, seconds=self.seconds_at(event.time), kind=kind, text=text))
+            self.notes.append(RunNote(time=event.time, seconds=self.seconds_at(event.time), kind=kind, text=text))
         super()._update(event)

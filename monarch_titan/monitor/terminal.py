@@ -23,29 +23,29 @@ from rich.text import Text
 
 from monarch_titan.control import events
 from monarch_titan.monitor.formats import duration, first_line, loss_at, loss_text
-from monarch_titan.monitor.notes import Note
+from monarch_titan.monitor.notes import RunNote
 from monarch_titan.monitor.repeats import countdown
-from monarch_titan.monitor.replica_summary import ReplicaSummary, State
+from monarch_titan.monitor.replica_summary import ReplicaStatus, ReplicaSummary
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoint
 from monarch_titan.monitor.summary import RunSummary
-from monarch_titan.runtime.files import lossy
+from monarch_titan.runtime.file_io import lossy
 from monarch_titan.runtime.plurals import plural
 
 # Only the terminal's own named colours, so that every line is readable on light and on dark.
 NOTE_STYLES = {"bad": "red", "warning": "yellow", "good": "green", "info": ""}
 STATE_STYLES = {
-    State.STARTING: "cyan",
-    State.TRAINING: "green",
-    State.HEALING: "yellow",
-    State.BEHIND: "yellow",
-    State.WAITING: "cyan",
-    State.READY: "green",
-    State.FINISHED: "green",
-    State.RESPAWNING: "red",
-    State.REALLOCATING: "red",
-    State.STOPPED: "yellow",
-    State.LOST: "bold red",
-    State.LEFT: "",
+    ReplicaStatus.STARTING: "cyan",
+    ReplicaStatus.TRAINING: "green",
+    ReplicaStatus.HEALING: "yellow",
+    ReplicaStatus.BEHIND: "yellow",
+    ReplicaStatus.WAITING: "cyan",
+    ReplicaStatus.READY: "green",
+    ReplicaStatus.FINISHED: "green",
+    ReplicaStatus.RESPAWNING: "red",
+    ReplicaStatus.REALLOCATING: "red",
+    ReplicaStatus.STOPPED: "yellow",
+    ReplicaStatus.LOST: "bold red",
+    ReplicaStatus.LEFT: "",
 }
 
 REFRESHES_PER_SECOND = 4
@@ -239,7 +239,7 @@ def frame(summary: RunSummary, *, now: float, height: int) -> RenderableType:
     # Stable, so that replicas keep their order within both halves.
     replicas = sorted(summary.replicas.values(), key=lambda replica: replica.replica)
     if len(replicas) > rows:
-        replicas.sort(key=lambda replica: replica.state is State.TRAINING)
+        replicas.sort(key=lambda replica: replica.state is ReplicaStatus.TRAINING)
     hidden = Counter(replica.state.value for replica in replicas[rows:])
     more = [Text("and " + ", ".join(f"{count} more {state}" for state, count in hidden.items()))] if hidden else []
     return Group(
@@ -274,7 +274,7 @@ def _table(replicas: list[ReplicaSummary], summary: RunSummary, now: float) -> T
     # Fixed widths: columns that move with every number are hard to read.
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="bold")
     table.add_column("replica", justify="right", no_wrap=True)
-    table.add_column("state", min_width=len(State.WAITING.value), no_wrap=True)
+    table.add_column("state", min_width=len(ReplicaStatus.WAITING.value), no_wrap=True)
     for name, width in {"step": 6, "loss": 8, "tokens/s": 9, "outer steps": 11, "attempts": 8}.items():
         table.add_column(name, justify="right", min_width=width, no_wrap=True)
     speeds = summary.speeds(now)
@@ -321,7 +321,7 @@ def _progress(summary: RunSummary, now: float) -> Table:
     return line
 
 
-def note_line(note: Note) -> Table:
+def note_line(note: RunNote) -> Table:
     """Render a note with its time. Long text wraps with a hanging indent."""
     line = Table.grid(padding=(0, 1, 0, 0))
     line.add_column(no_wrap=True)

@@ -8,7 +8,7 @@ from typing import Any
 
 from monarch_titan.control import events
 from monarch_titan.monitor.outliers import is_refused
-from monarch_titan.monitor.replica_summary import State
+from monarch_titan.monitor.replica_summary import ReplicaStatus
 from monarch_titan.monitor.summary import RunSummary
 
 MAX_TIMELINE_ENTRIES = 1000
@@ -18,18 +18,18 @@ LISTED_QUORUMS = 12
 """The newest quorums, whose members the page lists."""
 
 PHASES = {
-    State.STARTING: "starting",
-    State.TRAINING: "training",
-    State.HEALING: "healing",
-    State.BEHIND: "healing",
-    State.WAITING: "finished",
-    State.FINISHED: "finished",
-    State.READY: "ready",
-    State.RESPAWNING: "away",
-    State.REALLOCATING: "away",
-    State.LOST: "away",
-    State.LEFT: "gone",
-    State.STOPPED: "gone",
+    ReplicaStatus.STARTING: "starting",
+    ReplicaStatus.TRAINING: "training",
+    ReplicaStatus.HEALING: "healing",
+    ReplicaStatus.BEHIND: "healing",
+    ReplicaStatus.WAITING: "finished",
+    ReplicaStatus.FINISHED: "finished",
+    ReplicaStatus.READY: "ready",
+    ReplicaStatus.RESPAWNING: "away",
+    ReplicaStatus.REALLOCATING: "away",
+    ReplicaStatus.LOST: "away",
+    ReplicaStatus.LEFT: "gone",
+    ReplicaStatus.STOPPED: "gone",
 }
 
 PHASE_PRIORITY = ("away", "healing", "starting", "training", "ready", "finished", "gone")
@@ -48,7 +48,7 @@ class QuorumMembers:
     """Size of the quorum. Some members may not have reported it yet."""
 
 
-class Timeline:
+class ReplicaTimeline:
     """Folds events into phases; times are epoch seconds. The summary must receive each event first."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class Timeline:
             case events.RunStarted():  # the start before may have no end
                 self._starts += 1
                 for name in self.phases:
-                    self._note(name, self._last_time, State.STOPPED)
+                    self._note(name, self._last_time, ReplicaStatus.STOPPED)
             case events.OuterStep():
                 event = _mean_of(event)
                 begin = event.time - event.seconds
@@ -74,7 +74,7 @@ class Timeline:
                 training = begin - changes[-1][0] if changes and changes[-1][1] == "training" else 0.0
                 self.exchanges.append((begin, round(max(0.0, min(event.waiting_seconds, training)), 3), event))
             case events.SpareLeft():
-                self._note(f"spare {event.spare}", event.time, State.LEFT)
+                self._note(f"spare {event.spare}", event.time, ReplicaStatus.LEFT)
             case events.Quorum():
                 members = self.quorums.setdefault(
                     (self._starts, event.quorum_id), QuorumMembers(event.time, summary.planned_replicas)
@@ -122,7 +122,7 @@ class Timeline:
             ],
         }
 
-    def _note(self, name: str, time: float, state: State) -> None:
+    def _note(self, name: str, time: float, state: ReplicaStatus) -> None:
         phase = PHASES[state]
         changes = self.phases[name]
         if changes and changes[-1][1] == phase:

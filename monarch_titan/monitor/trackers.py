@@ -17,8 +17,8 @@ from monarch_titan.errors import reason_of
 from monarch_titan.monitor import repeats
 from monarch_titan.monitor.formats import first_line
 from monarch_titan.monitor.outliers import DISCARDING
-from monarch_titan.monitor.replica_summary import State
-from monarch_titan.monitor.step_means import Mean, StepMeans
+from monarch_titan.monitor.replica_summary import ReplicaStatus
+from monarch_titan.monitor.step_means import StepMean, StepMeans
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.wandb_process import WandB
 from monarch_titan.titan import installed
@@ -44,7 +44,7 @@ REPEATED = "steps/repeated"
 """How far the trackers' axis is ahead of the step's number. It counts repeated steps again, and never turns."""
 
 
-class Tracker:
+class TrackerWriter:
     """Writes the metrics of a single run to the trackers that the configuration enables."""
 
     def __init__(self, config: MonarchTrainer.Config, folder: Path) -> None:
@@ -123,7 +123,7 @@ class Tracker:
     def _heals(self, replica: int) -> bool:
         """Whether the replica trains on a state that healing is about to replace."""
         replicas = self._summary.replicas
-        return replica in replicas and replicas[replica].state is State.HEALING
+        return replica in replicas and replicas[replica].state is ReplicaStatus.HEALING
 
     def _add(
         self, name: str, event: events.Step | events.Validation | events.Metrics, value: float, tokens: int = 0
@@ -219,7 +219,7 @@ class Tracker:
             writer.close(event.status)
 
 
-def _values(name: str, mean: Mean) -> dict[str, float]:
+def _values(name: str, mean: StepMean) -> dict[str, float]:
     return {name: mean.value} | {reading.tracked: value for reading, value in mean.readings.items()}
 
 

@@ -6,14 +6,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from monarch_titan.checkpoints.folder.run_record import RunRecord
-from monarch_titan.runtime.secret_values import Carrier
+from monarch_titan.runtime.secret_values import SecretCarrier
 
 WATCHED = ("monarch", "monarch.recovery", "fault_tolerance", "fault_tolerance.outer_optimizer")
 """This package's tables with a default that follows other options. They record assignments after ``load``."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Origins:
+class OptionOrigins:
     """Where the values of a loaded configuration came from, by full option name. Empty for a function's result."""
 
     sources: dict[str, str] = field(default_factory=dict)
@@ -34,7 +34,7 @@ class Origins:
     checkpointer: dict[str, Any] = field(default_factory=dict)
     """The options of checkpoints that are off, for which TorchTitan 0.4 has no section."""
 
-    secrets: Carrier = field(default_factory=Carrier, compare=False, repr=False)
+    secrets: SecretCarrier = field(default_factory=SecretCarrier, compare=False, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

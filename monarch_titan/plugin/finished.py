@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 import tomli
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.checkpoints.folder.last_success import LastSuccess
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RUN_RECORD
+from monarch_titan.checkpoints.folder.step_files import read_options
 from monarch_titan.config.toml_text import inline
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup

@@ -17,9 +17,9 @@ from typing import Any
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder import users_files
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.checkpoints.folder.files import CONFIG
 from monarch_titan.checkpoints.folder.replacement import finish_replacements
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import CONFIG
 from monarch_titan.config.checks import check_dump_folder
 from monarch_titan.config.copies import return_own_state
 from monarch_titan.config.notes import notes
@@ -34,7 +34,8 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import gpu_warnings
 from monarch_titan.host.forkserver_early import discard_server
 from monarch_titan.host.host_check import FLOAT8_COMM, FLOAT8_EXPERTS
-from monarch_titan.launch.agents.leases import Lease, end_previous_run, keeping_hosts
+from monarch_titan.installation import versions
+from monarch_titan.launch.agents.leases import SessionLease, end_previous_run, keeping_hosts
 from monarch_titan.launch.agents.session import monarch_timeouts
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.schedulers import own_job
@@ -44,18 +45,18 @@ from monarch_titan.monitor.trained_lines import tokens_up_to
 from monarch_titan.monitor.training_time import training_time
 from monarch_titan.options.sections import Monarch
 from monarch_titan.plugin.size_changes import SizeChanges
-from monarch_titan.plugin.sizes import Sizes
+from monarch_titan.plugin.sizes import ReplicaSizes
 from monarch_titan.plugin.start_check import StartCheck
 from monarch_titan.resume.data import RunData
 from monarch_titan.resume.earlier_starts import keep_first_model, kept_checkpoint_notes
+from monarch_titan.resume.from_torchtitan import borrow, remove_borrowed
 from monarch_titan.resume.one_time import set_record
 from monarch_titan.resume.previous import choose, saved_run
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.run_checkpoints import resumed_event
 from monarch_titan.resume.source_tokens import continue_sources
-from monarch_titan.resume.way_in import borrow, remove_borrowed
 from monarch_titan.runtime import entry_point, shared_files
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.runtime.secret_values import fully_redacted
 from monarch_titan.runtime.timeouts import LOCK_SECONDS, REPEAT_SECONDS
 from monarch_titan.stored.config import config_text, is_stored, read_as_written
@@ -67,7 +68,6 @@ from monarch_titan.titan.text.assets import copy_assets_to_run
 from monarch_titan.titan.text.tokenizer import is_stock
 from monarch_titan.titan.user_code.calls import keeping_run_folder
 from monarch_titan.training.trainer import MonarchTrainer
-from monarch_titan.upstream import versions
 
 PACKAGES = (versions.NAME, "torch", "torchtitan", "torchft", "torchmonarch")
 
@@ -88,7 +88,7 @@ class RunPlan:
     """The observers that the configuration enables. They serve only this start."""
     observers: tuple[Callable[[Event], None], ...]
     """The caller's."""
-    sizes: Sizes
+    sizes: ReplicaSizes
     host_requirements: dict[str, Any]
     """The files, package versions and kernels that remote hosts need."""
     environment: dict[str, str]
@@ -282,7 +282,7 @@ def _remove_if_unused(new: list[Path]) -> None:
 
 def _wait_for_previous_hosts(folder: Path, tell: Callable[[str], None]) -> None:
     """Let trainers that outlived their controller save and stop, and collect their events."""
-    if Lease.all(folder):
+    if SessionLease.all(folder):
         tell("waiting for the hosts of the previous controller to save and stop")
     end_previous_run(folder)
     merge_backlogs(folder)

@@ -15,17 +15,17 @@ from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.bucket.last_upload import train_and_upload
-from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.folder.last_success import LastSuccess
-from monarch_titan.control.contracts import Cluster, HostShortage
+from monarch_titan.control.contracts import ClusterHandle, HostShortage
 from monarch_titan.control.events import SIZE_CHANGES, Event, RunFinished
-from monarch_titan.control.faults import Injector
+from monarch_titan.control.faults import FaultInjector
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.signals import Interrupted, begin_next_start, interruptible, terminate, uninterrupted
 from monarch_titan.controller.controller import Controller
-from monarch_titan.controller.failures.verdict import Verdict
+from monarch_titan.controller.failures.verdict import FatalFailure
 from monarch_titan.controller.time_limit import time_to_save
 from monarch_titan.errors import ConfigError, RunFailed, one_line
 from monarch_titan.launch.contracts import MeshLauncher
@@ -35,13 +35,13 @@ from monarch_titan.plugin.finished import AlreadyFinished
 from monarch_titan.plugin.prepare import RunPlan, prepare, say
 from monarch_titan.plugin.size_changes import SizeChanges
 from monarch_titan.resume.run_checkpoints import RunCheckpoints
-from monarch_titan.runtime.files import output_to, raise_open_file_limit
+from monarch_titan.runtime.file_io import output_to, raise_open_file_limit
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.runtime.rotation import rotate_shared
 from monarch_titan.runtime.tasks import alongside, cancel, run_in_thread, suspend_running_loop
 from monarch_titan.runtime.timeouts import LIMIT_SIGNAL_SECONDS, TELL_SECONDS
 from monarch_titan.titan import installed
-from monarch_titan.titan.user_code.packing import Program, require_packable_patches
+from monarch_titan.titan.user_code.packing import ProgramState, require_packable_patches
 from monarch_titan.titan.user_code.source_files import freeze
 from monarch_titan.training.callbacks import overriding
 from monarch_titan.training.trainer import MonarchTrainer
@@ -66,7 +66,7 @@ def run(
             the recorded events, and the observers get only the last, ``RunFinished``.
     """
     raise_open_file_limit()
-    program = Program.running(config)  # before the checks run a user's code, which the ranks will run themselves
+    program = ProgramState.running(config)  # before the checks run a user's code, which the ranks will run themselves
     require_packable_patches(config, program)
     try:
         with contextlib.ExitStack() as held:  # it gets the folder's lock
@@ -92,7 +92,7 @@ def _start(
     config: MonarchTrainer.Config,
     observers: Sequence[Callable[[Event], None]],
     summary: Callable[[Event], None],
-    program: Program,
+    program: ProgramState,
     changes: SizeChanges,
     held: contextlib.ExitStack,
 ) -> RunPlan:
@@ -181,7 +181,7 @@ def _event_log(plan: RunPlan, summary: Callable[[Event], None], changes: SizeCha
         events.close()
 
 
-async def _run_on_hosts(plan: RunPlan, program: Program, events: EventLog, changes: SizeChanges) -> None:
+async def _run_on_hosts(plan: RunPlan, program: ProgramState, events: EventLog, changes: SizeChanges) -> None:
     """Train, and keep the hosts for the last upload. Raises RunFailed or Interrupted."""
     monarch = plan.config.monarch
     os.environ.update(plan.environment)
@@ -200,7 +200,7 @@ async def _run_on_hosts(plan: RunPlan, program: Program, events: EventLog, chang
             await _run_controller(plan, program, events, changes, hosts)
             return
         expected = 0 if monarch.scheduler == "local" else monarch.num_replicas * monarch.hosts_per_replica
-        transfers = Transfers(remote, hosts.movers, expected, events)
+        transfers = BucketTransfers(remote, hosts.movers, expected, events)
         train = functools.partial(_run_controller, plan, program, events, changes, hosts, transfers)
         if not plan.saved.saves:
             await train()
@@ -212,11 +212,11 @@ async def _run_on_hosts(plan: RunPlan, program: Program, events: EventLog, chang
 
 async def _run_controller(
     plan: RunPlan,
-    program: Program,
+    program: ProgramState,
     events: EventLog,
     changes: SizeChanges,
     hosts: MeshLauncher,
-    transfers: Transfers | None = None,
+    transfers: BucketTransfers | None = None,
     on_abort: Callable[[], None] = lambda: None,
 ) -> None:
     """Train to the end; raises RunFailed or Interrupted. ``on_abort`` is called if a signal stops the run at once."""
@@ -230,13 +230,13 @@ async def _run_controller(
     preload = monarch.fork_server is not False
     changes.sources = changes.sources or freeze(config)
     async with MonarchCluster(config, program, changes.sources, folder, hosts, events, preload=preload) as cluster:
-        injector = Injector(monarch.faults, events, hosts.signal, resumed=checkpoint.step)
+        injector = FaultInjector(monarch.faults, events, hosts.signal, resumed=checkpoint.step)
         events.react(injector)
         checkpoints = RunCheckpoints(config, plan.saved, checkpoint, events, cluster.update_config)
         controller = build_controller(cluster, config, checkpoints, events, hosts.shortage, plan.trained_seconds)
         hosts.be_patient_if(lambda: controller.patience.has_trained or changes.may_wait_for_hosts)
         if changes.replicas and changes.replicas != monarch.num_replicas:
-            with contextlib.suppress(requests.Refused):  # none of them has saved the checkpoint
+            with contextlib.suppress(requests.RequestRefused):  # none of them has saved the checkpoint
                 controller.scale(min(changes.replicas, monarch.data_shards), reason="as before the change of size")
         stop_command = changes.stop
         events.react(saves := SaveProgress(has_bucket=transfers is not None))
@@ -305,7 +305,7 @@ async def _until_end(run: asyncio.Task[None], end: Callable[[signal.Signals], bo
             raise
 
 
-def _store_failure(plan: RunPlan, verdict: Verdict | None, reason: str) -> None:
+def _store_failure(plan: RunPlan, verdict: FatalFailure | None, reason: str) -> None:
     """Store the failure that has ended the run, if the next start may meet it again."""
     if verdict is not None and (place := verdict.place):
         is_repeated = plan.last_failure is not None and plan.last_failure.place == place
@@ -314,7 +314,7 @@ def _store_failure(plan: RunPlan, verdict: Verdict | None, reason: str) -> None:
 
 
 def build_controller(
-    cluster: Cluster,
+    cluster: ClusterHandle,
     config: MonarchTrainer.Config,
     checkpoints: RunCheckpoints,
     log: Callable[[Event], None],
@@ -395,7 +395,9 @@ def _handle_request(
     """Execute a ``stop``, ``save`` or ``scale`` request and return a one-line reply."""
     if request.keys() & {"save", "saved_since"}:
         if saves is None:
-            raise requests.Refused("the run saves no checkpoints: see checkpoint.enable and checkpoint.load_only.")
+            raise requests.RequestRefused(
+                "the run saves no checkpoints: see checkpoint.enable and checkpoint.load_only."
+            )
         return str(controller.save()) if "save" in request else saves.answer(request["saved_since"])
     if request.get("stop"):
         stop_command.set()

@@ -22,12 +22,12 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.folder.requests import POLL_SECONDS
 from monarch_titan.controller.controller import Controller
-from monarch_titan.controller.resizing import Change, Resizing, smaller_sizes
+from monarch_titan.controller.resizing import ResizePolicy, ResizeProposal, smaller_sizes
 from monarch_titan.errors import ConfigError
-from monarch_titan.launch.agents.host_table import Health
+from monarch_titan.launch.agents.host_table import MachineHealth
 from monarch_titan.monitor.save_request import SaveProgress
-from monarch_titan.plugin.sizes import Sizes, checked_at
-from monarch_titan.runtime.frozen_sources import Sources
+from monarch_titan.plugin.sizes import ReplicaSizes, checked_at
+from monarch_titan.runtime.frozen_sources import FrozenSources
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -44,12 +44,12 @@ class SizeChanges:
         """The hosts per replica of the next start. None until the run changes them: the checkpoint then decides."""
         self.began = 0.0
         """The epoch time of the first start."""
-        self.sizes: Sizes | None = None
-        self.sources: Sources | None = None
+        self.sizes: ReplicaSizes | None = None
+        self.sources: FrozenSources | None = None
         """The user's files as they were at the first start."""
         self.replicas: int | None = None
         """The number that ``scale`` has set."""
-        self.health: dict[str, Health] = {}
+        self.health: dict[str, MachineHealth] = {}
         self.news = ""
         """The reason for the next start, as its report gives it."""
         self.stop = threading.Event()
@@ -62,12 +62,12 @@ class SizeChanges:
         self._proven: set[int] = set()
         """The sizes that have trained."""
         self._has_outer_steps = True
-        self._resizing: Resizing | None = None
+        self._resizing: ResizePolicy | None = None
         self._failures: Counter[int] = Counter()
         self._saves = SaveProgress(has_bucket=False)
         self._fail: Callable[[str], None] = lambda _: None
 
-    def begin(self, config: MonarchTrainer.Config, sizes: Sizes) -> None:
+    def begin(self, config: MonarchTrainer.Config, sizes: ReplicaSizes) -> None:
         """Follow the start of a configuration, which has its size."""
         monarch = config.monarch
         self.sizes = sizes
@@ -79,7 +79,7 @@ class SizeChanges:
         speeds = sizes.speeds
         if monarch.min_hosts_per_replica is None:  # only to tell what the option would gain
             speeds = speeds | dict.fromkeys(smaller_sizes(self._present), 1.0)
-        self._resizing = Resizing(self._present, speeds, monarch.num_replicas, monarch.replicas_needed)
+        self._resizing = ResizePolicy(self._present, speeds, monarch.num_replicas, monarch.replicas_needed)
 
     def __call__(self, event: Event) -> None:
         assert self._resizing is not None
@@ -169,7 +169,7 @@ async def _save(controller: Controller, saves: SaveProgress) -> str | None:
     return None
 
 
-async def _tell_gain(config: MonarchTrainer.Config, resizing: Resizing, log: Callable[[Event], None]) -> None:
+async def _tell_gain(config: MonarchTrainer.Config, resizing: ResizePolicy, log: Callable[[Event], None]) -> None:
     """Log the first change that would be due with the option. Never returns."""
     while not _is_valid(config, change := await resizing.due()):
         resizing.rule_out(change.hosts_per_replica)
@@ -177,7 +177,7 @@ async def _tell_gain(config: MonarchTrainer.Config, resizing: Resizing, log: Cal
     await asyncio.Future()
 
 
-def _is_valid(config: MonarchTrainer.Config, change: Change) -> bool:
+def _is_valid(config: MonarchTrainer.Config, change: ResizeProposal) -> bool:
     try:
         checked_at(config, change.hosts_per_replica)
     except ConfigError:

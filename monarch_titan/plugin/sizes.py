@@ -11,7 +11,7 @@ from monarch_titan.config.checks import check
 from monarch_titan.controller.resizing import smaller_sizes
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import measure
-from monarch_titan.estimate.plan import Assumptions, plan
+from monarch_titan.estimate.plan import PlanAssumptions, plan
 from monarch_titan.launch.agents.job_queue import mixes_jobs
 from monarch_titan.launch.launcher import scheduler
 from monarch_titan.options.given import require
@@ -29,7 +29,7 @@ MOST_SIZES = 8
 """The model is sharded once for each, which takes seconds for a large one."""
 
 
-class Sizes(NamedTuple):
+class ReplicaSizes(NamedTuple):
     """The numbers of hosts with which a replica can train."""
 
     speeds: dict[int, float]
@@ -38,12 +38,12 @@ class Sizes(NamedTuple):
     """The reason against the largest of the others."""
 
 
-def allowed_sizes(config: MonarchTrainer.Config) -> Sizes:
+def allowed_sizes(config: MonarchTrainer.Config) -> ReplicaSizes:
     """Return the sizes of a checked job: only its own without the option. Raises ConfigError."""
     monarch = config.monarch
     full = monarch.hosts_per_replica
     if (fewest := monarch.min_hosts_per_replica) is None:
-        return Sizes({full: 1.0})
+        return ReplicaSizes({full: 1.0})
     if not (possible := smaller_sizes(full)):
         raise ConfigError.must(OPTION, "not be set with fewer than 4 monarch.hosts_per_replica", fewest)
     rule = f"be between {possible[-1]} and {possible[0]}, at most a quarter below monarch.hosts_per_replica"
@@ -84,7 +84,7 @@ def fewest_extra_hosts(config: MonarchTrainer.Config) -> int:
     return 0 if mixes_jobs(scheduler(monarch, Path(config.dump_folder)), 0) else 1
 
 
-def possible_sizes(config: MonarchTrainer.Config, most: int = MOST_SIZES) -> Sizes:
+def possible_sizes(config: MonarchTrainer.Config, most: int = MOST_SIZES) -> ReplicaSizes:
     """Return the sizes that pass the checks and fit ``monarch.target_gpu``, down to the option if that is set.
 
     The search ends after ``most`` smaller ones.
@@ -103,7 +103,7 @@ def possible_sizes(config: MonarchTrainer.Config, most: int = MOST_SIZES) -> Siz
         speeds[size] = speed / full_speed
         if len(speeds) > most:
             break
-    return Sizes(speeds, obstacle)
+    return ReplicaSizes(speeds, obstacle)
 
 
 def _speed(config: MonarchTrainer.Config, *, must_fit: bool = True) -> float:
@@ -112,7 +112,7 @@ def _speed(config: MonarchTrainer.Config, *, must_fit: bool = True) -> float:
         if config.monarch.target_gpu is None:
             measure(config)
             return 1.0
-        job = plan(config, gpu=None, hosts=None, assumed=Assumptions())
+        job = plan(config, gpu=None, hosts=None, assumed=PlanAssumptions())
     except InspectionFailed:  # the model works only in a trainer, whose first steps will tell
         return 1.0
     if must_fit and (shortage := job.estimate.shortage()):

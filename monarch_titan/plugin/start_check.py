@@ -7,7 +7,7 @@ from collections.abc import Generator
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
+from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt
 from monarch_titan.config.checks import check, check_here, check_outcome
 from monarch_titan.config.resolve import resolve, with_checkpoints
 from monarch_titan.config.vocabulary import use_trained_tokenizer
@@ -15,7 +15,7 @@ from monarch_titan.config.writer import require_same_code, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_disk, check_memory
 from monarch_titan.plugin.finished import require_present_phase, require_whole_phase, require_work
-from monarch_titan.plugin.sizes import Sizes, allowed_sizes, take_size
+from monarch_titan.plugin.sizes import ReplicaSizes, allowed_sizes, take_size
 from monarch_titan.resume.checks import (
     adapt,
     changed_options,
@@ -59,7 +59,7 @@ class StartCheck:
         saved: SavedRun,
         checkpoint: ResumePoint,
         size: int | None = None,
-        sizes: Sizes | None = None,
+        sizes: ReplicaSizes | None = None,
     ) -> None:
         self._size = size
         self.sizes = sizes

@@ -2,7 +2,7 @@
 
 1. Each member has the sum, and it matches what they have sent (``quorum.buffer``).
 2. No member is an outlier (``quorum.outlier_guard``).
-3. The members' shared state is equal (``quorum.comparison``). This follows the guard, because the fingerprints
+3. The members' shared state is equal (``quorum.replica_comparison``). This follows the guard, because the fingerprints
    of two replicas cannot tell which one has wrong weights.
 4. With ``same_step``, all members have ended their window at the same step.
 5. All ranks of the replica vote.
@@ -17,16 +17,16 @@ import torch
 
 from monarch_titan.control.events import OTHER_STEPS
 from monarch_titan.quorum.buffer import SumBuffer
-from monarch_titan.quorum.comparison import Comparison, SharedState
 from monarch_titan.quorum.manager import ReplicaManager
-from monarch_titan.quorum.outliers.base import Guard
-from monarch_titan.quorum.outliers.meter import Drift
-from monarch_titan.rank.data_position import CommittedBatches, Position
+from monarch_titan.quorum.outliers.base import BaseGuard
+from monarch_titan.quorum.outliers.meter import WeightDrift
+from monarch_titan.quorum.replica_comparison import ReplicaComparison, SharedState
+from monarch_titan.rank.data_position import CommittedBatches, DataPosition
 from monarch_titan.rank.global_request import GlobalRequest
-from monarch_titan.rank.missed_steps import Window, Work
+from monarch_titan.rank.missed_steps import MemberWork, WindowWork
 
 
-class Outcome(Enum):
+class AttemptOutcome(Enum):
     """The end of an attempt."""
 
     COMMITTED = auto()
@@ -49,12 +49,12 @@ class SumAttempt:
         self,
         manager: ReplicaManager,
         consumed: CommittedBatches,
-        guard: Guard,
+        guard: BaseGuard,
         *,
-        position: Position,
+        position: DataPosition,
         request: GlobalRequest,
         contributes: bool,
-        work: Work,
+        work: MemberWork,
         same_step: bool = False,
     ) -> None:
         self._consumed = consumed
@@ -63,7 +63,7 @@ class SumAttempt:
         """After a RETRY, the steps by which this member has to catch up first."""
         self._manager = manager
         self._guard = guard
-        self._comparison = Comparison(manager, consumed)
+        self._comparison = ReplicaComparison(manager, consumed)
         self.position = position
         self.request = request
         self.work = work
@@ -76,7 +76,7 @@ class SumAttempt:
         consumed.write(self._rows["counts"], position.shard, position.drawn, position.ended, request)
         self._rows["work"].view(-1, len(work))[consumed.replica] = torch.tensor(work, device="cpu")
 
-    def note_state(self, state: SharedState, drift: Drift | None = None) -> None:
+    def note_state(self, state: SharedState, drift: WeightDrift | None = None) -> None:
         """Complete the rows, before the sum. ``drift``: that of the weights, if they have global values."""
         self._comparison.write(self._rows["fingerprints"], state)
         self._guard.write(self._rows["stats"], drift, self.position, contributes=self.contributes)
@@ -86,7 +86,7 @@ class SumAttempt:
         buffer.lay_out(numel, terms, self._rows | rows)
         self.buffer = buffer
 
-    def decide(self) -> Outcome:
+    def decide(self) -> AttemptOutcome:
         """Check the summed buffer and vote. Unless the outcome is RETRY, update the data positions."""
         self._guard.check(self.buffer["stats"])
         self._comparison.check(self.buffer["fingerprints"])
@@ -97,17 +97,17 @@ class SumAttempt:
             self._guard.after_failure()
             if self.same_step and self._manager.on_all_ranks(len(cuts) > 1):
                 self.steps_to_train = self.request.steps_cut - min(cuts)
-            return Outcome.RETRY
+            return AttemptOutcome.RETRY
         self.agreed = self._guard.commit(self.buffer["counts"], self.position)
         if self._guard.drops_window:
-            return Outcome.DROPPED
+            return AttemptOutcome.DROPPED
         self.buffer.commit()
-        return Outcome.COMMITTED
+        return AttemptOutcome.COMMITTED
 
-    def window(self, outcome: Outcome) -> Window:
+    def window(self, outcome: AttemptOutcome) -> WindowWork:
         """Return the work of all members, once the attempt has committed."""
-        rows = [Work(*row) for row in self.buffer["work"].view(-1, len(self.work)).tolist()]
-        return Window.of(rows, self._consumed.ended.count(False), is_dropped=outcome is Outcome.DROPPED)
+        rows = [MemberWork(*row) for row in self.buffer["work"].view(-1, len(self.work)).tolist()]
+        return WindowWork.of(rows, self._consumed.ended.count(False), is_dropped=outcome is AttemptOutcome.DROPPED)
 
     def _steps_cut(self) -> set[int]:
         """Return the members' values of ``steps_cut`` if they have to be equal."""

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 import torch
 
 from monarch_titan.quorum import sum_check
-from monarch_titan.quorum.exchange import Exchange, PendingSum
+from monarch_titan.quorum.all_reduce import PendingSum, QuorumAllReduce
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.rank.tensors import fetch, largest_magnitude, on_side_stream, queue_on_side_stream
 from monarch_titan.runtime import tasks
@@ -32,7 +32,7 @@ class SumBuffer:
     Errors and a wrong sum go to the manager, which then votes against the commit.
     """
 
-    def __init__(self, manager: ReplicaManager, exchange: Exchange, device: torch.device) -> None:
+    def __init__(self, manager: ReplicaManager, exchange: QuorumAllReduce, device: torch.device) -> None:
         self._manager = manager
         self._exchange = exchange
         self._device = device
@@ -43,7 +43,7 @@ class SumBuffer:
         """For each bucket that is not measured yet: waits for its sum, and returns it after our description."""
         self._bucket_sizes: list[int] = []
         self._bucket_descriptions: list[torch.Tensor] = []
-        self._measured_buckets: list[sum_check.Measured] = []
+        self._measured_buckets: list[sum_check.BlockStatistics] = []
         self.bytes = 0
         """The total of ``PendingSum.bytes``."""
 

@@ -16,17 +16,17 @@ import torchft
 
 from monarch_titan import upstream
 from monarch_titan.control.events import Quorum
-from monarch_titan.control.fingerprint import Fingerprint, difference
+from monarch_titan.control.fingerprint import StateFingerprint, difference
 from monarch_titan.control.reports import MembersDiffer, PositionSent, QuorumFormed, QuorumRequested
 from monarch_titan.errors import reason_of
-from monarch_titan.float8.collectives import Wire
-from monarch_titan.float8.regions import Regions
+from monarch_titan.float8.collectives import ByteTransport
+from monarch_titan.float8.regions import RegionTransport
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.quorum.state_server import StandIns, StateServer
 from monarch_titan.rank.context import ReplicaContext
-from monarch_titan.rank.parts import Part, Use
 from monarch_titan.rank.process_groups import AbortableNCCL, member_name, member_numbers, process_group
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.state_parts import StatePart, StateScope
 from monarch_titan.rank.step_vote import StepVote
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.addresses import bracketed
@@ -118,7 +118,7 @@ class ReplicaManager(torchft.Manager):
         self.attempt = context.attempt
         self.client = upstream.QuorumClient(self, lambda: context.lighthouse_attempt, self._on_formed, self._ask)
         self.alone = False
-        """Whether all ranks save without a quorum: see ``host.orphans``, and ``Launch.saves_only``."""
+        """Whether all ranks save without a quorum: see ``host.orphans``, and ``LaunchSettings.saves_only``."""
         self.members: list[int] = []
         """Replicas of the last quorum in rank order."""
         self.held = False
@@ -145,7 +145,7 @@ class ReplicaManager(torchft.Manager):
         self.discarded = False
         """Whether this replica has given up its state, and has not healed yet."""
         self._peer_was_held = False
-        self._served: list[Part] = []
+        self._served: list[StatePart] = []
         self._saved_together: dict[str, Any] = {}
         self.register_state_dict_fn("held", self._on_healed, lambda: self.held)
         if self.must_heal:
@@ -155,13 +155,15 @@ class ReplicaManager(torchft.Manager):
         """Mark a wait for peers, which does not count as a hang."""
         return self.context.progress.waiting()
 
-    def serve(self, parts: Iterable[Part]) -> None:
+    def serve(self, parts: Iterable[StatePart]) -> None:
         """Name the parts of the state that TorchFT transfers when it heals a replica in a quorum."""
         self._served = list(parts)
         for part in self._served:
-            self.register_state_dict_fn(part.name, part.loader(Use.QUORUM), functools.partial(self._value_of, part))
+            self.register_state_dict_fn(
+                part.name, part.loader(StateScope.QUORUM), functools.partial(self._value_of, part)
+            )
 
-    def _value_of(self, part: Part) -> Any:
+    def _value_of(self, part: StatePart) -> Any:
         return self._saved_together[part.name] if part.name in self._saved_together else part.save()
 
     def announce_position(self, shard: int, batches: int, data: object) -> None:
@@ -325,7 +327,7 @@ class ReplicaManager(torchft.Manager):
     def _mark_as_behind(self) -> None:
         self.load_state_dict({"step": NEEDS_STATE, "batches_committed": 0})
 
-    def exchange(self, run: Callable[[Wire | Regions], None]) -> None:
+    def exchange(self, run: Callable[[ByteTransport | RegionTransport], None]) -> None:
         """Run a multi-message collective with the quorum and wait for it.
 
         As with ``allreduce``, communication errors are recorded, not raised. The attempt then skips its remaining
@@ -366,7 +368,7 @@ class ReplicaManager(torchft.Manager):
         """Wait for the exchange on this rank's device, and return whether it has succeeded."""
         return self.errored() is None and self._group.errored() is None
 
-    def reject(self, members: dict[int, Fingerprint]) -> None:
+    def reject(self, members: dict[int, StateFingerprint]) -> None:
         """Report members that differ, wait for the controller to stop the wrong ones, and vote against the commit."""
         self.context.report(MembersDiffer(**self.context.ids(), outer_step=self.current_step(), members=members))
         self.context.members.lost_within(FAILURE_REPORT_SECONDS)

@@ -23,36 +23,36 @@ import torch
 from monarch_titan.control.events import HAS_OUTLIER, BatchesCleared, Event, OutlierFound, SpikePersisted
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.quorum.comparison import StateDamaged
 from monarch_titan.quorum.manager import ReplicaManager, StateIsWrong
-from monarch_titan.quorum.outliers.base import Guard
+from monarch_titan.quorum.outliers.base import BaseGuard
 from monarch_titan.quorum.outliers.difference import LastingDifference
-from monarch_titan.quorum.outliers.meter import Drift, Meter, StepLoss
-from monarch_titan.quorum.outliers.response import SHARED_STATS, TRIES, Response, keep_data, skip_data
-from monarch_titan.quorum.outliers.rows import COLUMNS, Role, Row
+from monarch_titan.quorum.outliers.meter import StepLoss, WeightDrift, WindowMeter
+from monarch_titan.quorum.outliers.response import SHARED_STATS, TRIES, OutlierResponse, keep_data, skip_data
+from monarch_titan.quorum.outliers.rows import COLUMNS, MemberRole, MemberRow
 from monarch_titan.quorum.outliers.rule import (
     OVERFLOW,
-    Baseline,
     Excess,
-    Verdict,
-    Window,
+    HealthyBaseline,
+    OutlierVerdict,
+    WindowStatistics,
     WindowStats,
     damage,
     excess,
     judge,
 )
-from monarch_titan.quorum.outliers.spikes import Spikes
-from monarch_titan.quorum.outliers.suspects import Suspect, Suspects
-from monarch_titan.rank.clock import Clock
-from monarch_titan.rank.data_position import CommittedBatches, Position
+from monarch_titan.quorum.outliers.spikes import SpikeHistory
+from monarch_titan.quorum.outliers.suspects import SuspectShards, SuspectWindow
+from monarch_titan.quorum.replica_comparison import StateDamaged
+from monarch_titan.rank.data_position import CommittedBatches, DataPosition
 from monarch_titan.rank.global_request import GlobalRequest
-from monarch_titan.rank.parts import Part, Use
+from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import significant
 
 ON_PURPOSE = '; if your code does that on purpose, set monarch.recovery.outliers = "report"'
 
 
-class OutlierGuard(Guard):
+class OutlierGuard(BaseGuard):
     """Judges one rank's exchanges.
 
     Args:
@@ -64,15 +64,15 @@ class OutlierGuard(Guard):
     def __init__(
         self,
         manager: ReplicaManager,
-        clock: Clock,
+        clock: StepClock,
         consumed: CommittedBatches,
-        meter: Meter,
+        meter: WindowMeter,
         config: FaultTolerance,
         policy: RecoveryPolicy,
         *,
         setting: str,
         has_user_code: bool,
-        report_skipped: Callable[[Position, str], None],
+        report_skipped: Callable[[DataPosition, str], None],
         checkpoint_until: Callable[[int], int | None],
     ) -> None:
         super().__init__(consumed)
@@ -89,19 +89,19 @@ class OutlierGuard(Guard):
         self._averages_gradients = config.semi_sync_method == "none"
         self.skips_data = policy.outliers == "skip"
         self.size = COLUMNS * len(consumed.counts)
-        self._baseline = Baseline()
-        self._suspects = Suspects()
-        self._spikes = Spikes()
+        self._baseline = HealthyBaseline()
+        self._suspects = SuspectShards()
+        self._spikes = SpikeHistory()
         self._difference = LastingDifference(consumed.replica, config.interval)
         self._sent_steps = 0
-        self._rows: dict[int, Row] = {}
-        self._verdict = Verdict({})
-        self._response = Response()
-        self._left_out: tuple[int, Row] | None = None
+        self._rows: dict[int, MemberRow] = {}
+        self._verdict = OutlierVerdict({})
+        self._response = OutlierResponse()
+        self._left_out: tuple[int, MemberRow] | None = None
         """The number of outer steps when this replica was last an outlier, and its row since then."""
 
-    def parts(self) -> list[Part]:
-        return [Part("outliers", Use.ALL, self._save, self._load, is_data_position=True)]
+    def parts(self) -> list[StatePart]:
+        return [StatePart("outliers", StateScope.ALL, self._save, self._load, is_data_position=True)]
 
     def _save(self) -> bytes:
         """Pickle built-in types only, so that no checkpoint depends on the name of a class."""
@@ -114,31 +114,33 @@ class OutlierGuard(Guard):
     def _load(self, state: bytes) -> None:
         setting, baseline, suspects, *spikes = pickle.loads(state)  # version 0.3.0 has saved no spikes
         self._meter.forget()
-        self._spikes = Spikes(**spikes[0]) if spikes else Spikes()
+        self._spikes = SpikeHistory(**spikes[0]) if spikes else SpikeHistory()
         if setting == self._setting:
-            self._baseline = Baseline(**baseline | {"periods": [WindowStats(*each) for each in baseline["periods"]]})
-            readers = {shard: Suspect(*suspect) for shard, suspect in suspects["readers"].items()}
-            self._suspects = Suspects(**suspects | {"readers": readers}) if self._acts else Suspects()
+            self._baseline = HealthyBaseline(
+                **baseline | {"periods": [WindowStats(*each) for each in baseline["periods"]]}
+            )
+            readers = {shard: SuspectWindow(*suspect) for shard, suspect in suspects["readers"].items()}
+            self._suspects = SuspectShards(**suspects | {"readers": readers}) if self._acts else SuspectShards()
 
     def note_step(self, loss: StepLoss, norm: torch.Tensor | None = None) -> None:
         self._meter.note_step(loss, norm)
 
     # Before a save ---------------------------------------------------------------------------------------------------
 
-    def objection(self, drift: Drift | None, shard: int) -> str:
+    def objection(self, drift: WeightDrift | None, shard: int) -> str:
         return self._explain(found) if (found := self._excess_alone(drift, shard)) else ""
 
-    def drop_if_wrong(self, drift: Drift, shard: int) -> bool:
+    def drop_if_wrong(self, drift: WeightDrift, shard: int) -> bool:
         if found := self._excess_alone(drift, shard):
             self._report_stats(found, shard, "left out" if drift.steps else "restored")
             self._meter.forget()
             self._meter.reset_optimizers(wholly="optimizer_norm" in found)
         return bool(found)
 
-    def _excess_alone(self, drift: Drift | None, shard: int) -> Excess:
+    def _excess_alone(self, drift: WeightDrift | None, shard: int) -> Excess:
         if not self._acts:
             return {}
-        window = Window(shard, self._meter.stats(drift))
+        window = WindowStatistics(shard, self._meter.stats(drift))
         found = excess(window, self._baseline, [], has_user_code=self._has_user_code)
         # A high loss can wait for the verdict of the next outer step, but it must not cost a checkpoint.
         return damage(found, window.stats, self._baseline) if self._clock.committed or drift is None else found
@@ -148,24 +150,26 @@ class OutlierGuard(Guard):
 
     # An attempt at an outer step -------------------------------------------------------------------------------------
 
-    def write(self, section: torch.Tensor, drift: Drift | None, position: Position, *, contributes: bool) -> None:
+    def write(
+        self, section: torch.Tensor, drift: WeightDrift | None, position: DataPosition, *, contributes: bool
+    ) -> None:
         consumed = self._consumed
         stats = self._meter.stats(drift)
         batches = position.drawn - consumed.counts[position.shard] if consumed.reads(position.shard) else 0
         # The batches of a sync delay are in its weights, although they have no weight in this outer step.
         has_delayed_steps = batches and self._meter.steps and not self._averages_gradients
-        role = Role.TRAINED if contributes or has_delayed_steps else Role.IDLE
-        row = Row(role, batches, Window(position.shard, stats), self._clock.at_end)
+        role = MemberRole.TRAINED if contributes or has_delayed_steps else MemberRole.IDLE
+        row = MemberRow(role, batches, WindowStatistics(position.shard, stats), self._clock.at_end)
         if (earlier := self._row_as_outlier) is not None and earlier.batches:
-            row = replace(earlier, window=Window(earlier.window.shard, stats))
+            row = replace(earlier, window=WindowStatistics(earlier.window.shard, stats))
         self._sent_steps = self._meter.steps
         self.largest_update = stats.largest_update if stats.largest_update < OVERFLOW else math.inf
         section.view(-1, COLUMNS)[consumed.replica] = torch.tensor(row.encode(), dtype=section.dtype)
 
     def check(self, section: torch.Tensor) -> None:
         rows = section.view(-1, COLUMNS).tolist() if self._manager.exchanged() else []
-        self._rows = {replica: Row.decode(row) for replica, row in enumerate(rows) if row[0]}
-        others = {replica: row.window for replica, row in self._rows.items() if row.role is not Role.TRAINED}
+        self._rows = {replica: MemberRow.decode(row) for replica, row in enumerate(rows) if row[0]}
+        others = {replica: row.window for replica, row in self._rows.items() if row.role is not MemberRole.TRAINED}
         self._verdict = judge(self._trained, others, self._baseline, has_user_code=self._has_user_code)
         self._response = self._respond()
         self.drops_window = self._response.drops_window
@@ -174,9 +178,9 @@ class OutlierGuard(Guard):
         if self.drops_window and self._needs_restart():
             raise StateDamaged(f"no replica is healthy: {self._explain(self._own_excess)}")
 
-    def _respond(self) -> Response:
+    def _respond(self) -> OutlierResponse:
         if not self._acts:
-            return Response()
+            return OutlierResponse()
         if self.skips_data:
             return skip_data(self._verdict)
         damaged = {replica: self._damage_of(replica) for replica in self._verdict.outliers}
@@ -198,13 +202,13 @@ class OutlierGuard(Guard):
                 raise StateIsWrong("it is an outlier again right after healing")
             as_outlier = replace(
                 row,
-                role=Role.LEFT_OUT,
+                role=MemberRole.LEFT_OUT,
                 was_damaged=bool(self._damage_of(self._consumed.replica)),
                 exceeded=tuple((name, value) for name, (value, _) in self._own_excess.items()),
             )
             self._left_out = self._manager.current_step(), as_outlier
             self._report_outlier("left out")
-        if is_left_out or row.role is not Role.TRAINED:
+        if is_left_out or row.role is not MemberRole.TRAINED:
             self._manager.discard_state()
 
     @property
@@ -212,7 +216,7 @@ class OutlierGuard(Guard):
         row = self._row_as_outlier
         return row is not None and self._is_skipped(row)
 
-    def commit(self, counts: torch.Tensor, position: Position) -> GlobalRequest:
+    def commit(self, counts: torch.Tensor, position: DataPosition) -> GlobalRequest:
         if self.drops_window:
             self._drop()
         else:
@@ -260,19 +264,19 @@ class OutlierGuard(Guard):
             )
         self._baseline.note_losses(trained.values())
 
-    def _is_skipped(self, row: Row) -> bool:
+    def _is_skipped(self, row: MemberRow) -> bool:
         if not (self.skips_data and row.batches):
             return False
-        return row.window.shard in self._suspects.readers if row.role is Role.LEFT_OUT else self.drops_window
+        return row.window.shard in self._suspects.readers if row.role is MemberRole.LEFT_OUT else self.drops_window
 
-    def _note_batches(self, replica: int, row: Row, *, is_skipped: bool) -> None:
+    def _note_batches(self, replica: int, row: MemberRow, *, is_skipped: bool) -> None:
         """Update the suspects with a member's batches."""
         shard = row.window.shard
         end = self._consumed.counts[shard] + row.batches
         if is_skipped:
             self._suspects.note_skipped(shard)
-        if row.role is Role.LEFT_OUT:
-            self._suspects.note_left_out(shard, Suspect(replica, end, row.exceeded, row.was_damaged))
+        if row.role is MemberRole.LEFT_OUT:
+            self._suspects.note_left_out(shard, SuspectWindow(replica, end, row.exceeded, row.was_damaged))
         elif not is_skipped:
             suspect = self._suspects.note_trained(row.window, end)
             if suspect is not None and replica == self._consumed.replica and not self._own_excess:
@@ -299,15 +303,15 @@ class OutlierGuard(Guard):
         return damaged
 
     @property
-    def _trained(self) -> dict[int, Window]:
-        return {replica: row.window for replica, row in self._rows.items() if row.role is Role.TRAINED}
+    def _trained(self) -> dict[int, WindowStatistics]:
+        return {replica: row.window for replica, row in self._rows.items() if row.role is MemberRole.TRAINED}
 
     @property
     def _own_excess(self) -> Excess:
         return self._verdict.outliers.get(self._consumed.replica, {})
 
     @property
-    def _row_as_outlier(self) -> Row | None:
+    def _row_as_outlier(self) -> MemberRow | None:
         return self._left_out[1] if self._left_out and self._left_out[0] == self._manager.current_step() else None
 
     # Reports ---------------------------------------------------------------------------------------------------------

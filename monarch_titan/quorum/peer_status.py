@@ -20,7 +20,7 @@ WINDOW_OVER = "the window is nearly over"
 SHARD_TAKEN = "a peer reads its data until the next outer step"
 
 
-class Activity(StrEnum):
+class WindowActivity(StrEnum):
     """A rank's place in the cycle of a window."""
 
     TRAINING = auto()
@@ -36,7 +36,7 @@ class Activity(StrEnum):
 class PeerStatus:
     """The progress of a rank that has a state."""
 
-    activity: Activity
+    activity: WindowActivity
     outer_step: int
     lineage: str
     step: int
@@ -69,7 +69,9 @@ def newest(statuses: Mapping[int, PeerStatus]) -> dict[int, PeerStatus]:
 
 def slowest(statuses: Iterable[PeerStatus]) -> PeerStatus | None:
     """Return the peer that reaches the quorum last. A peer that follows others counts only if all do."""
-    return min(statuses, key=lambda each: (each.following, each.activity is Activity.WAITING, each.step), default=None)
+    return min(
+        statuses, key=lambda each: (each.following, each.activity is WindowActivity.WAITING, each.step), default=None
+    )
 
 
 def obstacle(peer: PeerStatus, replica: int, *, fixed_batch: bool) -> str:
@@ -78,7 +80,7 @@ def obstacle(peer: PeerStatus, replica: int, *, fixed_batch: bool) -> str:
         return SHARD_TAKEN
     if fixed_batch and not peer.waits_for(replica):
         return "the peers have divided the fixed global batch among themselves"
-    if peer.activity is not Activity.TRAINING or not peer.step_seconds:
+    if peer.activity is not WindowActivity.TRAINING or not peer.step_seconds:
         return WINDOW_OVER
     return WINDOW_OVER if (peer.quorum_step - peer.step - 1) * peer.step_seconds < MIN_REMAINING_SECONDS else ""
 
@@ -99,7 +101,7 @@ def snapshot_step(source: PeerStatus, *, notice: float, transfer: float = 0.0) -
 
 def step_to_reach(peer: PeerStatus, replica: int) -> int:
     """Return the step that a returning replica must count as done to reach the quorum no later than a peer."""
-    if peer.activity is not Activity.TRAINING or peer.waits_for(replica):
+    if peer.activity is not WindowActivity.TRAINING or peer.waits_for(replica):
         return peer.step
     lead = math.ceil(LEAD_SECONDS / (peer.step_seconds or LEAD_SECONDS))
     return max(peer.step, min(peer.step + lead, peer.quorum_step))

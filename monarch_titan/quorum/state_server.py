@@ -24,14 +24,14 @@ from monarch_titan import upstream
 from monarch_titan.control.copies import StoreAddress
 from monarch_titan.control.data_interface import data_address
 from monarch_titan.errors import one_line
-from monarch_titan.quorum.board import Board, SnapshotOrder
-from monarch_titan.quorum.peer_status import Activity, PeerStatus
+from monarch_titan.quorum.peer_status import PeerStatus, WindowActivity
+from monarch_titan.quorum.snapshot_requests import SnapshotOrder, SnapshotRequests
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.runtime.timeouts import PEER_STATUS_SECONDS, RDMA_PIECE_SECONDS
-from monarch_titan.snapshots.connection import Connection, Refused, Server, connect, listening_socket
-from monarch_titan.snapshots.slots import Place, Received
+from monarch_titan.snapshots.connection import MessageConnection, PeerRefused, ThreadedServer, connect, listening_socket
+from monarch_titan.snapshots.slots import ReceivedSnapshot, SnapshotPlace
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.snapshots.store import Label
+from monarch_titan.snapshots.store import SnapshotLabel
 
 MANAGER = "manager"
 """Name of the part with the state of TorchFT's manager."""
@@ -58,7 +58,7 @@ class StateServer(CheckpointTransport[Any]):
         self._slots = writer.slots
         self._hostname = hostname
         self._timeout = timeout.total_seconds()
-        self.board = Board(self._slots.release, at_end)
+        self.board = SnapshotRequests(self._slots.release, at_end)
         self.quorum_id = 0
         """The quorum whose members now heal from each other."""
         self._stand_ins: StandIns = dict
@@ -69,50 +69,52 @@ class StateServer(CheckpointTransport[Any]):
         self._name = secrets.token_hex(8)  # after a restart, another rank may listen on the same port
         verbs = {"status": self._status, "step": self._before_step, "quorum": self._in_quorum, "rdma": self._offer}
         checked = {verb: functools.partial(self._answer, answer) for verb, answer in verbs.items()}
-        self._server = Server(listening_socket(hostname), self._slots.secret, checked)
+        self._server = ThreadedServer(listening_socket(hostname), self._slots.secret, checked)
         self.address = f"{hostname} {self._server.port} {self._name}"
 
     # Serving ---------------------------------------------------------------------------------------------------------
 
-    def _answer(self, answer: Callable[..., None], connection: Connection, name: str, **arguments: Any) -> None:
+    def _answer(self, answer: Callable[..., None], connection: MessageConnection, name: str, **arguments: Any) -> None:
         if name != self._name:
-            raise Refused("another rank has this address now")
+            raise PeerRefused("another rank has this address now")
         answer(connection, **arguments)
 
-    def _status(self, connection: Connection) -> None:
+    def _status(self, connection: MessageConnection) -> None:
         status = self.board.status()
         connection.send(status=status and dataclasses.asdict(status) | {"address": self.metadata()})
 
-    def _before_step(self, connection: Connection, number: int) -> None:
+    def _before_step(self, connection: MessageConnection, number: int) -> None:
         with self.board.before_step(number) as order:
             self._hand_over(connection, order, lambda: not order.started and self.board.at_end())
 
-    def _in_quorum(self, connection: Connection, number: int) -> None:
+    def _in_quorum(self, connection: MessageConnection, number: int) -> None:
         with self.board.in_quorum(number) as order:
             self._hand_over(connection, order, lambda: False)
 
-    def _hand_over(self, connection: Connection, order: SnapshotOrder, hopeless: Callable[[], bool]) -> None:
+    def _hand_over(self, connection: MessageConnection, order: SnapshotOrder, hopeless: Callable[[], bool]) -> None:
         """Send the place of a snapshot once it is written, and keep it until the peer closes the connection."""
         closed = select.poll()
         closed.register(connection.stream, select.POLLIN)
         while not wait([order.label], POLL_SECONDS).done:
             if closed.poll(0) or hopeless():
-                raise Refused("the peer trains no further step")
+                raise PeerRefused("the peer trains no further step")
         if (error := order.label.exception()) is not None:
-            raise Refused(one_line(error))
+            raise PeerRefused(one_line(error))
         connection.send(store=self._slots.address(), replica=self._slots.replica, label=order.label.result())
         connection.allow_silence()
         connection.receive()
 
-    def _offer(self, connection: Connection, replica: int, label: list[Any]) -> None:
+    def _offer(self, connection: MessageConnection, replica: int, label: list[Any]) -> None:
         if self._slots.rdma is None:
-            raise Refused("the source cannot use RDMA")
-        with self._slots.mapped(replica, Label(*label)) as memory:
+            raise PeerRefused("the source cannot use RDMA")
+        with self._slots.mapped(replica, SnapshotLabel(*label)) as memory:
             self._slots.rdma.offer(connection, memory)
 
     # Asking a peer ---------------------------------------------------------------------------------------------------
 
-    def _request(self, address: str, verb: str, timeout: float, **arguments: Any) -> tuple[Connection, dict[str, Any]]:
+    def _request(
+        self, address: str, verb: str, timeout: float, **arguments: Any
+    ) -> tuple[MessageConnection, dict[str, Any]]:
         """Return the open connection to a peer's server, and its reply within ``timeout`` seconds."""
         host, port, name = address.split()
         with contextlib.ExitStack() as on_error:
@@ -127,14 +129,16 @@ class StateServer(CheckpointTransport[Any]):
         """Return a peer's status, or None if it has no state. Raises OSError if it does not answer."""
         connection, reply = self._request(address, "status", PEER_STATUS_SECONDS)
         with connection:
-            return (fields := reply["status"]) and PeerStatus(**fields | {"activity": Activity(fields["activity"])})
+            return (fields := reply["status"]) and PeerStatus(
+                **fields | {"activity": WindowActivity(fields["activity"])}
+            )
 
     def read(
-        self, place: Place, wanted: Callable[[str], bool], address: str | None
-    ) -> contextlib.AbstractContextManager[Received]:
+        self, place: SnapshotPlace, wanted: Callable[[str], bool], address: str | None
+    ) -> contextlib.AbstractContextManager[ReceivedSnapshot]:
         """Read parts of a peer's snapshot. The rank at ``address`` may offer it over RDMA. Raises OSError."""
 
-        def ask() -> Connection:
+        def ask() -> MessageConnection:
             assert address is not None
             return self._request(address, "rdma", RDMA_PIECE_SECONDS, replica=place.replica, label=place.label)[0]
 
@@ -142,13 +146,15 @@ class StateServer(CheckpointTransport[Any]):
         return self._slots.read(self._slots.nearest(place), wanted, offer=offer, timeout=self._timeout)
 
     @contextlib.contextmanager
-    def order(self, address: str, verb: str, number: int, wait_seconds: float) -> Generator[Received]:
+    def order(self, address: str, verb: str, number: int, wait_seconds: float) -> Generator[ReceivedSnapshot]:
         """Order a snapshot from the peer at ``address``, and yield it. Raises OSError.
 
         With the verb "step", the peer takes it before inner step ``number``; with "quorum", in the quorum with that id.
         """
         connection, reply = self._request(address, verb, wait_seconds, number=number)
-        place = Place(store=StoreAddress(*reply["store"]), replica=reply["replica"], label=Label(*reply["label"]))
+        place = SnapshotPlace(
+            store=StoreAddress(*reply["store"]), replica=reply["replica"], label=SnapshotLabel(*reply["label"])
+        )
         with connection, self.read(place, lambda _: True, address) as received:
             connection.stream.close()
             yield received
@@ -188,7 +194,7 @@ class StateServer(CheckpointTransport[Any]):
     def note_formed(self, quorum_id: int) -> None:
         """Note that a quorum has formed, which no further peer can join."""
         self.quorum_id = quorum_id
-        self.board.update(activity=Activity.EXCHANGING)
+        self.board.update(activity=WindowActivity.EXCHANGING)
 
     def shutdown(self, wait: bool = True) -> None:
         """Stop the server."""

@@ -85,7 +85,7 @@ def bounds_of(description: torch.Tensor) -> torch.Tensor:
     return description[: len(description) // 3]
 
 
-class Measured(NamedTuple):
+class BlockStatistics(NamedTuple):
     """The figures of the blocks of a sum, in consecutive pieces."""
 
     probes: list[torch.Tensor]
@@ -93,13 +93,13 @@ class Measured(NamedTuple):
     """Empty if the bounds are not checked."""
 
 
-def measure(total: Iterable[torch.Tensor], *, quantized: bool = False, with_largest: bool = True) -> Measured:
+def measure(total: Iterable[torch.Tensor], *, quantized: bool = False, with_largest: bool = True) -> BlockStatistics:
     """Measure a sum that comes in consecutive pieces.
 
     Args:
         with_largest: False saves a pass. In float32, a value far beyond its bound also shows in the probe.
     """
-    measured = Measured([], [])
+    measured = BlockStatistics([], [])
     for piece in _whole_blocks(total):
         measured.probes.extend(_probes(piece, quantized=quantized, first_block=sum(map(len, measured.probes))))
         if with_largest:
@@ -107,7 +107,7 @@ def measure(total: Iterable[torch.Tensor], *, quantized: bool = False, with_larg
     return measured
 
 
-def matches(measured: Sequence[Measured], descriptions: Sequence[torch.Tensor]) -> torch.Tensor:
+def matches(measured: Sequence[BlockStatistics], descriptions: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return whether some sums match the sums of the members' descriptions. All share the kernels of one comparison."""
     pairs = sorted(zip(measured, descriptions, strict=True), key=lambda pair: not pair[0].largest)
     bounds, expected, tolerances = torch.cat([each.view(3, len(each) // 3) for _, each in pairs], dim=1)

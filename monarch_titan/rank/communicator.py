@@ -30,7 +30,7 @@ from torch.distributed.distributed_c10d import AllgatherOptions, AllToAllOptions
 
 from monarch_titan import upstream
 from monarch_titan.errors import one_line
-from monarch_titan.float8.collectives import Waitable
+from monarch_titan.float8.collectives import PendingTransfer
 from monarch_titan.rank.tensors import on_this_device
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.timeouts import NCCL_CALL_SECONDS, NCCL_POLL_SECONDS, NCCL_REVOKE_SECONDS
@@ -40,8 +40,8 @@ T = TypeVar("T")
 MILLISECOND = timedelta(milliseconds=1)
 
 
-class Communicator:
-    """A ``Wire`` with an all-reduce, for use within ``run``.
+class NcclCommunicator:
+    """A ``ByteTransport`` with an all-reduce, for use within ``run``.
 
     Args:
         group: from ``upstream.connect_nccl``.
@@ -84,7 +84,7 @@ class Communicator:
         if self.failure:
             raise RuntimeError(self.failure)
 
-    def run(self, exchange: Callable[[Communicator], object]) -> None:
+    def run(self, exchange: Callable[[NcclCommunicator], object]) -> None:
         """Queue an exchange on the current stream. It has succeeded if the stream ends without a ``failure``."""
         if self.failure:
             return
@@ -176,22 +176,22 @@ class Communicator:
                 raise RuntimeError(self.failure or "a member has failed")
             return call(group)
 
-    def _start(self, collective: Callable[[Any], Any]) -> Waitable:
+    def _start(self, collective: Callable[[Any], Any]) -> PendingTransfer:
         return _Queued(self._call(collective), self._call)
 
     # Collectives -----------------------------------------------------------------------------------------------------
 
-    def all_reduce(self, tensors: list[torch.Tensor], options: Any) -> Waitable:
+    def all_reduce(self, tensors: list[torch.Tensor], options: Any) -> PendingTransfer:
         return self._start(lambda group: group.allreduce(tensors, options))
 
     def expect(self, received: torch.Tensor, rows: torch.Tensor) -> None:
         """Do nothing: collectives have no receives to post."""
 
-    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> PendingTransfer:
         # With single tensors, torch 2.13 takes NCCL's "in progress" for an error. With lists, it polls.
         return self._start(lambda group: group.alltoall(list(received), list(sent), AllToAllOptions()))
 
-    def all_gather(self, rows: torch.Tensor) -> Waitable:
+    def all_gather(self, rows: torch.Tensor) -> PendingTransfer:
         return self._start(lambda group: group.all_gather_single(rows.view(-1), rows[self.rank], AllgatherOptions()))
 
 

@@ -21,9 +21,9 @@ from typing import Any
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.contracts import (
     EndEarly,
+    ExitPermission,
     JoinQuorum,
-    Launch,
-    Leave,
+    LaunchSettings,
     Order,
     PeerGone,
     ReplicasWanted,
@@ -33,10 +33,10 @@ from monarch_titan.control.contracts import (
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.control.reports import Report
-from monarch_titan.control.sources import Sources
+from monarch_titan.control.reports import TrainerReport
+from monarch_titan.control.sources import RecoverySources
 from monarch_titan.rank.process_groups import QuorumPeers, member_name
-from monarch_titan.rank.progress import Phase, Progress
+from monarch_titan.rank.progress import ProgressTracker, TrainingPhase
 from monarch_titan.runtime.timeouts import ORPHAN_PEER_SECONDS
 
 
@@ -55,23 +55,23 @@ class ReplicaContext:
     """Name under which peers reach this host."""
     dump_folder: str
     """The replica's output folder."""
-    report: Callable[[Event | Report], None]
+    report: Callable[[Event | TrainerReport], None]
     in_one_message: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
     """Encloses reports that follow each other at once, to send them together."""
-    sources: Sources = field(default_factory=Sources)
+    sources: RecoverySources = field(default_factory=RecoverySources)
     secret: str = field(default="", repr=False)
     """Signs the requests for states between the run's hosts."""
     start: str = ""
     """The id of this start of the run."""
     saves_only: bool = False
-    """See ``Launch``."""
+    """See ``LaunchSettings``."""
     actor: contextvars.Context | None = None
     """The context variables of the rank's Monarch actor, which RDMA needs."""
     positions: KnownPositions = field(default_factory=KnownPositions)
     """Dataloader positions for this rank, as reported by earlier readers of each shard."""
     idle: bool = False
     """Whether the current inner step has no data, because the replica's shards have ended."""
-    progress: Progress = field(default_factory=lambda: Progress(RecoveryPolicy()))
+    progress: ProgressTracker = field(default_factory=lambda: ProgressTracker(RecoveryPolicy()))
     members: QuorumPeers = field(default_factory=QuorumPeers)
     """Members of the current quorum. The actor marks failed peers here."""
     on_failure: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
@@ -91,7 +91,7 @@ class ReplicaContext:
     """Commands after the last step. A future: join one more quorum, then resolve it. None: exit."""
 
     @classmethod
-    def of(cls, launch: Launch, rank: int, **fields: Any) -> ReplicaContext:
+    def of(cls, launch: LaunchSettings, rank: int, **fields: Any) -> ReplicaContext:
         """Return a rank's context in a launch. ``fields`` are those that depend on its process."""
         members = QuorumPeers()
         for peer in launch.gone:
@@ -126,7 +126,7 @@ class ReplicaContext:
                 joined: Future[None] = Future()
                 self.commands.put(joined)
                 await asyncio.wrap_future(joined)
-            case Leave():
+            case ExitPermission():
                 self.commands.put(None)
 
     def note_work(self) -> None:
@@ -148,7 +148,7 @@ class ReplicaContext:
         beat = self.progress.heartbeat()
         if not self.has_work:
             return False
-        if beat.phase is not Phase.PEERS:
+        if beat.phase is not TrainingPhase.PEERS:
             return beat.seconds <= self.progress.stall_limit
         patience = ORPHAN_PEER_SECONDS + 2 * ((beat.longest or 0.0) + self.exchange_seconds)
         if min(beat.seconds, time.monotonic() - self.orphaned_at) > patience:
@@ -179,10 +179,10 @@ class ReplicaContext:
         return {"replica": self.replica, "attempt": self.attempt, "rank": self.rank}
 
 
-class Assignment:
+class ReplicaAssignment:
     """Delivers a trainer's context: immediately for a replica, and after a replica has failed for a spare."""
 
-    def __init__(self, progress: Progress) -> None:
+    def __init__(self, progress: ProgressTracker) -> None:
         self.progress = progress
         self.awaited = threading.Event()
         """Set once the trainer is built as far as possible without a context."""

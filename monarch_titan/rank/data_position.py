@@ -184,7 +184,7 @@ class CommittedBatches:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Position:
+class DataPosition:
     """A position in a rank's data."""
 
     shard: int
@@ -196,7 +196,7 @@ class Position:
     """Whether the shard has no further step."""
 
 
-class Batches:
+class ShardBatches:
     """A seekable iterator over a rank's batches of one shard, counted over the whole run.
 
     ``drawn`` is the number of batches drawn so far, and ``began`` its value at the start of the current window.
@@ -225,7 +225,7 @@ class Batches:
         self.remember(self.position())
         self._readers = readers_in(self._loader_states[count])
 
-    def __iter__(self) -> Batches:
+    def __iter__(self) -> ShardBatches:
         return self
 
     def __next__(self) -> Any:
@@ -242,15 +242,15 @@ class Batches:
         """
         return copy.deepcopy(self._dataloader.state_dict())
 
-    def position(self) -> Position:
-        return Position(shard=self.shard, drawn=self.drawn, state=self._state(), ended=self.ended)
+    def position(self) -> DataPosition:
+        return DataPosition(shard=self.shard, drawn=self.drawn, state=self._state(), ended=self.ended)
 
-    def return_to(self, position: Position) -> None:
+    def return_to(self, position: DataPosition) -> None:
         """Continue at an earlier result of ``position``."""
         self.learn({position.drawn: position.state})
         self.seek(position.drawn)
 
-    def rewind_and_end(self, position: Position) -> None:
+    def rewind_and_end(self, position: DataPosition) -> None:
         """Return to the start of a step that ran out of data. An exhausted dataloader's state would start an epoch."""
         self._dataloader.load_state_dict(copy.deepcopy(position.state))
         self.drawn = position.drawn
@@ -267,7 +267,7 @@ class Batches:
         """Add known positions: batch count -> dataloader state."""
         self._loader_states = {**loader_states, **self._loader_states}
 
-    def remember(self, position: Position) -> None:
+    def remember(self, position: DataPosition) -> None:
         """Remember the position at which a window started."""
         self.began = position.drawn
         self._loader_states.pop(position.drawn, None)
@@ -305,7 +305,7 @@ class Batches:
         self.began = count
 
 
-class Shards:
+class ShardReader:
     """An iterator over all shards that this rank reads. Each window comes from the least-read shard.
 
     Args:
@@ -317,16 +317,16 @@ class Shards:
 
     def __init__(
         self,
-        own: Batches,
+        own: ShardBatches,
         consumed: CommittedBatches,
-        load: Callable[[int], Batches],
+        load: Callable[[int], ShardBatches],
         positions: KnownPositions | None = None,
     ) -> None:
         self.own = self.present = own
         self._consumed = consumed
         self._load = load
         self._positions = positions or KnownPositions()
-        self._others: dict[int, Batches] = {}
+        self._others: dict[int, ShardBatches] = {}
         self._needs_seek: set[int] = set()
         """Shards whose dataloader must seek before it is read."""
         self._ahead: dict[int, int] = {}
@@ -334,7 +334,7 @@ class Shards:
         self.uncounted_steps = 0.0
         """The steps that have trained its batches, and that no outer step has counted."""
 
-    def __iter__(self) -> Shards:
+    def __iter__(self) -> ShardReader:
         return self
 
     def __next__(self) -> Any:
@@ -379,7 +379,7 @@ class Shards:
         # Batches that we read before we own the shard again do not count.
         self._needs_seek = {*self._others, *(() if self._consumed.reads(own) else (own,))}
 
-    def drop_after(self, position: Position) -> None:
+    def drop_after(self, position: DataPosition) -> None:
         """Return to ``position`` in the present shard, and to the committed position in the other shards.
 
         The weights no longer include the batches after these positions, which a sync delay leaves uncommitted.
@@ -450,7 +450,7 @@ class Shards:
         self.present.seek(state["drawn"])
         self.present.began = state["began"]
 
-    def _seek(self, batches: Batches) -> None:
+    def _seek(self, batches: ShardBatches) -> None:
         """Continue after the batches that are in the weights."""
         shard = batches.shard
         committed = self._consumed.counts[batches.shard]

@@ -36,7 +36,7 @@ class GlobalRequest:
     steps_cut: int = 0
     """Inner steps by which the window ends early. Merged, it is the value of the replica that trained furthest."""
     replicas: int = 1
-    """The number that the run plans with. It is merged over the ranks, and travels in ``missed_steps.Work``."""
+    """The number that the run plans with. It is merged over the ranks, and travels in ``missed_steps.MemberWork``."""
 
     def encode(self) -> tuple[float, float]:
         """Return the request as two floats for an all-reduce. The first is never 0, which means an absent replica."""

@@ -13,7 +13,7 @@ from collections.abc import Generator, Sequence
 import torch
 
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
-from monarch_titan.snapshots.memory import Loan
+from monarch_titan.snapshots.memory import BlockLoan
 
 logger = logging.getLogger(__name__)
 
@@ -24,7 +24,7 @@ class HostTensors:
     def __init__(self, writer: SnapshotWriter, device: torch.device) -> None:
         self._writer = writer
         self._device = device
-        self._loan: Loan | None = None
+        self._loan: BlockLoan | None = None
 
     @property
     def may_be_shared(self) -> bool:

@@ -21,7 +21,7 @@ MAX_EMPTY_ENDS = 3
 """A run fails once no replica has trained its last window this often in a row."""
 
 
-class Work(NamedTuple):
+class MemberWork(NamedTuple):
     """A member's row in the sum. That of an absent replica has zeros."""
 
     planned: float
@@ -32,7 +32,7 @@ class Work(NamedTuple):
     lacks_data: float
 
 
-class Window(NamedTuple):
+class WindowWork(NamedTuple):
     """The work of all members of an outer step."""
 
     position: int
@@ -42,7 +42,7 @@ class Window(NamedTuple):
     present: int
 
     @classmethod
-    def of(cls, rows: Sequence[Work], unread_shards: int, *, is_dropped: bool) -> Window:
+    def of(cls, rows: Sequence[MemberWork], unread_shards: int, *, is_dropped: bool) -> WindowWork:
         members = [each for each in rows if each.planned]
         with_data = [each for each in members if not each.lacks_data]
         planned = round(min(each.planned for each in members)) - (len(members) - len(with_data))
@@ -68,7 +68,7 @@ class MissedSteps:
     """The share of the planned tokens that the members of the last window can train in a step."""
     empty_ends: int = 0
 
-    def count(self, window: Window, *, is_last: bool) -> None:
+    def count(self, window: WindowWork, *, is_last: bool) -> None:
         """Add a committed window. Further replicas make up for earlier losses, but earn no credit for later ones."""
         steps = window.position - self.counted
         self.counted = window.position

@@ -20,10 +20,10 @@ from torchft.process_group import ProcessGroup, create_store_client
 from monarch_titan import upstream
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.events import MEMBER_LOST
-from monarch_titan.float8.collectives import GroupWire, PairWire, Wire
-from monarch_titan.float8.regions import Regions
+from monarch_titan.float8.collectives import ByteTransport, GroupWire, PairWire
+from monarch_titan.float8.regions import RegionTransport
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.rank.communicator import MILLISECOND, Communicator
+from monarch_titan.rank.communicator import MILLISECOND, NcclCommunicator
 from monarch_titan.rank.tensors import on_this_device
 from monarch_titan.runtime import tasks
 
@@ -108,7 +108,7 @@ class AbortableGloo(ProcessGroup):
 
         return self._watched(start)
 
-    def run(self, exchange: Callable[[Wire | Regions], None]) -> _Collective:
+    def run(self, exchange: Callable[[ByteTransport | RegionTransport], None]) -> _Collective:
         """Run a multi-message collective on a separate thread, which is abandoned if a member fails."""
         return self._watched(lambda groups: [_Exchange(exchange, self._wire(*groups))])
 
@@ -118,13 +118,13 @@ class AbortableGloo(ProcessGroup):
         self._watched(lambda groups: [groups[0].allreduce([objections], dist.AllreduceOptions())]).wait()
         return not objections
 
-    def _wire(self, group: Any, *more: Any) -> Wire | Regions:
+    def _wire(self, group: Any, *more: Any) -> ByteTransport | RegionTransport:
         rank = group.parent.rank()
         size = group.size()
         if self._replicas_per_region:
             regions = self._members.regions(self._replicas_per_region)
             if 1 < len(regions) < size:
-                return Regions(group, rank, regions)
+                return RegionTransport(group, rank, regions)
         # Gloo's point-to-point messages support only CPU tensors.
         return PairWire(group, rank, size) if upstream.accelerator() is None else GroupWire(group, rank, size, more)
 
@@ -186,7 +186,9 @@ class _Collective(dist.Work):
 class _Exchange:
     """The work handle of a collective that is written in Python and runs on a thread."""
 
-    def __init__(self, exchange: Callable[[Wire | Regions], None], wire: Wire | Regions) -> None:
+    def __init__(
+        self, exchange: Callable[[ByteTransport | RegionTransport], None], wire: ByteTransport | RegionTransport
+    ) -> None:
         self._future: torch.futures.Future[Any] = torch.futures.Future()
         # Stored in the future, the error would form an uncollectable cycle, and its traceback holds all buffers.
         self._error: Exception | None = None
@@ -214,7 +216,7 @@ class _Exchange:
 
 
 class AbortableNCCL(ProcessGroup):
-    """NCCL (RCCL on AMD), with a new ``Communicator`` for each quorum.
+    """NCCL (RCCL on AMD), with a new ``NcclCommunicator`` for each quorum.
 
     Collectives are only queued on the current stream, and raise nothing: ``errored`` tells whether they have succeeded.
     """
@@ -223,7 +225,7 @@ class AbortableNCCL(ProcessGroup):
         super().__init__(0, 1)
         self._timeout = timeout
         self._members = members
-        self._communicator: Communicator | None = None
+        self._communicator: NcclCommunicator | None = None
         self.on_wait: Callable[[], None] = lambda: None
         """For the communicators of later quorums."""
 
@@ -243,11 +245,11 @@ class AbortableNCCL(ProcessGroup):
         self._communicator = None
         timeout = self._timeout
 
-        def connect() -> Communicator:
+        def connect() -> NcclCommunicator:
             store = create_store_client(store_addr, timeout)
             name = f"quorum_{quorum_id}_rank_{group_rank}"
             group = upstream.connect_nccl(store, rank, world_size, timeout=timeout, name=name, ranks=global_ranks or [])
-            return Communicator(group, timeout, self.on_wait)
+            return NcclCommunicator(group, timeout, self.on_wait)
 
         with upstream.nonfatal_nccl_errors():  # not on the thread, which may be abandoned
             new = _connect_unless_lost(self._members, timeout, connect, lambda late: late.abort("abandoned"))
@@ -260,7 +262,7 @@ class AbortableNCCL(ProcessGroup):
         self.run(lambda communicator: communicator.all_reduce(tensors, opts).wait())
         return _Done()
 
-    def run(self, exchange: Callable[[Communicator], object]) -> None:
+    def run(self, exchange: Callable[[NcclCommunicator], object]) -> None:
         """Queue a multi-message collective. Raises MemberLost if the quorum was never connected."""
         if self._communicator is None:
             raise MemberLost

@@ -29,7 +29,7 @@ SILENCE_FACTOR = 3
 SUM_SECONDS = 1.0
 
 
-class Phase(Enum):
+class TrainingPhase(Enum):
     """The activity of a training thread."""
 
     PAUSE = auto()
@@ -61,7 +61,7 @@ class Heartbeat:
 
     seconds: float
     """Time spent in the current phase."""
-    phase: Phase
+    phase: TrainingPhase
     limit: float
     """Seconds after which the current phase counts as hung."""
     silence: float
@@ -72,15 +72,15 @@ class Heartbeat:
     @property
     def late(self) -> bool:
         """Whether the current phase has exceeded its limit."""
-        return self.seconds > self.limit and self.phase is not Phase.PEERS
+        return self.seconds > self.limit and self.phase is not TrainingPhase.PEERS
 
     @property
     def may_take_long(self) -> bool:
         """Whether this phase may legitimately keep the replica's other ranks waiting in a step."""
-        return self.phase in (Phase.PAUSE, Phase.DATA)
+        return self.phase in (TrainingPhase.PAUSE, TrainingPhase.DATA)
 
 
-class Progress:
+class ProgressTracker:
     """Tracks the phase of the training thread and its time limit. That thread writes, another one reads.
 
     A step may take ``hang_timeout_factor`` times as long as the longest recent one, and at least
@@ -97,7 +97,7 @@ class Progress:
         self._init_timeout_seconds = init_timeout_seconds
         self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
         # Start time and phase share a tuple, so that readers see both change atomically.
-        self._phase = (time.monotonic(), Phase.PAUSE)
+        self._phase = (time.monotonic(), TrainingPhase.PAUSE)
         self._waited = 0.0
         self._warm = False
         self._compiled_at = -math.inf
@@ -144,12 +144,12 @@ class Progress:
         """Mark an inner step, including its waits for peers. A step that raises is not measured."""
         self._waited = 0.0
         self._compiled_at = -math.inf
-        begin = self._begin(Phase.STEP)
+        begin = self._begin(TrainingPhase.STEP)
         try:
             with self.spending(TimeCategory.TRAINING):
                 yield
         finally:
-            duration = self._begin(Phase.PAUSE) - begin - self._waited
+            duration = self._begin(TrainingPhase.PAUSE) - begin - self._waited
         limit = self._step_limit()
         is_usual = self._warm and self._compiled_at < begin
         if is_usual and (limit is None or duration <= limit):  # a stalled step must not raise the limit
@@ -158,12 +158,16 @@ class Progress:
         self._warm = True
 
     @contextlib.contextmanager
-    def waiting(self, phase: Phase = Phase.PEERS, category: TimeCategory | None = None) -> Generator[None]:
+    def waiting(
+        self, phase: TrainingPhase = TrainingPhase.PEERS, category: TimeCategory | None = None
+    ) -> Generator[None]:
         """Mark a wait inside or outside a step: by default for peers, and in the phase ``PAUSE`` for a save."""
         before = self._phase[1]
         begin = self._begin(phase)
         try:
-            with self.spending(category or (TimeCategory.PEERS if phase is Phase.PEERS else TimeCategory.SAVING)):
+            with self.spending(
+                category or (TimeCategory.PEERS if phase is TrainingPhase.PEERS else TimeCategory.SAVING)
+            ):
                 yield
         finally:
             self._waited += self._begin(before) - begin
@@ -172,7 +176,7 @@ class Progress:
     def in_users_code(self) -> Generator[None]:
         """Mark a user's code within a step. Unlike a wait, its time still counts in the duration of the step."""
         before = self._phase[1]
-        self._begin(Phase.PAUSE)
+        self._begin(TrainingPhase.PAUSE)
         try:
             yield
         finally:
@@ -180,11 +184,11 @@ class Progress:
 
     def begin_passes(self) -> None:
         """Note that a user's step draws its first batch."""
-        self._begin(Phase.STEP)
+        self._begin(TrainingPhase.STEP)
 
     def end_update(self) -> None:
         """Note that a user's step has updated the parameters."""
-        self._begin(Phase.PAUSE)
+        self._begin(TrainingPhase.PAUSE)
 
     def note_sum_waits(self) -> None:
         """Note that a sum on the GPU has begun and is unfinished, which can hold up the passes. Thread-safe."""
@@ -210,7 +214,7 @@ class Progress:
         iterator = iter(batches)
         while True:
             before = self._phase[1]
-            self._begin(Phase.DATA)
+            self._begin(TrainingPhase.DATA)
             try:
                 batch = next(iterator)
             except StopIteration:
@@ -219,7 +223,7 @@ class Progress:
                 self._begin(before)
             yield batch
 
-    def _begin(self, phase: Phase) -> float:
+    def _begin(self, phase: TrainingPhase) -> float:
         now = time.monotonic()
         self._phase = (now, phase)
         return now
@@ -234,24 +238,26 @@ class Progress:
     def heartbeat(self) -> Heartbeat:
         """Return a heartbeat with the current phase and limits."""
         since, phase = self._phase
-        if phase is Phase.STEP and self._sum_waited_at > since:  # the timeout of the exchange limits that wait
+        if phase is TrainingPhase.STEP and self._sum_waited_at > since:  # the timeout of the exchange limits that wait
             since = self._sum_waited_at
             if time.monotonic() < since + SUM_SECONDS:
-                phase = Phase.PAUSE
+                phase = TrainingPhase.PAUSE
         longest = max(self._recent, default=None)
         pause = self.stall_limit
         measured = self._step_limit()
         compiling = time.monotonic() - self._compiled_at
         allowed = max(self._policy.stall_timeout_seconds, self._init_timeout_seconds)
-        if compiling <= allowed and phase is not Phase.PEERS:
-            return Heartbeat(seconds=compiling, phase=Phase.PAUSE, limit=allowed, silence=allowed, longest=longest)
+        if compiling <= allowed and phase is not TrainingPhase.PEERS:
+            return Heartbeat(
+                seconds=compiling, phase=TrainingPhase.PAUSE, limit=allowed, silence=allowed, longest=longest
+            )
         silence = min(self._policy.stall_timeout_seconds, SILENCE_FACTOR * self._policy.hang_timeout_seconds)
         if measured is None:
             limit = pause
         else:
-            limit = pause if phase in (Phase.PAUSE, Phase.DATA) else measured
+            limit = pause if phase in (TrainingPhase.PAUSE, TrainingPhase.DATA) else measured
             # A step may be about to start, so a pause does not get the full stall timeout.
-            silence = max(silence, measured) if phase is Phase.PAUSE else measured
+            silence = max(silence, measured) if phase is TrainingPhase.PAUSE else measured
         if compiling <= allowed:  # a compiler may hold the GIL, also in an outer step, and stop the heartbeats
             silence = allowed
         seconds = time.monotonic() - since

@@ -14,7 +14,7 @@ import torch.distributed as dist
 import xxhash
 
 from monarch_titan import upstream
-from monarch_titan.rank.parts import Part, Use
+from monarch_titan.rank.state_parts import StatePart, StateScope
 
 RANDOM = "random"
 """The name of its part of the state."""
@@ -22,7 +22,7 @@ RANDOM = "random"
 _DRAWS = "steps_with_draws"
 
 
-class Randomness:
+class RandomState:
     """Makes a recovered rank draw the numbers that it would have drawn without the failure.
 
     A replica without a saved random state gets its own seed for training. Until then, all replicas use one seed, so
@@ -40,8 +40,12 @@ class Randomness:
         self.steps_with_draws: dict[tuple[str, str], int] = {}
         """What ``SharedDraws`` has learned. It is saved, so that a resumed run draws the same numbers."""
 
-    def parts(self) -> list[Part]:
-        return [Part(RANDOM, Use.OWN_COPY | Use.CHECKPOINT, self._save, self._load, template=self._template)]
+    def parts(self) -> list[StatePart]:
+        return [
+            StatePart(
+                RANDOM, StateScope.OWN_COPY | StateScope.CHECKPOINT, self._save, self._load, template=self._template
+            )
+        ]
 
     def _save(self) -> dict[str, bytes]:
         state = self._waiting

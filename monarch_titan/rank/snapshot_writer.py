@@ -26,14 +26,14 @@ from monarch_titan.control.copies import SLOTS
 from monarch_titan.control.events import FallbackUsed, TransportLimited
 from monarch_titan.options.sections import Monarch
 from monarch_titan.rank.context import ReplicaContext
-from monarch_titan.rank.progress import Phase
+from monarch_titan.rank.progress import TrainingPhase
 from monarch_titan.rank.tensors import from_all_ranks, on_side_stream
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.connection import socket_path
-from monarch_titan.snapshots.rdma import Rdma
-from monarch_titan.snapshots.slots import RankSlots, Written
+from monarch_titan.snapshots.rdma import RdmaTransport
+from monarch_titan.snapshots.slots import RankSlots, WrittenSnapshot
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.snapshots.store import Label
+from monarch_titan.snapshots.store import SnapshotLabel
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ def open_slots(context: ReplicaContext, monarch: Monarch) -> RankSlots:
     rdma = None
     transport = monarch.state_transport
     if context.actor is not None and transport != "tcp" and monarch.data_shards > 1:
-        rdma = Rdma(transport, context.actor, limited)
+        rdma = RdmaTransport(transport, context.actor, limited)
     store = socket_path(os.environ.get("XDG_RUNTIME_DIR", ""))
     access = {"hostname": context.hostname, "secret": context.secret, "transport": transport}
     copies = {"keeps_copies": monarch.recovery.copy_interval != 0, "is_mirrored": monarch.recovery.copies > 0}
@@ -82,7 +82,9 @@ class SnapshotWriter:
         self._waits: deque[tuple[torch.Event, torch.Event]] = deque(maxlen=SLOTS)
         """The start and the end of the training stream's last waits."""
 
-    def start(self, snapshot: Snapshot, label: Label | None = None, *, hold: bool = False) -> Future[Written]:
+    def start(
+        self, snapshot: Snapshot, label: SnapshotLabel | None = None, *, hold: bool = False
+    ) -> Future[WrittenSnapshot]:
         """Start to write a snapshot, and return when its memory is pinned. Call it between steps or in a quorum.
 
         Args:
@@ -100,9 +102,9 @@ class SnapshotWriter:
                 read.set_result(event := torch.accelerator.current_stream().record_event())
                 event.synchronize()
 
-        def write() -> Written:
+        def write() -> WrittenSnapshot:
             before.wait()
-            name = label or Label(0, 0, "", secrets.token_hex(8), slots.spare_slot(slots.in_use()))
+            name = label or SnapshotLabel(0, 0, "", secrets.token_hex(8), slots.spare_slot(slots.in_use()))
             written = slots.write(name, snapshot, hold=hold or label is None, pinned=pinned.set, queued=queued)
             if upstream.accelerator() is None:  # this thread competes with training for the cores
                 self._delay += time.thread_time()
@@ -132,7 +134,7 @@ class SnapshotWriter:
         self._read = []
         if not reads:
             return
-        with self._progress.waiting(Phase.PAUSE):
+        with self._progress.waiting(TrainingPhase.PAUSE):
             if upstream.accelerator() is None:
                 began = time.monotonic()
                 wait(reads)

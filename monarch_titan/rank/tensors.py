@@ -202,10 +202,10 @@ def digest(tensors: Iterable[torch.Tensor]) -> str:
 
 def quick_checksum(tensors: Iterable[torch.Tensor]) -> int:
     """Return a hash of the ``signature`` of the local shards, which must be on one device."""
-    return quick_checksums(Signature(tensors))[0]
+    return quick_checksums(ShardSignature(tensors))[0]
 
 
-def quick_checksums(*signatures: Signature) -> list[int]:
+def quick_checksums(*signatures: ShardSignature) -> list[int]:
     """Return a hash of each signature, with one wait for their device."""
     tensors = [each.tensor() for each in signatures]
     filled = [each for each in tensors if len(each)]
@@ -215,11 +215,11 @@ def quick_checksums(*signatures: Signature) -> list[int]:
 
 
 def signature(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    """Return the ``Signature`` of some tensors."""
-    return Signature(tensors).tensor()
+    """Return the ``ShardSignature`` of some tensors."""
+    return ShardSignature(tensors).tensor()
 
 
-class Signature:
+class ShardSignature:
     """The wrapping sum of each local shard's bits, and its extremes. No shard is copied or kept.
 
     Any change of one element changes the sum. Flips of high bits can cancel in it, but not in the extremes. Unlike

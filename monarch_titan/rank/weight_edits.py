@@ -21,7 +21,7 @@ import numpy
 import torch
 import torch.distributed as dist
 
-from monarch_titan.rank.parts import Part, Use, pickled
+from monarch_titan.rank.state_parts import StatePart, StateScope, pickled
 from monarch_titan.rank.tensors import from_all_ranks, live, local, rank_count
 
 MAX_SEGMENTS = 16
@@ -135,16 +135,18 @@ class WeightEdits:
 
     # The state -------------------------------------------------------------------------------------------------------
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[StatePart]:
         """Return its parts of the state, which have to follow the global parameters.
 
         A healing replica starts from those. So it also gets the edited parameters, or it would dilute the edit.
         """
         return [
-            Part("edited_parameters", Use.SHARED, self.shards, self._load),
+            StatePart("edited_parameters", StateScope.SHARED, self.shards, self._load),
             # A checkpoint has the keys of all ranks together.
-            Part("edits", Use.CHECKPOINT, lambda: _flags(self.names()), self._load_names, template=self._template),
-            pickled("edit_shifts", Use.ALL, self._save_shifts, self._load_shifts),
+            StatePart(
+                "edits", StateScope.CHECKPOINT, lambda: _flags(self.names()), self._load_names, template=self._template
+            ),
+            pickled("edit_shifts", StateScope.ALL, self._save_shifts, self._load_shifts),
         ]
 
     def shards(self) -> dict[str, torch.Tensor]:

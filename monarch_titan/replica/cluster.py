@@ -14,9 +14,9 @@ import monarch.actor
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
+from monarch_titan.control.contracts import HostAllocation, HostsLost, LaunchSettings, LighthouseServer
 from monarch_titan.control.events import Event, FallbackUsed, LighthouseStarted, Step
-from monarch_titan.control.reports import Report
+from monarch_titan.control.reports import TrainerReport
 from monarch_titan.host.forkserver import PRELOADED, bootstrap_command
 from monarch_titan.host.forkserver_early import take_server
 from monarch_titan.host.services import HostServices
@@ -26,15 +26,15 @@ from monarch_titan.replica.lighthouse import LighthouseProcess
 from monarch_titan.replica.lighthouse_hosts import HostedLighthouse
 from monarch_titan.replica.process_exit import ProcessExits, stop_mesh
 from monarch_titan.replica.replica_processes import ReplicaProcesses
-from monarch_titan.replica.trainer import Question, Setup
+from monarch_titan.replica.trainer import AgreementRequest, TrainerSetup
 from monarch_titan.runtime import stop_signals
 from monarch_titan.runtime.addresses import host_port
-from monarch_titan.runtime.frozen_sources import Sources
+from monarch_titan.runtime.frozen_sources import FrozenSources
 from monarch_titan.runtime.tasks import first_result, run_in_thread
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.agreement import RankValues
 from monarch_titan.titan.user_code.calls import drawn_paths
-from monarch_titan.titan.user_code.packing import Program, pack
+from monarch_titan.titan.user_code.packing import ProgramState, pack
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Monarch
@@ -68,8 +68,8 @@ class MonarchCluster:
     def __init__(
         self,
         config: MonarchTrainer.Config,
-        program: Program,
-        sources: Sources,
+        program: ProgramState,
+        sources: FrozenSources,
         folder: Path,
         launcher: MeshLauncher,
         log: Callable[[Event], None],
@@ -120,16 +120,16 @@ class MonarchCluster:
             await asyncio.gather(*self._stopping)
             self._reserved.close()
 
-    async def forward_reports(self, receive: Callable[[Event | Report], None]) -> None:
+    async def forward_reports(self, receive: Callable[[Event | TrainerReport], None]) -> None:
         """Call ``receive`` with every message of the trainers; never returns."""
         while True:
             received = await self._reports.recv()
             for message in received if isinstance(received, list) else [received]:
                 self._forward(message, receive)
 
-    def _forward(self, message: Any, receive: Callable[[Event | Report], None]) -> None:
+    def _forward(self, message: Any, receive: Callable[[Event | TrainerReport], None]) -> None:
         match message:
-            case Question(report, port):
+            case AgreementRequest(report, port):
                 port.return_undeliverable = False  # the rank may have died meanwhile
                 self._values.ask(report, port.send)
             case Step():
@@ -151,18 +151,20 @@ class MonarchCluster:
                 self._grace.keep(hosts)
         return hosts
 
-    async def launch(self, launch: Launch, hosts: Allocation) -> ReplicaProcesses:
+    async def launch(self, launch: LaunchSettings, hosts: HostAllocation) -> ReplicaProcesses:
         return await self._start(hosts, launch, spare=None)
 
-    async def launch_spare(self, number: int, hosts: Allocation) -> ReplicaProcesses:
+    async def launch_spare(self, number: int, hosts: HostAllocation) -> ReplicaProcesses:
         processes_or_cause = await first_result(self._start(hosts, None, spare=number), hosts.lost())
         if isinstance(processes_or_cause, str):
             raise HostsLost(processes_or_cause)
         return processes_or_cause
 
-    async def _start(self, allocation: Allocation, launch: Launch | None, spare: int | None) -> ReplicaProcesses:
+    async def _start(
+        self, allocation: HostAllocation, launch: LaunchSettings | None, spare: int | None
+    ) -> ReplicaProcesses:
         hosts = cast("MeshAllocation", allocation)  # it came from allocate()
-        setup = Setup(
+        setup = TrainerSetup(
             config=self._pickled,
             sources=self._sources,
             lighthouse="" if self._hosted else _url(self._launcher.address, self._lighthouse_port),

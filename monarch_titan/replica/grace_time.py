@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from monarch_titan.checkpoints.folder import choice as checkpoints
-from monarch_titan.checkpoints.folder.files import read_manifests
+from monarch_titan.checkpoints.folder.step_files import read_manifests
 from monarch_titan.control.contracts import EndEarly, Order, SaveNow
 from monarch_titan.launch.contracts import MeshAllocation
 from monarch_titan.runtime.tasks import first_result, run_in_thread

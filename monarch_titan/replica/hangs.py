@@ -13,7 +13,7 @@ from monarch.actor import Channel
 
 from monarch_titan import upstream
 from monarch_titan.host.stacks import MISSING, dump_stacks
-from monarch_titan.launch.network.probe import Probe
+from monarch_titan.launch.network.probe import ProbeAddress
 from monarch_titan.rank.progress import Heartbeat
 from monarch_titan.replica.process_exit import awaited
 from monarch_titan.runtime.tasks import first_result, run_in_thread
@@ -147,7 +147,7 @@ async def silent_ranks(trainers: Any, ranks: list[int], timeout: float) -> list[
     return [rank for rank, answer in zip(ranks, answers, strict=True) if isinstance(answer, Exception)]
 
 
-async def collect_stacks(pids: Mapping[int, int], probes: Sequence[Probe | None]) -> dict[int, str]:
+async def collect_stacks(pids: Mapping[int, int], probes: Sequence[ProbeAddress | None]) -> dict[int, str]:
     """Make all ranks log their stacks, and return those of their training threads. Call it on the first host.
 
     Args:
@@ -156,7 +156,7 @@ async def collect_stacks(pids: Mapping[int, int], probes: Sequence[Probe | None]
     """
     per_host = len(pids) // len(probes)
 
-    async def of_host(host: int, probe: Probe | None) -> list[str]:
+    async def of_host(host: int, probe: ProbeAddress | None) -> list[str]:
         own = [pids[host * per_host + index] for index in range(per_host)]
         if host == 0:
             return await run_in_thread(lambda: dump_stacks(own))

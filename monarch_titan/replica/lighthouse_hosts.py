@@ -24,7 +24,7 @@ Route = Callable[[int, tuple[str, int]], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Placement:
+class PlacedLighthouse:
     """A running lighthouse."""
 
     process: LighthouseProcess
@@ -42,7 +42,7 @@ class HostedLighthouse:
     def __init__(self, controller: str) -> None:
         self._controller = controller
         self._candidates: dict[MeshAllocation, asyncio.Task[None]] = {}
-        self._current: Placement | None = None
+        self._current: PlacedLighthouse | None = None
         self._changes = ConditionSignal()
 
     def offer(self, hosts: MeshAllocation) -> None:
@@ -71,7 +71,7 @@ class HostedLighthouse:
                     self._candidates = {hosts: self._candidates[hosts], **self._candidates}
                 raise
             if process is not None:
-                self._current = Placement(process, hosts, attempt)
+                self._current = PlacedLighthouse(process, hosts, attempt)
         self._changes.notify()
 
     async def _withdrawn(self, hosts: MeshAllocation) -> None:
@@ -101,7 +101,7 @@ class HostedLighthouse:
             assert self._current is not None
             await self._serve_at(self._current, route)
 
-    async def _serve_at(self, placement: Placement, route: Route) -> None:
+    async def _serve_at(self, placement: PlacedLighthouse, route: Route) -> None:
         port: int | None = None
 
         async def connect() -> None:

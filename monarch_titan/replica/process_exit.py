@@ -40,7 +40,7 @@ class DeadProcess:
     """Whether the observer's host had an out-of-memory kill at about the same time."""
 
 
-class Exit(NamedTuple):
+class ProcessExit(NamedTuple):
     """The way in which a process ended."""
 
     code: int | None
@@ -119,15 +119,17 @@ class ProcessExits:
         assert hosts is not None
         return await hosts.exit_code(pid) == HUNG
 
-    async def exit_of(self, process: DeadProcess, hosts: MeshAllocation | None = None) -> Exit:
+    async def exit_of(self, process: DeadProcess, hosts: MeshAllocation | None = None) -> ProcessExit:
         """Return how a process died. Without ``hosts``, it ran beside the controller."""
         if (code := await self._exit_code(process, hosts)) is None:
             server_died = self._local is not None and self._local.fork_server.pid is None
-            return Exit(
+            return ProcessExit(
                 None, "the fork server died, and all processes with it" if server_died else "its process is gone"
             )
         out_of_memory = code == -signal.SIGKILL and process.out_of_memory
-        return Exit(code, describe_exit(code) + (" when its host had run out of memory" if out_of_memory else ""))
+        return ProcessExit(
+            code, describe_exit(code) + (" when its host had run out of memory" if out_of_memory else "")
+        )
 
     async def _exit_code(self, process: DeadProcess, hosts: MeshAllocation | None) -> int | None:
         """Ask the parent of the process, the only one to get its exit code, and fall back to Monarch's reports."""

@@ -13,19 +13,26 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.files import damaged_file
-from monarch_titan.control.causes import Kind, kind_of
-from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, PeerGone, ReplicasWanted
+from monarch_titan.checkpoints.folder.step_files import damaged_file
+from monarch_titan.control.causes import FailureKind, kind_of
+from monarch_titan.control.contracts import (
+    DataPositions,
+    LaunchSettings,
+    LighthouseRestarts,
+    Order,
+    PeerGone,
+    ReplicasWanted,
+)
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import Event
-from monarch_titan.control.reports import Report, TrainerFinished
+from monarch_titan.control.reports import TrainerFinished, TrainerReport
 from monarch_titan.errors import CallbackFailed
+from monarch_titan.installation.stock import with_users_line
 from monarch_titan.runtime.secret_values import fully_redacted
-from monarch_titan.upstream.stock import with_users_line
 
 if TYPE_CHECKING:
-    from monarch_titan.rank.context import Assignment, ReplicaContext
+    from monarch_titan.rank.context import ReplicaAssignment, ReplicaContext
 
 DEBUG_ADVICE = (
     "to debug one replica, run torchrun --standalone --nproc-per-node N -m monarch_titan train with the same arguments "
@@ -34,12 +41,12 @@ DEBUG_ADVICE = (
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Cause:
+class RankFailure:
     """The reason why a rank failed."""
 
     text: str
     """A one-line description."""
-    kind: Kind = Kind.UNCLEAR
+    kind: FailureKind = FailureKind.UNCLEAR
     timed_out: bool = False
     """Whether the error was a timeout, which another rank may have caused."""
     state_fault: StateFault | None = None
@@ -59,9 +66,9 @@ class RankRunner:
     def __init__(
         self,
         rank: int,
-        launch: Launch | None,
-        send: Callable[[Event | Report], None],
-        prepare: Callable[[Launch], dict[str, Any]],
+        launch: LaunchSettings | None,
+        send: Callable[[Event | TrainerReport], None],
+        prepare: Callable[[LaunchSettings], dict[str, Any]],
     ) -> None:
         self._rank = rank
         self._send = send
@@ -71,22 +78,22 @@ class RankRunner:
         self._lighthouse_attempt = 0
         self._will_save = True
         """False once this rank has finished or failed, and if checkpoints are off."""
-        self.launch: Launch | None = None
-        self.assignment: Assignment | None = None
+        self.launch: LaunchSettings | None = None
+        self.assignment: ReplicaAssignment | None = None
         self.context: ReplicaContext | None = None
         if launch is not None:
             self.assign(launch)
 
     # On the training thread -------------------------------------------------------------------------------------------
 
-    def train(self, build: Callable[[], Any]) -> Cause | None:
+    def train(self, build: Callable[[], Any]) -> RankFailure | None:
         """Build a trainer and train until released. Return the cause of a failure, or None on success."""
         try:
             return self._train(build)
         finally:
             self._will_save = False
 
-    def _train(self, build: Callable[[], Any]) -> Cause | None:
+    def _train(self, build: Callable[[], Any]) -> RankFailure | None:
         try:
             trainer = build()
         except BaseException as error:  # includes a user's sys.exit and torch's CheckpointException
@@ -101,19 +108,19 @@ class RankRunner:
         trainer.close()
         return None
 
-    def place_for(self, config: Any) -> Assignment:
+    def place_for(self, config: Any) -> ReplicaAssignment:
         """Return the ``place`` with which to build the trainer of a configuration."""
-        from monarch_titan.rank.context import Assignment
-        from monarch_titan.rank.progress import Progress
+        from monarch_titan.rank.context import ReplicaAssignment
+        from monarch_titan.rank.progress import ProgressTracker
         from monarch_titan.titan import installed
 
         options = installed.titan_options(config)
         self._will_save = self._will_save and options.checkpoints
-        self.assignment = Assignment(Progress(config.monarch.recovery, options.first_collective_timeout))
+        self.assignment = ReplicaAssignment(ProgressTracker(config.monarch.recovery, options.first_collective_timeout))
         self._deliver_context()
         return self.assignment
 
-    def report(self, message: Event | Report) -> None:
+    def report(self, message: Event | TrainerReport) -> None:
         """Send a message to the controller, from any thread."""
         self._send(message)
         if isinstance(message, TrainerFinished):
@@ -140,7 +147,7 @@ class RankRunner:
 
     # Orders -----------------------------------------------------------------------------------------------------------
 
-    def assign(self, launch: Launch) -> None:
+    def assign(self, launch: LaunchSettings) -> None:
         """Make this rank one of a replica. That takes effect once the libraries are loaded."""
         self._positions.learn(of_rank(launch.positions, self._rank))
         self._lighthouse_attempt = max(self._lighthouse_attempt, launch.lighthouse_attempt)
@@ -183,14 +190,14 @@ class RankRunner:
             await asyncio.to_thread(self.context.on_failure.close)
 
 
-def cause_of(error: BaseException, state_fault: StateFault | None = None) -> Cause:
+def cause_of(error: BaseException, state_fault: StateFault | None = None) -> RankFailure:
     """Log the traceback and return a one-line cause for the user."""
     with contextlib.suppress(OSError):  # a full disk must not mask the original error
         # A report shows the last lines of the log, which must be the callback's.
         lines = traceback.format_exception(error.__cause__ if isinstance(error, CallbackFailed) else error)
         print(fully_redacted("".join(lines)), end="", file=sys.stderr, flush=True)
     cause = upstream.root_cause(error)
-    return Cause(
+    return RankFailure(
         text=fully_redacted(_describe(cause)),
         kind=kind_of(cause),
         timed_out=isinstance(cause, TimeoutError),

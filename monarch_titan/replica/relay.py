@@ -26,7 +26,7 @@ T = TypeVar("T")
 CHUNK_BYTES = 2**16
 
 
-class Relay:
+class TcpRelay:
     """Forwards connections to a target. While there is no target, new connections wait.
 
     Args:
@@ -94,9 +94,9 @@ def run_tls(*, server: bool) -> ssl.SSLContext:
     return context
 
 
-async def guard(port: int, *, at: int = 0) -> tuple[Relay, int]:
+async def guard(port: int, *, at: int = 0) -> tuple[TcpRelay, int]:
     """Let the run's hosts reach a port on loopback. Return the relay and its port at this host's address."""
-    relay = Relay(accepts=run_tls(server=True))
+    relay = TcpRelay(accepts=run_tls(server=True))
     relay.route((upstream.LOOPBACK, port))
     return relay, await relay.listen(os.environ[ADDRESS], at)
 
@@ -113,7 +113,7 @@ def through_guard(url: str, connect: Callable[[str], T]) -> T:
     port = parts.port or 0
     if host == os.environ[ADDRESS]:
         return connect(f"http://{upstream.LOOPBACK}:{port}")
-    relay = Relay(dials=run_tls(server=False))
+    relay = TcpRelay(dials=run_tls(server=False))
     loop = _loop()
     relay.route((host, port))
     near = asyncio.run_coroutine_threadsafe(relay.listen(upstream.LOOPBACK), loop).result()

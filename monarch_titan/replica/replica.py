@@ -1,7 +1,7 @@
 """The actor that drives a replica's trainers and diagnoses their failures.
 
 The controller holds ``ReplicaProcesses``. Its counterpart on the replica's first host, ``ReplicaActor``, drives the
-trainers and picks the root cause of a failure, from which ``ReplicaProcesses.run`` builds the ``Failure``.
+trainers and picks the root cause of a failure, from which ``ReplicaProcesses.run`` builds the ``ReplicaFailure``.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from monarch.spmd import SPMDActor
 from setproctitle import setproctitle
 
 from monarch_titan import upstream
-from monarch_titan.control.causes import Kind
-from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, RankDied
+from monarch_titan.control.causes import FailureKind
+from monarch_titan.control.contracts import DataPositions, LaunchSettings, LighthouseRestarts, Order, RankDied
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.events import ReplicaStarted, SpareReady, SpareStarted
@@ -31,9 +31,9 @@ from monarch_titan.host.watchdog import send_heartbeats
 from monarch_titan.launch.contracts import ADDRESS, reserved_port
 from monarch_titan.replica.hangs import collect_flight_records, collect_stacks, hung_rank, silent_ranks
 from monarch_titan.replica.process_exit import DeadProcess, awaited
-from monarch_titan.replica.rank_runner import Cause
-from monarch_titan.replica.relay import Relay, guard, run_tls
-from monarch_titan.replica.trainer import Setup, TrainerActor, log_path
+from monarch_titan.replica.rank_runner import RankFailure
+from monarch_titan.replica.relay import TcpRelay, guard, run_tls
+from monarch_titan.replica.trainer import TrainerActor, TrainerSetup, log_path
 from monarch_titan.runtime.timeouts import CAUSE_SECONDS, REMOTE_CAUSE_SECONDS
 
 NO_ANSWER = "it hung: it does not answer"
@@ -50,7 +50,7 @@ class RootCause:
     last_lines: list[str]
     trained: bool
     """Whether the replica had finished its first steps, by which time all its groups are formed."""
-    kind: Kind = Kind.UNCLEAR
+    kind: FailureKind = FailureKind.UNCLEAR
     state_fault: StateFault | None = None
     damaged_file: str = ""
 
@@ -65,7 +65,7 @@ class ReplicaActor(Actor):
         port: channel for reports to the controller.
     """
 
-    def __init__(self, mesh: ProcMesh, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
+    def __init__(self, mesh: ProcMesh, setup: TrainerSetup, launch: LaunchSettings | None, port: Port[Any]) -> None:
         self.mesh = mesh
         self.setup = setup
         self.launch = launch
@@ -84,7 +84,7 @@ class ReplicaActor(Actor):
         self.memory_kills = MemoryKills()
         is_cluster = not setup.lighthouse  # only a local run knows its lighthouse in advance
         client_tls = run_tls(server=False) if is_cluster else None
-        self.lighthouse = Relay(dials=client_tls)
+        self.lighthouse = TcpRelay(dials=client_tls)
         """On a cluster, forwards the trainers' connections to the current lighthouse."""
         self.lighthouse_attempt = 0
         self.trained = asyncio.Event()
@@ -186,12 +186,12 @@ class ReplicaActor(Actor):
             died.cancel()
             hung.cancel()
 
-    async def _train(self, rank: int) -> Cause | None:
+    async def _train(self, rank: int) -> RankFailure | None:
         try:
             return await self.trainers.slice(gpus=rank).train.call_one()
         except Exception as error:  # Monarch raises if the process dies during the call
             self._record_report(str(error))
-            return Cause(text="its process died")
+            return RankFailure(text="its process died")
 
     def _leave_quorum(self) -> None:
         """Stop the heartbeats to the lighthouse at once, so that it drops this replica."""
@@ -199,7 +199,7 @@ class ReplicaActor(Actor):
         # Retrieve any error, so that asyncio does not log it. The call fails if a rank is dead.
         self.leaving.add_done_callback(lambda left: left.cancelled() or left.exception())
 
-    async def _diagnose(self, rank: int | None, error: Cause | None) -> RootCause:
+    async def _diagnose(self, rank: int | None, error: RankFailure | None) -> RootCause:
         """Find the root cause: a dead process, else a frozen rank, else ``error``, the first exception of a rank."""
         ranks = list(self.pids)
         has_remote = len(self.local_ranks) < len(self.pids)
@@ -248,7 +248,9 @@ class ReplicaActor(Actor):
         rank = deviating_rank if rank is None else rank
         root = self._root_cause(rank, f"{cause}; {stack_summary}")
         # Show the hung rank's stack instead of the log's last lines, which are now the stacks of idle threads.
-        return dataclasses.replace(root, kind=Kind.HANG, last_lines=innermost(stacks[rank or 0]) or root.last_lines)
+        return dataclasses.replace(
+            root, kind=FailureKind.HANG, last_lines=innermost(stacks[rank or 0]) or root.last_lines
+        )
 
     def _root_cause(self, rank: int | None, cause: str | DeadProcess) -> RootCause:
         log = log_path(self.setup.folder(self.launch), rank or 0)
@@ -261,7 +263,7 @@ class ReplicaActor(Actor):
         )
 
     @concurrent_endpoint
-    async def assign(self, launch: Launch) -> None:
+    async def assign(self, launch: LaunchSettings) -> None:
         """Turn a spare into this replica. Returns when all started trainers have the assignment."""
         self.launch = launch
         if self.trainers is not None:
@@ -321,12 +323,12 @@ class ReplicaActor(Actor):
 
 async def set_up_rendezvous(trainers: ProcMesh) -> None:
     """Set torchrun's environment variables in all trainers. Rank 0 runs on this host."""
-    rendezvous = trainers.spawn("rendezvous", Rendezvous)
+    rendezvous = trainers.spawn("rendezvous", RendezvousActor)
     port = await rendezvous.flatten("gpus").slice(gpus=0).reserve_port.call_one()
     await rendezvous.setup_env.call(os.environ[ADDRESS], port)
 
 
-class Rendezvous(SPMDActor):
+class RendezvousActor(SPMDActor):
     """Sets the environment of a rank."""
 
     @endpoint

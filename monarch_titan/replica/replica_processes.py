@@ -16,15 +16,15 @@ from typing import Any
 
 from monarch.actor import Port
 
-from monarch_titan.control.causes import Kind
-from monarch_titan.control.contracts import Failure, Launch, Order, RankDied
+from monarch_titan.control.causes import FailureKind
+from monarch_titan.control.contracts import LaunchSettings, Order, RankDied, ReplicaFailure
 from monarch_titan.host.forkserver import START_VARIABLE
 from monarch_titan.host.processes import HUNG
 from monarch_titan.launch.contracts import MeshAllocation
 from monarch_titan.replica.lighthouse_hosts import HostedLighthouse
 from monarch_titan.replica.process_exit import ActorDied, ProcessExits, awaited, stop_mesh
 from monarch_titan.replica.replica import ReplicaActor, RootCause
-from monarch_titan.replica.trainer import Setup
+from monarch_titan.replica.trainer import TrainerSetup
 from monarch_titan.runtime.tasks import cancel, first_result
 from monarch_titan.runtime.timeouts import REPORT_SECONDS, START_SECONDS
 
@@ -36,7 +36,7 @@ NOT_ANSWERED = f"it hung: its processes did not start to answer within {START_SE
 
 
 class ReplicaProcesses:
-    """The controller's handle on a replica or spare; implements ``control.contracts.Replica``.
+    """The controller's handle on a replica or spare; implements ``control.contracts.ReplicaHandle``.
 
     Args:
         stop_later: stops a mesh in the background.
@@ -70,7 +70,7 @@ class ReplicaProcesses:
         self._stopped = asyncio.Event()
         self._start = secrets.token_hex(8)
 
-    async def start(self, command: Any, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
+    async def start(self, command: Any, setup: TrainerSetup, launch: LaunchSettings | None, port: Port[Any]) -> None:
         """Start the processes with a bootstrap command; ``launch`` is None for a spare. Training begins in ``run``."""
         command = command.with_env({START_VARIABLE: self._start})
         mesh = self._hosts.hosts
@@ -107,11 +107,11 @@ class ReplicaProcesses:
     async def _died(self) -> str:
         return f"{await self._exits.first_exit(self._start, self._hosts)} while it started"
 
-    async def run(self) -> Failure | None:
+    async def run(self) -> ReplicaFailure | None:
         """Train. Return None once all ranks are released, or why the replica failed."""
         return await first_result(self._run(), self._lost_as_spare(), self._never_started())
 
-    async def _run(self) -> Failure | None:
+    async def _run(self) -> ReplicaFailure | None:
         background = [asyncio.create_task(self._forward_remote_exits())]
         if self._lighthouse is not None:
             background.append(asyncio.create_task(self._lighthouse.serve(self._actor.route.call_one)))
@@ -120,7 +120,7 @@ class ReplicaProcesses:
                 self._actor.run.call_one, process=self._actor.process.call_one, hosts=self._hosts
             )
         except ActorDied as death:
-            return Failure(cause=f"its replica actor died: {death}")
+            return ReplicaFailure(cause=f"its replica actor died: {death}")
         finally:
             await cancel(*background)
         return None if root is None else await self._failure(root)
@@ -135,22 +135,22 @@ class ReplicaProcesses:
         pids = await awaited(self._actor.remote_pids.call_one())
         await asyncio.gather(*(forward(rank, pid) for rank, pid in pids.items()))
 
-    async def _failure(self, root: RootCause) -> Failure:
+    async def _failure(self, root: RootCause) -> ReplicaFailure:
         """Look up the exit code of a dead rank, and test the links if they can explain a failed start."""
         kind = root.kind
         if isinstance(root.cause, str):
             cause = root.cause
-            may_be_link = kind is Kind.HANG or COMMUNICATION_ERROR.search(root.cause)
+            may_be_link = kind is FailureKind.HANG or COMMUNICATION_ERROR.search(root.cause)
         else:
             code, cause = await self._exits.exit_of(root.cause, self._hosts)
             may_be_link = code in (HUNG, -signal.SIGABRT)  # NCCL's watchdog ends a process with SIGABRT
             if code == HUNG:
-                kind = Kind.HANG
+                kind = FailureKind.HANG
             elif code == -signal.SIGKILL and root.cause.out_of_memory:
-                kind = Kind.NO_MEMORY
+                kind = FailureKind.NO_MEMORY
         if may_be_link and not root.trained:
             cause = await self._hosts.diagnose_links(cause)
-        return Failure(
+        return ReplicaFailure(
             cause=cause,
             kind=kind,
             rank=root.rank,
@@ -160,25 +160,25 @@ class ReplicaProcesses:
             damaged_file=root.damaged_file,
         )
 
-    async def _lost_as_spare(self) -> Failure:
+    async def _lost_as_spare(self) -> ReplicaFailure:
         """Return when a spare loses a host. The controller itself watches the hosts of a replica."""
         cause = await self._hosts.lost()
         if self._is_spare:
-            return await Failure.of_lost(self._hosts, cause)
+            return await ReplicaFailure.of_lost(self._hosts, cause)
         return await asyncio.Future()  # waits forever
 
-    async def _never_started(self) -> Failure:
+    async def _never_started(self) -> ReplicaFailure:
         """Detect a process that dies or freezes before its id is known. Monarch notices that only when it polls."""
         with contextlib.suppress(Exception):  # _run() reports the failure
             known = awaited(self._actor.remote_pids.call_one())
             try:
                 if isinstance(death := await asyncio.wait_for(first_result(known, self._died()), START_SECONDS), str):
-                    return Failure(cause=death)
+                    return ReplicaFailure(cause=death)
             except TimeoutError:
-                return Failure(cause=NOT_ANSWERED)
+                return ReplicaFailure(cause=NOT_ANSWERED)
         return await asyncio.Future()  # waits forever
 
-    async def assign(self, launch: Launch) -> None:
+    async def assign(self, launch: LaunchSettings) -> None:
         if self._is_outdated():
             raise RuntimeError("the spare was built for a checkpoint that has turned out to be damaged")
         await awaited(self._actor.assign.call_one(launch))

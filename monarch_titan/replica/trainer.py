@@ -21,25 +21,25 @@ from setproctitle import setproctitle
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.control.contracts import Launch, Order
+from monarch_titan.control.contracts import LaunchSettings, Order
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.events import CodeWarning, Event
 from monarch_titan.control.folder.event_backlog import EventBacklog
-from monarch_titan.control.reports import CodeRefused, Report
+from monarch_titan.control.reports import CodeRefused, TrainerReport
 from monarch_titan.host.orphans import AGENT_SOCKET, follow_agent
 from monarch_titan.host.processes import pid_namespace
 from monarch_titan.host.rank_forks import allow_forks
 from monarch_titan.host.stacks import enable_dumps
 from monarch_titan.launch.contracts import ADDRESS
-from monarch_titan.launch.network.probe import Probe
+from monarch_titan.launch.network.probe import ProbeAddress
 from monarch_titan.replica.hangs import save_flight_record
-from monarch_titan.replica.rank_runner import DEBUG_ADVICE, Cause, RankRunner
+from monarch_titan.replica.rank_runner import DEBUG_ADVICE, RankFailure, RankRunner
 from monarch_titan.replica.relay import through_guard
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import lossy
-from monarch_titan.runtime.frozen_sources import Sources
+from monarch_titan.runtime.file_io import lossy
+from monarch_titan.runtime.frozen_sources import FrozenSources
 from monarch_titan.runtime.log_times import stamp_in_utc
-from monarch_titan.runtime.rotation import Log
+from monarch_titan.runtime.rotation import RotatedLog
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import RETRANSMIT_SECONDS
 from monarch_titan.titan import compat, installed
@@ -49,12 +49,12 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Setup:
+class TrainerSetup:
     """The startup settings of a trainer that do not depend on its replica."""
 
     config: bytes
     """The packed MonarchTrainer.Config. Unpacking imports TorchTitan, so the CPU device must be installed first."""
-    sources: Sources = field(default_factory=Sources)
+    sources: FrozenSources = field(default_factory=FrozenSources)
     lighthouse: str
     """URL of the lighthouse. On a cluster it is empty until the ReplicaActor fills in its relay."""
     controller_timeout_seconds: float
@@ -66,19 +66,19 @@ class Setup:
     """The run's output folder."""
     log_bytes: int
     """Size at which a rank's log is rotated."""
-    probes: tuple[Probe | None, ...] = (None,)
+    probes: tuple[ProbeAddress | None, ...] = (None,)
     """The probe server of each host, or None if it has none."""
     manager_port: int = 0
     """Port of TorchFT's manager in rank 0. Peers reach it through the ReplicaActor's TLS relay. 0 on a single host."""
 
-    def folder(self, launch: Launch | None) -> Path:
+    def folder(self, launch: LaunchSettings | None) -> Path:
         """Return the output folder of a replica, or of a spare that is not yet assigned."""
         run = RunFolder(self.dump_folder)
         return run.spare(self.spare or 0) if launch is None else run.replica(launch.replica)
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class AgreementRequest:
     """A rank's report of its values, with the port for the controller's answer."""
 
     report: OwnValues
@@ -93,7 +93,7 @@ def log_path(folder: Path, rank: int) -> Path:
 class TrainerActor(Actor):
     """Runs a MonarchTrainer on a separate thread and answers the controller meanwhile."""
 
-    def __init__(self, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
+    def __init__(self, setup: TrainerSetup, launch: LaunchSettings | None, port: Port[Any]) -> None:
         self.setup = setup
         self.port = port
         self.port_lock = threading.Lock()  # a port raises "Already borrowed" while another thread sends through it
@@ -105,7 +105,7 @@ class TrainerActor(Actor):
         self.loaded = threading.Event()
         self.actor_context: contextvars.Context | None = None
         """The context variables of the endpoint that trains."""
-        self.log: Log | None = None
+        self.log: RotatedLog | None = None
         self.breakpoints: set[str] = set()
         """The places of those that were reported."""
         self.backlog = EventBacklog(setup.dump_folder, setup.controller_timeout_seconds + RETRANSMIT_SECONDS)
@@ -118,7 +118,7 @@ class TrainerActor(Actor):
         return pid_namespace(), os.getpid()
 
     @concurrent_endpoint
-    async def train(self) -> Cause | None:
+    async def train(self) -> RankFailure | None:
         """Train until released. Return the cause of a failure, or None on success."""
         self.actor_context = contextvars.copy_context()
         self.loop = asyncio.get_running_loop()
@@ -127,7 +127,7 @@ class TrainerActor(Actor):
         with upstream.signal_handlers_skipped(self._note_handler):
             return await self.loop.run_in_executor(self.thread, self._train)
 
-    def _train(self) -> Cause | None:
+    def _train(self) -> RankFailure | None:
         enable_dumps()
         sys.breakpointhook = self._skip_breakpoint  # Monarch's would start one debug server per rank, on the same port
         select_gloo_interface()
@@ -184,7 +184,7 @@ class TrainerActor(Actor):
 
         async def ask() -> Values:
             port, answers = Channel.open()
-            self._send(Question(report, port))
+            self._send(AgreementRequest(report, port))
             return await answers.recv()
 
         assert self.actor_context is not None
@@ -202,7 +202,7 @@ class TrainerActor(Actor):
         remedy = "the run itself saves on SIGTERM and SIGUSR1, and a callback can call save_all() or end_all()"
         logging.getLogger(__name__).warning('the handler of "%s" is skipped: %s', signal.strsignal(number), remedy)
 
-    def _become_replica(self, launch: Launch) -> dict[str, Any]:
+    def _become_replica(self, launch: LaunchSettings) -> dict[str, Any]:
         """Give this process the title and the log of its replica, and return its fields of the context."""
         folder = self.setup.folder(launch)
         setproctitle(f"monarch-titan: replica {launch.replica} rank {self.rank}")
@@ -217,14 +217,14 @@ class TrainerActor(Actor):
 
     def _redirect_output(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.log = Log(log_path(folder, self.rank), self.setup.log_bytes)
+        self.log = RotatedLog(log_path(folder, self.rank), self.setup.log_bytes)
         # A failed log write must not break the server that sends state to peers.
         sys.stdout = lossy(1)
         sys.stderr = lossy(2)
 
     # While it trains -----------------------------------------------------------------------------------------------
 
-    def _report(self, message: Event | Report) -> None:
+    def _report(self, message: Event | TrainerReport) -> None:
         """Send a message to the controller, from any thread. Monarch queues it while the controller is away."""
         self._send(message)
         if isinstance(message, Event):
@@ -262,7 +262,7 @@ class TrainerActor(Actor):
         self.place.awaited.wait()  # until the trainer needs its assignment
 
     @concurrent_endpoint
-    async def assign(self, launch: Launch) -> None:
+    async def assign(self, launch: LaunchSettings) -> None:
         """Assign this spare to a replica."""
         self.runner.assign(launch)
 

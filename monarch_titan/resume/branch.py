@@ -9,7 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from monarch_titan.checkpoints.bucket.download import StoredStep, download_step
-from monarch_titan.checkpoints.folder.files import (
+from monarch_titan.checkpoints.folder.retention import holding
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.step_files import (
     CONFIG,
     OPTIONS,
     STEP,
@@ -23,13 +26,10 @@ from monarch_titan.checkpoints.folder.files import (
     verified,
     write_options,
 )
-from monarch_titan.checkpoints.folder.retention import holding
-from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.errors import ConfigError
-from monarch_titan.resume.look import find_run, own_step
+from monarch_titan.resume.read_only import find_run, own_step
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
+from monarch_titan.runtime.file_io import link_or_copy, sync_paths, write_atomically
 from monarch_titan.stored.options import step_options
 from monarch_titan.stored.step import config_of, files_beside_steps, writer_of
 from monarch_titan.titan.configuration import stored_options

@@ -16,8 +16,8 @@ from monarch_titan.options.given import is_within, with_source
 from monarch_titan.options.variables import variables_in
 from monarch_titan.resume.data_layout import with_data_layout
 from monarch_titan.resume.earlier_starts import keep_special_inputs
+from monarch_titan.resume.from_torchtitan import require_whole_initial_positions, with_plain_step
 from monarch_titan.resume.run import SavedRun
-from monarch_titan.resume.way_in import require_whole_initial_positions, with_plain_step
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.stored.changes import (
     BEFORE_THEIR_OPTION,
@@ -33,7 +33,7 @@ from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_cha
 from monarch_titan.titan.checks.weight_checks import check_resumed, model_notes
 from monarch_titan.titan.configuration.names import everyday_name
 from monarch_titan.titan.configuration.stored_options import shared_options, with_items
-from monarch_titan.titan.saving.checkpoint_reader import Reader, is_of_installed_release
+from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, is_of_installed_release
 from monarch_titan.training.callbacks import SHARDS
 from monarch_titan.training.saving.rank_layout import RankLayout
 from monarch_titan.training.saving.rank_values import KEY_OF_RANKS
@@ -186,7 +186,7 @@ def _require_whole_callback_states(config: MonarchTrainer.Config, point: ResumeP
     saved = RankLayout.recorded(point.options)
     if not config.monarch.callbacks or saved in (None, RankLayout.of(installed.titan_options(config))):
         return
-    keys = Reader(point.step_dirs[point.replicas[0]]).read_metadata().state_dict_metadata
+    keys = CheckpointReader(point.step_dirs[point.replicas[0]]).read_metadata().state_dict_metadata
     differing = {match["key"] for match in map(KEY_OF_RANKS.fullmatch, keys) if match}
     for path in map(path_of, config.monarch.callbacks):
         if f"{REPLICA}.{SHARDS}.{path}" in differing:

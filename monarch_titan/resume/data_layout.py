@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import read_manifest
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.reader_keys import RANK, named_part, readers_in, world_size_in
+from monarch_titan.checkpoints.folder.step_files import read_manifest
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.resume.data import has_other_parts, local_sources
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.stored.step import rank_degrees
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import option_name
-from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
+from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, load_alone
 from monarch_titan.titan.text.local_text import DATA_RANKS
 from monarch_titan.training.saving.rank_layout import RankLayout
 from monarch_titan.training.saving.save import COMMITTED, LOADER, TRAINED
@@ -179,7 +179,7 @@ def _whole_shard(states: list[dict[str, Any]], point: ResumePoint) -> list[dict[
 
 def _values(saved: SavedRun, checkpoint: Path, prefix: str) -> dict[str, Any]:
     """Return the entries of a checkpoint whose keys begin with ``prefix``. They must be no tensors."""
-    reader = Reader(checkpoint)
+    reader = CheckpointReader(checkpoint)
     values = {key: None for key in reader.read_metadata().state_dict_metadata if key.startswith(prefix)}
     places = reader.read_metadata().storage_data
     try:

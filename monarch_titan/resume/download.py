@@ -7,15 +7,17 @@ import time
 from collections.abc import Callable
 
 from monarch_titan.checkpoints.bucket.mover import TransferResult
-from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.control.events import CheckpointDownloaded, DownloadFailed, DownloadStarted, Event
 from monarch_titan.errors import RunFailed, reason_of
-from monarch_titan.resume.files import SavedFiles
+from monarch_titan.resume.damaged_files import SavedFiles
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import BUCKET_OUTAGE_SECONDS, MAX_UPLOAD_RETRY_SECONDS, RETRY_SECONDS
 
 
-async def download_missing(files: SavedFiles, step: int, transfers: Transfers, log: Callable[[Event], None]) -> None:
+async def download_missing(
+    files: SavedFiles, step: int, transfers: BucketTransfers, log: Callable[[Event], None]
+) -> None:
     """Download a step's missing files. A damaged one stays missing, for the ranks to report. Raises RunFailed."""
     left = {content.sha256: content for content in await run_in_thread(lambda: files.missing(step))}
     if not left:

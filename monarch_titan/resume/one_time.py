@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import OneTimeOptions, RunRecord
+from monarch_titan.checkpoints.folder.step_files import read_options
 from monarch_titan.stored.config import config_text
 from monarch_titan.stored.options import step_options
 from monarch_titan.titan import installed

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
-from monarch_titan.checkpoints.folder.files import is_model, step_folder
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import is_model, step_folder
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import option_name
 

@@ -12,8 +12,8 @@ from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.options.given import SourcedValue, leaves
-from monarch_titan.resume.look import find_run, look, look_with_run, require_own_bucket
 from monarch_titan.resume.plain import or_plain
+from monarch_titan.resume.read_only import find_run, look, look_with_run, require_own_bucket
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names

@@ -13,11 +13,11 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 from monarch_titan.checkpoints.bucket.download import StoredStep
-from monarch_titan.checkpoints.bucket.layout import Index, step_name, steps_of
+from monarch_titan.checkpoints.bucket.layout import StepIndex, step_name, steps_of
 from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.bucket.owner import UrlInUse
 from monarch_titan.checkpoints.bucket.run_bucket import OtherRun, RunBucket
-from monarch_titan.checkpoints.folder.announced import Announced
+from monarch_titan.checkpoints.folder.announced import AnnouncedCheckpoints
 from monarch_titan.checkpoints.folder.choice import (
     ResumePoint,
     for_replicas,
@@ -26,11 +26,11 @@ from monarch_titan.checkpoints.folder.choice import (
     newest_worth_keeping,
     set_aside,
 )
-from monarch_titan.checkpoints.folder.files import CheckpointCorrupt, RankManifest, is_positions, step_of
-from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable, Start, new_id
+from monarch_titan.checkpoints.folder.history import HistoryUnreadable, RunHistory, RunStart, new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
+from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt, RankManifest, is_positions, step_of
 from monarch_titan.errors import ConfigError, reason_of
-from monarch_titan.resume.files import SavedFiles
+from monarch_titan.resume.damaged_files import SavedFiles
 from monarch_titan.runtime import shared_files
 from monarch_titan.stored.config import read_config
 from monarch_titan.stored.step import upgraded_point
@@ -52,9 +52,9 @@ class SavedRun:
         self.folder = folder
         self.saves = saves
         self.start = new_id()
-        self.announced = Announced(folder)
+        self.announced = AnnouncedCheckpoints(folder)
         self.remote = None if bucket is None else RunBucket(bucket, folder, self.start, self.announced)
-        self.history = History()
+        self.history = RunHistory()
         self.files = SavedFiles(folder)
         self._new_folder = False
         self._outage = ""
@@ -71,7 +71,7 @@ class SavedRun:
         shared_files.refresh_from_root(self.folder.path)
         self._new_folder = not self.folder.steps()
         try:
-            self.history = History() if self._new_folder else self.folder.history()
+            self.history = RunHistory() if self._new_folder else self.folder.history()
         except HistoryUnreadable as error:
             if self.remote is not None:  # without a bucket, a new history loses nothing
                 cause = f"{reason_of(error)}: replace it with history.json of {self.remote.bucket.url}."
@@ -81,7 +81,7 @@ class SavedRun:
         shutil.rmtree(self.folder.transfers, ignore_errors=True)  # of a start that was killed
         try:
             self.history = self.remote.compare(self.history, say, saves=self.saves)
-        except shared_files.Unreadable:
+        except shared_files.UnreadablePath:
             raise
         except OSError as error:
             self._outage = reason_of(error)
@@ -112,7 +112,7 @@ class SavedRun:
             return dataclasses.replace(point, notes=[note])
         try:
             return self._choose_with(bucket, point, step)
-        except shared_files.Unreadable:
+        except shared_files.UnreadablePath:
             raise
         except OSError as error:
             rule = f"be a bucket that can be downloaded to {self.folder.path}"
@@ -153,7 +153,7 @@ class SavedRun:
             if step < point.step and not point.within_window:
                 break
             name = step_name(self.history, step)
-            if (index := Index.read(bucket, name)) is None:
+            if (index := StepIndex.read(bucket, name)) is None:
                 ignored.append(f"{bucket.url}/{name}: its index is missing or damaged")
             elif step < point.step and index.outer_step <= point.outer_step:
                 if not index.within_window:  # else peers may have ended the window at an earlier step
@@ -200,7 +200,7 @@ class SavedRun:
         elif self._is_foreign(point):
             earlier = (self.choose_here(step) for step in self.folder.steps() if step != point.step)
             if self.remote is None and all(map(self._is_foreign, earlier)):
-                self.history = History()  # its starts have left nothing here
+                self.history = RunHistory()  # its starts have left nothing here
                 return
             checkpoint = point.step_dirs[point.replicas[0]].relative_to(self.folder.path)
             remedy = "move it away, and resume it in a folder of its own with monarch-titan branch"
@@ -279,7 +279,7 @@ class SavedRun:
             ignored += self._abandoned(point.step)
             self.files.forget_after(point.step)
             path = str(self.folder.path.resolve())
-            entry = Start(
+            entry = RunStart(
                 id=start,
                 step=point.step,
                 keep=keep,

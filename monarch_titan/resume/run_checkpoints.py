@@ -10,11 +10,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import CheckpointCorrupt
 from monarch_titan.checkpoints.folder.positions import ledger
-from monarch_titan.control.contracts import Checkpoint, Damage
+from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt
+from monarch_titan.control.contracts import CheckpointDamage, RestartCheckpoint
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import Event, Resumed
 from monarch_titan.errors import ConfigError, RunFailed
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 
 class RunCheckpoints:
-    """Implements ``control.contracts.Checkpoints`` for a start that has begun.
+    """Implements ``control.contracts.CheckpointCatalog`` for a start that has begun.
 
     Args:
         first: the checkpoint that this start resumes from.
@@ -72,7 +72,7 @@ class RunCheckpoints:
             self.downloaded.clear()
             self._downloads.put_nowait(step)
 
-    async def download(self, transfers: Transfers) -> None:
+    async def download(self, transfers: BucketTransfers) -> None:
         """Download the files that each chosen checkpoint lacks. Never returns; raises RunFailed."""
         while True:
             await download_missing(self._saved.files, await self._downloads.get(), transfers, self._log)
@@ -83,13 +83,13 @@ class RunCheckpoints:
         steps = await run_in_thread(self._saved.folder.steps) if self._saved.saves else []
         return max([self.first.step, *steps])
 
-    async def newest_unread(self) -> Checkpoint:
+    async def newest_unread(self) -> RestartCheckpoint:
         point = await run_in_thread(self._saved.choose_here)
         if point.start != self.start:
-            return Checkpoint()
-        return Checkpoint(step=point.step, outer_step=point.outer_step, replicas=point.replicas)
+            return RestartCheckpoint()
+        return RestartCheckpoint(step=point.step, outer_step=point.outer_step, replicas=point.replicas)
 
-    async def confirm_damage(self, replica: int, step: int, file: str) -> Damage | None:
+    async def confirm_damage(self, replica: int, step: int, file: str) -> CheckpointDamage | None:
         folder = self._saved.folder
         files = self._saved.files
         checkpoint = folder.step_dir(replica, step)
@@ -101,9 +101,9 @@ class RunCheckpoints:
         self._has_damage = True
         replicas = range(self._config.monarch.data_shards)
         sharers = [each for each in replicas if folder.step_dir(each, step) / file in files.damaged]
-        return Damage(reason=f"{checkpoint.relative_to(folder.path)}: {fault}", replicas=sharers)
+        return CheckpointDamage(reason=f"{checkpoint.relative_to(folder.path)}: {fault}", replicas=sharers)
 
-    async def newest(self, replicas: Sequence[int]) -> Checkpoint:
+    async def newest(self, replicas: Sequence[int]) -> RestartCheckpoint:
         before = self.first
         try:
             point = await run_in_thread(lambda: self._return_to(self._choose(), replicas))
@@ -115,7 +115,7 @@ class RunCheckpoints:
             self._log(resumed_event(point, self._config))
         self._request_download(point.step)
         positions = await run_in_thread(lambda: self.ledger(point))
-        return Checkpoint(
+        return RestartCheckpoint(
             step=point.step, outer_step=point.outer_step, replicas=point.replicas, heirs=point.heirs, ledger=positions
         )
 
@@ -172,7 +172,7 @@ class RunCheckpoints:
     def _return_to(self, point: ResumePoint, replicas: Sequence[int]) -> ResumePoint:
         try:
             point = self._saved.return_to(point, replicas)
-        except shared_files.Unreadable:
+        except shared_files.UnreadablePath:
             raise
         except (OSError, CheckpointCorrupt) as error:  # the replicas that have a checkpoint can still resume
             logger.warning("could not prepare step %d for the restart: %s", point.step, error)

@@ -10,7 +10,7 @@ from monarch_titan.checkpoints.folder.run_record import SourceTokens
 from monarch_titan.data.reading.sampling import measure, sequences_in
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.manifest import ListedSource
-from monarch_titan.data.sources import Configured, readable
+from monarch_titan.data.sources import ConfiguredSource, readable
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import RunData, list_data, local_sources
 from monarch_titan.resume.one_time import set_record
@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 STANDARD_LIBRARY = "Python's standard library"
 
 
-def training_sources(config: MonarchTrainer.Config, data: RunData) -> list[tuple[Configured | None, ListedSource]]:
+def training_sources(
+    config: MonarchTrainer.Config, data: RunData
+) -> list[tuple[ConfiguredSource | None, ListedSource]]:
     """Return each source in the manifest of the training data, with its options unless it has been removed."""
     section = installed.titan_options(config).data.section
     configured = next((each for dataset, each in local_sources(config) if dataset.section == section), [])
@@ -31,7 +33,7 @@ def training_sources(config: MonarchTrainer.Config, data: RunData) -> list[tuple
     return [(None if listed.number is None else configured[listed.number], listed) for listed in manifest]
 
 
-def tokens_in(config: MonarchTrainer.Config, source: Configured | None, listed: ListedSource) -> int:
+def tokens_in(config: MonarchTrainer.Config, source: ConfiguredSource | None, listed: ListedSource) -> int:
     """Return the tokens of one epoch of a source, or 0 if they cannot be measured."""
     if source is None or not (source.path and listed.entries):
         return 0
@@ -66,7 +68,7 @@ def continue_sources(config: MonarchTrainer.Config, point: ResumePoint, data: Ru
     set_record(config, dataclasses.replace(record, sources=[*sources, *left]))
 
 
-def planned_sources(config: MonarchTrainer.Config) -> list[tuple[Configured, ListedSource]]:
+def planned_sources(config: MonarchTrainer.Config) -> list[tuple[ConfiguredSource, ListedSource]]:
     """Return the sources that a job reads, or none if they cannot be listed: a plan is often made far from the data."""
     try:
         return [(source, listed) for source, listed in training_sources(config, list_data(config)) if source]
@@ -75,7 +77,7 @@ def planned_sources(config: MonarchTrainer.Config) -> list[tuple[Configured, Lis
 
 
 def epoch_lines(
-    config: MonarchTrainer.Config, point: ResumePoint, sources: list[tuple[Configured, ListedSource]]
+    config: MonarchTrainer.Config, point: ResumePoint, sources: list[tuple[ConfiguredSource, ListedSource]]
 ) -> list[str]:
     """Return a line for each source, with how often the run will have read it after the steps that are left."""
     options = installed.titan_options(config)

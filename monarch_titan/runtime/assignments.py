@@ -7,7 +7,7 @@ from collections.abc import Generator
 from typing import Any
 
 
-class Watched:
+class WatchedAttributes:
     """An object that records assignments after ``watch``.
 
     A copy of the object keeps the record; ``dataclasses.replace`` drops it.
@@ -22,7 +22,7 @@ class Watched:
             watch(self, names | {name})
 
 
-def watch(target: Watched, names: frozenset[str] = frozenset()) -> None:
+def watch(target: WatchedAttributes, names: frozenset[str] = frozenset()) -> None:
     """Begin a new record, in which ``names`` count as assigned."""
     object.__setattr__(target, "_assigned", names)
 

@@ -19,7 +19,7 @@ from monarch_titan.runtime.late_sources import LateSources, is_library_file
 
 
 @dataclass(frozen=True, slots=True)
-class Sources:
+class FrozenSources:
     """Python files, and a finder of ``sys.meta_path`` for them."""
 
     files: dict[str, bytes] = field(default_factory=dict)
@@ -95,13 +95,13 @@ class Sources:
 
 
 @functools.cache
-def _names(sources: Sources) -> set[str]:
+def _names(sources: FrozenSources) -> set[str]:
     """Return the last part of the name of each module and package."""
     return {each.stem for each in (*map(Path, sources.files), *_folders(sources))}
 
 
 @functools.cache
-def _folders(sources: Sources) -> set[Path]:
+def _folders(sources: FrozenSources) -> set[Path]:
     return {folder for file in sources.files for folder in Path(file).parents}
 
 
@@ -113,5 +113,5 @@ def _on_disk(file: str | Path) -> bytes | None:
 
 def read_source(file: str | Path) -> bytes | None:
     """Return a file as this process imports it, or None if it cannot be read."""
-    frozen = next((each.content(file) for each in sys.meta_path if isinstance(each, Sources)), None)
+    frozen = next((each.content(file) for each in sys.meta_path if isinstance(each, FrozenSources)), None)
     return _on_disk(file) if frozen is None else frozen

@@ -17,7 +17,7 @@ def rotated_path(log: Path, age: int) -> Path:
     return log.with_name(f"{log.name}.{age}")
 
 
-class Log:
+class RotatedLog:
     """Redirects this process's stdout and stderr to a log file, which is rotated at ``max_bytes`` and loses no line."""
 
     def __init__(self, path: Path, max_bytes: int) -> None:

@@ -88,16 +88,16 @@ def _each_redacted(value: Any) -> Any:
     return redacted(value) if isinstance(value, str) else value
 
 
-class Carrier:
+class SecretCarrier:
     """Part of a configuration. If that is pickled, as for a rank, the receiving process learns this one's secrets."""
 
-    def __reduce__(self) -> tuple[Callable[..., Carrier], tuple[Any, ...]]:
+    def __reduce__(self) -> tuple[Callable[..., SecretCarrier], tuple[Any, ...]]:
         return _received, (_of_options, _in_texts)
 
 
-def _received(of_options: dict[str, list[tuple[Any, str]]], in_texts: dict[str, str]) -> Carrier:
+def _received(of_options: dict[str, list[tuple[Any, str]]], in_texts: dict[str, str]) -> SecretCarrier:
     for option, entries in of_options.items():
         for value, written in entries:
             remember_option(option, value, written)
     _in_texts.update(in_texts)
-    return Carrier()
+    return SecretCarrier()

@@ -2,7 +2,7 @@
 
 A client of NFS remembers for up to a minute which names a folder has, and which it lacks. Opening the folder makes it
 ask the server again, so these functions do that first. A file is absent only if that fresh lookup says so. Any other
-error is retried, and then raised as ``Unreadable``.
+error is retried, and then raised as ``UnreadablePath``.
 
 Some file systems keep their caches whatever is opened. If a writer has announced a file, ``wait_for`` outlasts those.
 """
@@ -28,7 +28,7 @@ POLL_SECONDS = 0.25
 _retries = contextvars.ContextVar("retries", default=True)
 
 
-class Unreadable(OSError):
+class UnreadablePath(OSError):
     """The file system does not tell what a file or a folder holds, or whether it exists."""
 
     def __str__(self) -> str:
@@ -74,7 +74,7 @@ def without_retries() -> Generator[None]:
 
 
 def read(path: Path, reader: Callable[[Path], T]) -> T | None:
-    """Return ``reader(path)``, or None if the path is absent. Raises Unreadable."""
+    """Return ``reader(path)``, or None if the path is absent. Raises UnreadablePath."""
     try:
         return require(path, reader)
     except ABSENT:
@@ -82,37 +82,37 @@ def read(path: Path, reader: Callable[[Path], T]) -> T | None:
 
 
 def require(path: Path, reader: Callable[[Path], T]) -> T:
-    """Return ``reader(path)``. Raises Unreadable, or one of ``ABSENT``."""
+    """Return ``reader(path)``. Raises UnreadablePath, or one of ``ABSENT``."""
     deadline = time.monotonic() + (READ_RETRY_SECONDS if _retries.get() else 0)
     while True:
         refresh(path.parent)
         try:
             return reader(path)
-        except (*ABSENT, Unreadable):
+        except (*ABSENT, UnreadablePath):
             raise
         except OSError as error:
             if isinstance(error, PermissionError | IsADirectoryError) or time.monotonic() >= deadline:
-                raise Unreadable(error.errno, error.strerror or str(error), str(path)) from error
+                raise UnreadablePath(error.errno, error.strerror or str(error), str(path)) from error
         time.sleep(POLL_SECONDS)
 
 
 def read_file(path: Path) -> bytes | None:
-    """Return a file's content, or None if it is absent. Raises Unreadable."""
+    """Return a file's content, or None if it is absent. Raises UnreadablePath."""
     return read(path, Path.read_bytes)
 
 
 def names_in(folder: Path) -> list[str]:
-    """Return the sorted names in a folder; none if it is absent. Raises Unreadable."""
+    """Return the sorted names in a folder; none if it is absent. Raises UnreadablePath."""
     return sorted(read(folder, os.listdir) or [])
 
 
 def exists(path: Path) -> bool:
-    """Return whether a file or a folder exists. Raises Unreadable."""
+    """Return whether a file or a folder exists. Raises UnreadablePath."""
     return read(path, os.stat) is not None
 
 
 def has_size(path: Path, size: int) -> bool | None:
-    """Return whether a file has a size, or None if it is absent. Raises Unreadable.
+    """Return whether a file has a size, or None if it is absent. Raises UnreadablePath.
 
     The right size costs one ``stat``, because a large job has hundreds of thousands of files in a step.
     """
@@ -124,7 +124,7 @@ def has_size(path: Path, size: int) -> bool | None:
 
 
 def size_of(path: Path) -> int | None:
-    """Return a file's present size, or None if it is absent. Raises Unreadable."""
+    """Return a file's present size, or None if it is absent. Raises UnreadablePath."""
     return read(path, _size_when_opened)
 
 
@@ -134,7 +134,7 @@ def _size_when_opened(path: Path) -> int:
 
 
 def wait_for(path: Path, since: float | None = None) -> bool:
-    """Wait for a file that its writer has announced, and return whether it has appeared. Raises Unreadable.
+    """Wait for a file that its writer has announced, and return whether it has appeared. Raises UnreadablePath.
 
     Args:
         since: the ``time.monotonic`` of the announcement; by default, now.

@@ -31,11 +31,11 @@ SIGNATURE_BYTES = 32
 Verb: TypeAlias = Callable[..., None]
 
 
-class Refused(OSError):
+class PeerRefused(OSError):
     """The other end cannot do what was asked. The message says why."""
 
 
-class Connection:
+class MessageConnection:
     """One end of a connection. All methods raise OSError."""
 
     def __init__(self, stream: socket.socket, secret: str, *, serves: bool) -> None:
@@ -63,10 +63,10 @@ class Connection:
         self.send_signed(json.dumps(message).encode())
 
     def receive(self) -> dict[str, Any]:
-        """Return the values of ``send``. Raises Refused if they are a refusal."""
+        """Return the values of ``send``. Raises PeerRefused if they are a refusal."""
         message = json.loads(self.receive_signed())
         if "refused" in message:
-            raise Refused(message["refused"])
+            raise PeerRefused(message["refused"])
         return message
 
     def send_signed(self, body: bytes) -> None:
@@ -120,7 +120,9 @@ class Connection:
         return data
 
 
-def connect(address: StoreAddress | str, secret: str = "", timeout: float | None = COPY_SILENCE_SECONDS) -> Connection:
+def connect(
+    address: StoreAddress | str, secret: str = "", timeout: float | None = COPY_SILENCE_SECONDS
+) -> MessageConnection:
     """Connect to a TCP address or a Unix socket. Raises OSError.
 
     ``timeout`` limits each silence over TCP. On a Unix socket, the kernel reports the server's death, and a silent
@@ -132,7 +134,7 @@ def connect(address: StoreAddress | str, secret: str = "", timeout: float | None
         on_error.enter_context(stream).settimeout(None if local else timeout)
         if local:
             stream.connect(address)
-        connection = Connection(stream, secret, serves=False)
+        connection = MessageConnection(stream, secret, serves=False)
         on_error.pop_all()
     return connection
 
@@ -154,7 +156,7 @@ def socket_path(folder: str) -> str:
     return f"{folder}/host"
 
 
-class Server:
+class ThreadedServer:
     """Answers each connection on its own thread, so that no request waits for another.
 
     Args:
@@ -190,13 +192,13 @@ class Server:
         with stream, contextlib.suppress(OSError):  # the client reports a broken connection
             # On a Unix socket, the kernel closes the connection if the client dies.
             stream.settimeout(None if stream.family == socket.AF_UNIX else self._timeout or COPY_SILENCE_SECONDS)
-            connection = Connection(stream, self.secret, serves=True)
+            connection = MessageConnection(stream, self.secret, serves=True)
             message = connection.receive()
             try:
                 if (answer := self._verbs.get(message.pop("verb"))) is None:
-                    raise Refused("there is no such request")
+                    raise PeerRefused("there is no such request")
                 answer(connection, **message)
-            except Refused as error:
+            except PeerRefused as error:
                 connection.send(refused=str(error))
 
 

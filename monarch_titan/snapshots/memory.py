@@ -33,7 +33,7 @@ def round_up(size: int, unit: int = ALIGNMENT) -> int:
     return -(-size // unit) * unit
 
 
-class Mapping(mmap.mmap):
+class SharedMapping(mmap.mmap):
     """Shared memory that never keeps the rank's other threads from sending heartbeats.
 
     Mapping or unmapping all pages in one call stops every thread that needs the GIL or allocates memory. So pages are
@@ -83,15 +83,15 @@ class _Segment(NamedTuple):
 
     start: int
     size: int
-    mapping: Mapping
+    mapping: SharedMapping
     mapped_from: int
     """Offset of the mapping in the file."""
 
 
-class Loan(NamedTuple):
+class BlockLoan(NamedTuple):
     """Blocks that training uses as its own memory. A snapshot of their tensors refers to them and copies nothing."""
 
-    memory: Memory
+    memory: WriterMemory
     offsets: list[int]
     tensors: list[torch.Tensor]
     """Each block as uint8."""
@@ -101,7 +101,7 @@ class Loan(NamedTuple):
         return [each.nbytes for each in self.tensors]
 
 
-class Memory:
+class WriterMemory:
     """The writer's view of its file. Takes over ``descriptor``.
 
     Args:
@@ -145,11 +145,11 @@ class Memory:
         free = {size: (each for each in self._blocks.get(size, ()) if each not in unusable) for size in set(sizes)}
         return [next(free[size], None) for size in sizes]
 
-    def lend(self, sizes: Sequence[int], taken: Collection[int]) -> Loan:
+    def lend(self, sizes: Sequence[int], taken: Collection[int]) -> BlockLoan:
         """Allocate blocks that no snapshot overwrites until ``take_back``."""
         return self._lend(self.allocate(sizes, taken), sizes)
 
-    def lend_again(self, tensors: Sequence[torch.Tensor]) -> Loan | None:
+    def lend_again(self, tensors: Sequence[torch.Tensor]) -> BlockLoan | None:
         """Lend the blocks of those tensors that ``tensor`` has returned, with their contents, if there are any."""
         found = [(offset, each.nbytes) for each in tensors if (offset := self._offset_of(each)) is not None]
         return self._lend([offset for offset, _ in found], [size for _, size in found]) if found else None
@@ -161,12 +161,12 @@ class Memory:
                 return mapped_from + address - mapping.address
         return None
 
-    def _lend(self, offsets: list[int], sizes: Sequence[int]) -> Loan:
+    def _lend(self, offsets: list[int], sizes: Sequence[int]) -> BlockLoan:
         tensors = [self.tensor(block) for block in zip(offsets, sizes, strict=True)]
         self.lent |= dict(zip(map(_extent, tensors), offsets, strict=True))
-        return Loan(self, offsets, tensors)
+        return BlockLoan(self, offsets, tensors)
 
-    def take_back(self, loan: Loan) -> None:
+    def take_back(self, loan: BlockLoan) -> None:
         for tensor in loan.tensors:
             del self.lent[_extent(tensor)]
 
@@ -182,7 +182,7 @@ class Memory:
             return []
         if os.fstat(self._descriptor).st_size < self.size + sum(lengths):
             os.ftruncate(self._descriptor, self.size + sum(lengths))
-        mapping = Mapping(self._descriptor, sum(lengths), offset=self.size)
+        mapping = SharedMapping(self._descriptor, sum(lengths), offset=self.size)
         mapped_from = self.size
         offsets = []
         for sizes, length in zip(layout, lengths, strict=True):
@@ -197,7 +197,7 @@ class Memory:
     def _segment(self, offset: int) -> _Segment:
         return self._segments[bisect.bisect_right(self._segments, offset, key=lambda each: each.start) - 1]
 
-    def locate(self, offset: int) -> tuple[Mapping, int]:
+    def locate(self, offset: int) -> tuple[SharedMapping, int]:
         """Return the mapping of an offset in the file, and the offset within it."""
         segment = self._segment(offset)
         return segment.mapping, offset - segment.mapped_from

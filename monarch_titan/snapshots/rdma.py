@@ -22,9 +22,9 @@ import xxhash
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.timeouts import RDMA_PIECE_SECONDS, RDMA_PROBE_SECONDS
-from monarch_titan.snapshots.connection import Connection, Refused
-from monarch_titan.snapshots.memory import Mapping, Memory
-from monarch_titan.snapshots.transfer import Move, Piece, in_parallel, pieces
+from monarch_titan.snapshots.connection import MessageConnection, PeerRefused
+from monarch_titan.snapshots.memory import SharedMapping, WriterMemory
+from monarch_titan.snapshots.transfer import ByteMove, Piece, in_parallel, pieces
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ _abandoned: list[memoryview] = []
 """The targets of failed reads. They stay mapped, or a late write could hit memory that gets their address."""
 
 
-class Rdma:
+class RdmaTransport:
     """One rank's use of RDMA. It probes in the background, because the first buffer needs the controller.
 
     Args:
@@ -86,7 +86,7 @@ class Rdma:
             self._limited(NO_NIC)
         return True
 
-    def _call(self, call: Callable[[], T], seconds: float, watched: Connection | None = None) -> T:
+    def _call(self, call: Callable[[], T], seconds: float, watched: MessageConnection | None = None) -> T:
         """Run a call of Monarch in the actor's context. Raises OSError, at once if ``watched`` is closed."""
         running = tasks.start(lambda: self._actor.copy().run(call), "rdma")
         deadline = time.monotonic() + seconds
@@ -102,12 +102,12 @@ class Rdma:
             raise OSError(one_line(error))
         return running.result()
 
-    def offer(self, connection: Connection, memory: Mapping) -> None:
+    def offer(self, connection: MessageConnection, memory: SharedMapping) -> None:
         """Offer the pieces of a file that a reader asks for, until it closes the connection."""
         from monarch import rdma
 
         if not self.works():
-            raise Refused("the source cannot use RDMA")
+            raise PeerRefused("the source cannot use RDMA")
         connection.send()
         while True:
             views = [memoryview(memory)[offset : offset + size] for offset, size in connection.receive()["ranges"]]
@@ -121,13 +121,15 @@ class Rdma:
                 with contextlib.suppress(OSError):
                     self._call(lambda: [each.drop().get() for each in buffers], RDMA_PIECE_SECONDS)  # noqa: B023
 
-    def fetch(self, moves: Iterable[Move], memory: Memory, address: str, connect: Callable[[], Connection]) -> None:
+    def fetch(
+        self, moves: Iterable[ByteMove], memory: WriterMemory, address: str, connect: Callable[[], MessageConnection]
+    ) -> None:
         """Pull blocks from the rank at ``address``. Raises OSError after retiring the blocks that may still change."""
         from monarch import rdma
 
         moves = list(moves)
 
-        def pull(connection: Connection, piece: Piece) -> None:
+        def pull(connection: MessageConnection, piece: Piece) -> None:
             connection.send(ranges=[(move.source, move.size) for move in piece])
             handles = connection.receive_signed()
             checksum = connection.receive()["checksum"]
@@ -163,5 +165,5 @@ def _checksum(views: Iterable[memoryview]) -> int:
     return checksum.intdigest()
 
 
-def _overlap(one: Move, other: Move) -> bool:
+def _overlap(one: ByteMove, other: ByteMove) -> bool:
     return one.target < other.target + other.size and other.target < one.target + one.size

@@ -18,12 +18,12 @@ import torch
 from monarch_titan.control.copies import SLOTS, StoreAddress
 from monarch_titan.control.data_interface import data_address
 from monarch_titan.runtime.timeouts import COPY_SILENCE_SECONDS, PEER_STATUS_SECONDS
-from monarch_titan.snapshots.connection import Connection, connect
-from monarch_titan.snapshots.memory import Loan, Mapping, Memory
-from monarch_titan.snapshots.rdma import Rdma
+from monarch_titan.snapshots.connection import MessageConnection, connect
+from monarch_titan.snapshots.memory import BlockLoan, SharedMapping, WriterMemory
+from monarch_titan.snapshots.rdma import RdmaTransport
 from monarch_titan.snapshots.snapshot import Parts, PickledPart, Snapshot, load_parts
-from monarch_titan.snapshots.store import Label, Range, send_ranges
-from monarch_titan.snapshots.transfer import Move, over_tcp
+from monarch_titan.snapshots.store import Range, SnapshotLabel, send_ranges
+from monarch_titan.snapshots.transfer import ByteMove, over_tcp
 
 logger = logging.getLogger(__name__)
 
@@ -32,33 +32,33 @@ NO_SLOT = -1
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Place:
+class SnapshotPlace:
     """Where to find a snapshot of the same rank of any replica."""
 
     store: StoreAddress | str
     """Another host's store, or the Unix socket of this host's."""
     replica: int
-    label: Label
+    label: SnapshotLabel
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Written:
+class WrittenSnapshot:
     """A snapshot in one of this rank's slots."""
 
-    label: Label
+    label: SnapshotLabel
     blocks: list[Range]
     """The block of each of its tensors."""
     new: list[Range]
     """The blocks that it does not share with the snapshot before it."""
-    after: Label | None
+    after: SnapshotLabel | None
     """The snapshot before it."""
-    memory: Memory
+    memory: WriterMemory
     grew: bool
     """Whether it needed memory that was new or not pinned yet, which is slower to write."""
 
 
 @dataclass(frozen=True, slots=True)
-class Received:
+class ReceivedSnapshot:
     """The parts of a snapshot. Their tensors are views of a slot, so copy them, or call ``lend_again``."""
 
     parts: Parts
@@ -85,7 +85,7 @@ class RankSlots:
         hostname: str,
         secret: str,
         transport: str = "auto",
-        rdma: Rdma | None = None,
+        rdma: RdmaTransport | None = None,
         keeps_copies: bool = False,
         is_mirrored: bool = False,
         warn: Callable[[str, str], None] = lambda _, reason: logger.warning(reason),
@@ -105,17 +105,17 @@ class RankSlots:
         """Whether the slots hold copies. If not, their memory is freed when no snapshot is in use."""
         self.keeps_memory = False
         """Whether the memory stays allocated for the next snapshot even if ``keeps_copies`` is false."""
-        self._memory: Memory | None = None
-        self._last: Label | None = None
+        self._memory: WriterMemory | None = None
+        self._last: SnapshotLabel | None = None
         self._unchanged: dict[Hashable, int] = {}
         """Version of a tensor -> its offset in the last snapshot."""
-        self._held: dict[Label, list[Range]] = {}
+        self._held: dict[SnapshotLabel, list[Range]] = {}
         """The snapshots that this process uses, with their blocks."""
         self._lock = threading.RLock()
 
     def _request(
         self, store: StoreAddress | str, verb: str, timeout: float = COPY_SILENCE_SECONDS, **arguments: Any
-    ) -> Connection:
+    ) -> MessageConnection:
         with contextlib.ExitStack() as on_error:
             connection = on_error.enter_context(connect(store, self.secret, timeout))
             connection.send(verb=verb, **arguments)
@@ -142,7 +142,7 @@ class RankSlots:
         self._ask(self.store, "keep", replica=self.replica, ranks=list(ranks))
 
     def reserve(self, size: int, ranks: int = 1) -> None:
-        """Raise Refused unless this host has room for ``size`` bytes for each of ``ranks`` ranks of this replica."""
+        """Raise PeerRefused unless this host has room for ``size`` bytes for each of this replica's ``ranks``."""
         self._ask(self.store, "reserve", **self._owner, size=size, ranks=ranks)
 
     def free_bytes(self) -> int:
@@ -170,7 +170,7 @@ class RankSlots:
         self.keeps_copies = False
         self.release()
 
-    def release(self, label: Label | None = None) -> None:
+    def release(self, label: SnapshotLabel | None = None) -> None:
         """End the use of a snapshot that was written with ``hold``, and free the memory if nothing needs it."""
         if label is not None:
             self._held.pop(label, None)
@@ -187,7 +187,7 @@ class RankSlots:
     # Writing ---------------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _emptied(self, slot: int) -> Generator[tuple[Connection, Memory, set[int]]]:
+    def _emptied(self, slot: int) -> Generator[tuple[MessageConnection, WriterMemory, set[int]]]:
         """Empty a slot. Yields the connection that completes it, the memory, and the offsets that must not change."""
         with self._lock, self._request(self.store, "write", **self._owner, slot=slot) as connection:
             reply = connection.receive()
@@ -195,7 +195,7 @@ class RankSlots:
             if self._memory is not None and self._memory.inode == os.fstat(descriptor).st_ino:
                 os.close(descriptor)
             else:
-                self._memory = Memory(descriptor, reply["layout"])
+                self._memory = WriterMemory(descriptor, reply["layout"])
                 self._last = None
                 self._unchanged = {}
             held = (offset for blocks in list(self._held.values()) for offset, _ in blocks)
@@ -214,7 +214,7 @@ class RankSlots:
         memory.pin_all(device)
         self._warn_if_unpinned(memory)
 
-    def lend(self, sizes: Sequence[int], device: torch.device, earlier: Loan | None = None) -> Loan:
+    def lend(self, sizes: Sequence[int], device: torch.device, earlier: BlockLoan | None = None) -> BlockLoan:
         """Return pinned blocks that are in no snapshot. Before the memory grows, the older snapshot is given up.
 
         Args:
@@ -230,12 +230,12 @@ class RankSlots:
             self._warn_if_unpinned(loan.memory)
         return loan
 
-    def lend_again(self, tensors: Sequence[torch.Tensor]) -> Loan | None:
+    def lend_again(self, tensors: Sequence[torch.Tensor]) -> BlockLoan | None:
         """Within ``read``, lend the blocks of those of its tensors that are in this rank's memory, if it has any."""
         with self._lock:
             return None if self._memory is None else self._memory.lend_again(tensors)
 
-    def _lend(self, slot: int, sizes: Sequence[int], earlier: Loan | None, *, may_grow: bool) -> Loan | None:
+    def _lend(self, slot: int, sizes: Sequence[int], earlier: BlockLoan | None, *, may_grow: bool) -> BlockLoan | None:
         with self._emptied(slot) as (connection, memory, taken):
             reused = {*taken, *self._unchanged.values()}  # the next snapshot refers to these, even from an emptied slot
             loan = None
@@ -254,30 +254,30 @@ class RankSlots:
         older = (self.kept + 1) % SLOTS
         if older in self.in_use():  # a healing peer may not have opened its snapshot yet
             return NO_SLOT
-        labels = itertools.starmap(Label, self._ask(self.store, "labels", **self._owner)["labels"])
+        labels = itertools.starmap(SnapshotLabel, self._ask(self.store, "labels", **self._owner)["labels"])
         # The newest copy may have failed, or made room for a peer's snapshot, which has the step 0.
         has_newest_copy = any(label.slot == self.kept and label.step for label in labels)
         return older if has_newest_copy or not self.keeps_copies else NO_SLOT
 
-    def take_back(self, loan: Loan) -> None:
+    def take_back(self, loan: BlockLoan) -> None:
         """End a loan. The snapshots that have its blocks keep them."""
         with self._lock:
             loan.memory.take_back(loan)
         self.release()
 
-    def _warn_if_unpinned(self, memory: Memory) -> None:
+    def _warn_if_unpinned(self, memory: WriterMemory) -> None:
         if error := memory.pin_error:
             self._warn("pinned memory", f"snapshots take longer, because their memory cannot be pinned: {error}")
 
     def write(
         self,
-        label: Label,
+        label: SnapshotLabel,
         snapshot: Snapshot,
         *,
         hold: bool = False,
         pinned: Callable[[], None] = lambda: None,
         queued: Callable[[], None] = lambda: None,
-    ) -> Written:
+    ) -> WrittenSnapshot:
         """Write a snapshot to the slot of its label.
 
         Args:
@@ -315,12 +315,12 @@ class RankSlots:
                 self._held[label] = blocks
         fresh = [blocks[index] for index in changed]
         grew = memory.size > size or any(pins)
-        return Written(label=label, blocks=blocks, new=fresh, after=after, memory=memory, grew=grew)
+        return WrittenSnapshot(label=label, blocks=blocks, new=fresh, after=after, memory=memory, grew=grew)
 
-    def send(self, written: Written, store: StoreAddress) -> None:
+    def send(self, written: WrittenSnapshot, store: StoreAddress) -> None:
         """Send a copy from this host to another."""
         label = written.label
-        place = Place(store=self.store, replica=self.replica, label=written.label)
+        place = SnapshotPlace(store=self.store, replica=self.replica, label=written.label)
         with (
             self._reading(place) as (_, _, structure, descriptor),
             self._request(store, "mirror", **self._owner, label=label, after=written.after or ()) as connection,
@@ -332,7 +332,7 @@ class RankSlots:
 
     # Reading ---------------------------------------------------------------------------------------------------------
 
-    def find(self, replica: int, writer: str, stores: Sequence[StoreAddress]) -> dict[Label, Place]:
+    def find(self, replica: int, writer: str, stores: Sequence[StoreAddress]) -> dict[SnapshotLabel, SnapshotPlace]:
         """Return a writer's snapshots on this host, or else in the first reachable store that has any."""
         here = [self.store] if self._transport == "auto" or replica == self.replica else []
         timeout = COPY_SILENCE_SECONDS if replica == self.replica else PEER_STATUS_SECONDS
@@ -342,15 +342,19 @@ class RankSlots:
             except OSError as error:
                 logger.info("no snapshots from %s: %s", getattr(store, "host", "this host"), error)
                 continue
-            if found := [label for label in itertools.starmap(Label, reply["labels"]) if label.writer == writer]:
-                return {label: Place(store=store, replica=replica, label=label) for label in found}
+            if found := [
+                label for label in itertools.starmap(SnapshotLabel, reply["labels"]) if label.writer == writer
+            ]:
+                return {label: SnapshotPlace(store=store, replica=replica, label=label) for label in found}
         return {}
 
-    def nearest(self, place: Place) -> Place:
+    def nearest(self, place: SnapshotPlace) -> SnapshotPlace:
         """Return the place of a snapshot on this host, if it is here and may be read from here."""
         return self.find(place.replica, place.label.writer, ()).get(place.label, place)
 
-    def _open(self, place: Place, timeout: float, *, describe: bool) -> tuple[Connection, list[Range], bytes]:
+    def _open(
+        self, place: SnapshotPlace, timeout: float, *, describe: bool
+    ) -> tuple[MessageConnection, list[Range], bytes]:
         arguments: dict[str, Any] = {"replica": place.replica, "rank": self.rank, "label": place.label}
         with contextlib.ExitStack() as on_error:
             connection = self._request(place.store, "read", timeout, **arguments, describe=describe)
@@ -362,8 +366,8 @@ class RankSlots:
 
     @contextlib.contextmanager
     def _reading(
-        self, place: Place, timeout: float = COPY_SILENCE_SECONDS
-    ) -> Generator[tuple[Connection, list[Range], bytes, int]]:
+        self, place: SnapshotPlace, timeout: float = COPY_SILENCE_SECONDS
+    ) -> Generator[tuple[MessageConnection, list[Range], bytes, int]]:
         """Keep a snapshot unchanged. Yields the connection, its blocks, its structure and its file if that is here."""
         connection, blocks, structure = self._open(place, timeout, describe=True)
         with connection, contextlib.ExitStack() as stack:
@@ -373,20 +377,20 @@ class RankSlots:
             yield connection, blocks, structure, descriptor
 
     @contextlib.contextmanager
-    def mapped(self, replica: int, label: Label) -> Generator[Mapping]:
+    def mapped(self, replica: int, label: SnapshotLabel) -> Generator[SharedMapping]:
         """Yield the file of a snapshot on this host, and keep the snapshot unchanged."""
-        with self._reading(Place(store=self.store, replica=replica, label=label)) as (*_, descriptor):
-            yield Mapping(descriptor, 0)
+        with self._reading(SnapshotPlace(store=self.store, replica=replica, label=label)) as (*_, descriptor):
+            yield SharedMapping(descriptor, 0)
 
     @contextlib.contextmanager
     def read(
         self,
-        place: Place,
+        place: SnapshotPlace,
         wanted: Callable[[str], bool] = lambda _: True,
         *,
-        offer: tuple[str, Callable[[], Connection]] | None = None,
+        offer: tuple[str, Callable[[], MessageConnection]] | None = None,
         timeout: float = COPY_SILENCE_SECONDS,
-    ) -> Generator[Received]:
+    ) -> Generator[ReceivedSnapshot]:
         """Yield the ``wanted`` parts of a snapshot. One from another host is first received into a slot of this rank.
 
         Args:
@@ -400,19 +404,21 @@ class RankSlots:
             }
             memory = self._memory
             if connection.is_local and memory is not None and memory.inode == os.fstat(descriptor).st_ino:
-                yield Received(load_parts(parts, lambda index: memory.tensor(blocks[index])), "memory")
+                yield ReceivedSnapshot(load_parts(parts, lambda index: memory.tensor(blocks[index])), "memory")
                 return
             if connection.is_local:
-                file = functools.cache(lambda: Mapping(descriptor, 0))  # a state without tensors has an empty file
-                yield Received(load_parts(parts, lambda index: file().tensor(*blocks[index])), "memory")
+                file = functools.cache(
+                    lambda: SharedMapping(descriptor, 0)
+                )  # a state without tensors has an empty file
+                yield ReceivedSnapshot(load_parts(parts, lambda index: file().tensor(*blocks[index])), "memory")
                 return
             needed = sorted({tuple(blocks[index]) for part in parts.values() for index in part.tensors})
             stack.callback(self._release_received, place.label)
             tensor_at, transport = self._receive(place, needed, offer, timeout)
             connection.stream.close()  # the writer may use its slot again
-            yield Received(load_parts(parts, lambda index: tensor_at(blocks[index][0])), transport)
+            yield ReceivedSnapshot(load_parts(parts, lambda index: tensor_at(blocks[index][0])), transport)
 
-    def _release_received(self, label: Label) -> None:
+    def _release_received(self, label: SnapshotLabel) -> None:
         with self._lock:
             # The targets of a failed RDMA read keep the whole file alive, so dropping it would free nothing.
             if not (self.keeps_copies or self.keeps_memory) and self._memory is not None and self._memory.retired:
@@ -421,7 +427,11 @@ class RankSlots:
             self.release(label)
 
     def _receive(
-        self, place: Place, blocks: Sequence[Range], offer: tuple[str, Callable[[], Connection]] | None, timeout: float
+        self,
+        place: SnapshotPlace,
+        blocks: Sequence[Range],
+        offer: tuple[str, Callable[[], MessageConnection]] | None,
+        timeout: float,
     ) -> tuple[Callable[[int], torch.Tensor], str]:
         """Fetch blocks into the spare slot. Returns a function from offset to bytes, and the transport used."""
         with self._emptied(self.spare_slot(self.in_use())) as (connection, memory, taken):
@@ -429,9 +439,9 @@ class RankSlots:
             self._last = None
             transport = "tcp"
 
-            def allocate() -> list[Move]:
+            def allocate() -> list[ByteMove]:
                 targets = memory.allocate([size for _, size in blocks], taken)
-                return [Move(offset, target, size) for (offset, size), target in zip(blocks, targets, strict=True)]
+                return [ByteMove(offset, target, size) for (offset, size), target in zip(blocks, targets, strict=True)]
 
             moves = allocate()
             if offer is not None and self.rdma is not None and self.rdma.works(offer[0]):
@@ -450,9 +460,9 @@ class RankSlots:
 
 
 def _complete(
-    connection: Connection,
-    memory: Memory,
-    label: Label | None = None,
+    connection: MessageConnection,
+    memory: WriterMemory,
+    label: SnapshotLabel | None = None,
     blocks: Sequence[Range] = (),
     structure: bytes = b"",
 ) -> None:

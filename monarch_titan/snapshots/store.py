@@ -23,7 +23,7 @@ import xxhash
 
 from monarch_titan import upstream
 from monarch_titan.control.copies import MEMORY_SHARE
-from monarch_titan.snapshots.connection import Connection, Refused
+from monarch_titan.snapshots.connection import MessageConnection, PeerRefused
 from monarch_titan.snapshots.host_memory import available_bytes
 
 IO_BYTES = 2**20
@@ -33,7 +33,7 @@ Range: TypeAlias = Sequence[int]
 """The offset and the size of some bytes in a rank's file."""
 
 
-class Label(NamedTuple):
+class SnapshotLabel(NamedTuple):
     """The identity of a complete snapshot. All ranks' copies of a step have the same label."""
 
     step: int
@@ -50,7 +50,7 @@ class Label(NamedTuple):
 class _Entry:
     """A complete snapshot."""
 
-    label: Label
+    label: SnapshotLabel
     structure: bytes
     blocks: list[Range]
     readers: int = 0
@@ -65,7 +65,7 @@ class _File:
     slots: dict[int, _Entry] = field(default_factory=dict)
     replaced: list[_Entry] = field(default_factory=list)
     """Snapshots that have left their slot while they were read."""
-    last: Label | None = None
+    last: SnapshotLabel | None = None
     """The snapshot that was written last."""
     writing: bool = False
 
@@ -86,7 +86,7 @@ def steps(ranges: Sequence[Range]) -> Iterator[tuple[int, int]]:
             yield start, min(IO_BYTES, offset + size - start)
 
 
-def send_ranges(connection: Connection, descriptor: int, ranges: Sequence[Range]) -> None:
+def send_ranges(connection: MessageConnection, descriptor: int, ranges: Sequence[Range]) -> None:
     """Send ranges of a file, followed by their signed checksum."""
     checksum = xxhash.xxh3_64()
     buffer = memoryview(bytearray(IO_BYTES))
@@ -97,7 +97,7 @@ def send_ranges(connection: Connection, descriptor: int, ranges: Sequence[Range]
     connection.send(checksum=checksum.intdigest())
 
 
-class Store:
+class SnapshotStore:
     """Keeps snapshots until it is closed or the process ends.
 
     Args:
@@ -129,17 +129,17 @@ class Store:
 
     # Requests of this host's ranks -----------------------------------------------------------------------------------
 
-    def keep(self, connection: Connection, replica: int, ranks: list[int]) -> None:
+    def keep(self, connection: MessageConnection, replica: int, ranks: list[int]) -> None:
         """Free the snapshots that do not belong on this host any more."""
         self._free(lambda owner, rank: not (rank in ranks if owner == replica else self._shared))
         connection.send()
 
-    def drop(self, connection: Connection, replica: int, rank: int) -> None:
+    def drop(self, connection: MessageConnection, replica: int, rank: int) -> None:
         """Free the snapshots of a rank."""
         self._free(lambda *key: key == (replica, rank))
         connection.send()
 
-    def reserve(self, connection: Connection, replica: int, rank: int, size: int, ranks: int) -> None:
+    def reserve(self, connection: MessageConnection, replica: int, rank: int, size: int, ranks: int) -> None:
         """Reserve ``size`` bytes for a rank, if there is room for as much for all ``ranks`` of its replica here.
 
         Their own reservations do not count. These may be for something smaller, until they ask for the same.
@@ -149,14 +149,14 @@ class Store:
             needed = peers + size * ranks
             free = self._free_bytes()
             if size and needed > MEMORY_SHARE * free:
-                raise Refused(
+                raise PeerRefused(
                     f"they need {needed / 2**30:,.2f} GiB on {socket.gethostname()}, more than "
                     f"{MEMORY_SHARE:.0%} of its free {free / 2**30:,.2f} GiB"
                 )
             self._reserved[replica, rank] = size
         connection.send()
 
-    def room(self, connection: Connection) -> None:
+    def room(self, connection: MessageConnection) -> None:
         """Reply with the free memory. That of the snapshots counts as free."""
         with self._lock:
             free = self._free_bytes()
@@ -165,7 +165,7 @@ class Store:
     def _free_bytes(self) -> int:
         return self._available() + sum(512 * os.fstat(file.descriptor).st_blocks for file in self._files.values())
 
-    def write(self, connection: Connection, replica: int, rank: int, slot: int) -> None:
+    def write(self, connection: MessageConnection, replica: int, rank: int, slot: int) -> None:
         """Empty a slot, and tell the rank which blocks it must not touch."""
         with self._writing((replica, rank), slot) as file:
             with self._lock:
@@ -177,20 +177,22 @@ class Store:
 
     # Requests of any rank --------------------------------------------------------------------------------------------
 
-    def labels(self, connection: Connection, replica: int, rank: int) -> None:
+    def labels(self, connection: MessageConnection, replica: int, rank: int) -> None:
         """Reply with a rank's complete snapshots, and the slots that are being read."""
         with self._lock:
             entries = list(file.slots.values()) if (file := self._files.get((replica, rank))) else []
         in_use = [entry.label.slot for entry in entries if entry.readers]
         connection.send(labels=[entry.label for entry in entries], in_use=in_use)
 
-    def read(self, connection: Connection, replica: int, rank: int, label: list[Any], describe: bool) -> None:
+    def read(self, connection: MessageConnection, replica: int, rank: int, label: list[Any], describe: bool) -> None:
         """Keep a snapshot unchanged and send the ranges that the rank asks for, until it closes the connection."""
         with self._lock:
             file = self._files.get((replica, rank))
-            entry = next((each for each in file.entries() if each.label == Label(*label)), None) if file else None
+            entry = (
+                next((each for each in file.entries() if each.label == SnapshotLabel(*label)), None) if file else None
+            )
             if file is None or entry is None:
-                raise Refused(f"the snapshot of step {Label(*label).step} is gone")
+                raise PeerRefused(f"the snapshot of step {SnapshotLabel(*label).step} is gone")
             entry.readers += 1
         try:
             connection.send(blocks=entry.blocks if describe else [])
@@ -205,9 +207,11 @@ class Store:
             with self._lock:
                 entry.readers -= 1
 
-    def mirror(self, connection: Connection, replica: int, rank: int, label: list[Any], after: list[Any]) -> None:
+    def mirror(
+        self, connection: MessageConnection, replica: int, rank: int, label: list[Any], after: list[Any]
+    ) -> None:
         """Receive another host's copy at the same offsets: only its new blocks, if we have the one before."""
-        new = Label(*label)
+        new = SnapshotLabel(*label)
         with self._lock:
             old = self._files.get((replica, rank))
             if old and any(each.readers or each.label.writer != new.writer for each in old.entries()):
@@ -227,9 +231,9 @@ class Store:
                 connection.fill(data := buffer[:size])
                 checksum.update(data)
                 if os.pwrite(file.descriptor, data, offset) < size:
-                    raise Refused("the in-memory checkpoint was written only in part")
+                    raise PeerRefused("the in-memory checkpoint was written only in part")
             if connection.receive()["checksum"] != checksum.intdigest():
-                raise Refused("the in-memory checkpoint was corrupted in transit")
+                raise PeerRefused("the in-memory checkpoint was corrupted in transit")
             self._complete(connection, file)
         connection.send()
 
@@ -245,12 +249,12 @@ class Store:
         finally:
             file.writing = False
 
-    def _complete(self, connection: Connection, file: _File) -> None:
+    def _complete(self, connection: MessageConnection, file: _File) -> None:
         """Take the description of what was written. Without a label, the slot stays empty."""
         written = connection.receive()
         structure = connection.receive_signed()
         with self._lock:
             file.layout = written["layout"]
             if written["label"]:
-                label = file.last = Label(*written["label"])
+                label = file.last = SnapshotLabel(*written["label"])
                 file.slots[label.slot] = _Entry(label, structure, written["blocks"])

@@ -10,8 +10,8 @@ from typing import NamedTuple, TypeAlias
 import xxhash
 
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.connection import Connection
-from monarch_titan.snapshots.memory import Memory, round_up
+from monarch_titan.snapshots.connection import MessageConnection
+from monarch_titan.snapshots.memory import WriterMemory, round_up
 from monarch_titan.snapshots.store import steps
 
 CONNECTIONS = 8
@@ -21,7 +21,7 @@ TRIES = 3
 """Attempts to fetch a piece with a correct checksum."""
 
 
-class Move(NamedTuple):
+class ByteMove(NamedTuple):
     """Bytes that go from an offset in the writer's file to an offset in the reader's."""
 
     source: int
@@ -29,16 +29,16 @@ class Move(NamedTuple):
     size: int
 
 
-Piece: TypeAlias = list[Move]
+Piece: TypeAlias = list[ByteMove]
 
 
-def pieces(moves: Iterable[Move], piece_bytes: int) -> list[Piece]:
+def pieces(moves: Iterable[ByteMove], piece_bytes: int) -> list[Piece]:
     """Join the blocks that are neighbours in both files, and group them into pieces of ``piece_bytes``."""
-    joined: list[Move] = []
+    joined: list[ByteMove] = []
     for move in sorted(moves):
         last = joined[-1] if joined else None
         if last and move.source - last.source == move.target - last.target == round_up(last.size):
-            joined[-1] = Move(last.source, last.target, round_up(last.size) + move.size)
+            joined[-1] = ByteMove(last.source, last.target, round_up(last.size) + move.size)
         else:
             joined.append(move)
     result: list[Piece] = []
@@ -50,14 +50,17 @@ def pieces(moves: Iterable[Move], piece_bytes: int) -> list[Piece]:
                 result.append([])
                 room = piece_bytes
             chunk_size = min(size - done, room)
-            result[-1].append(Move(source + done, target + done, chunk_size))
+            result[-1].append(ByteMove(source + done, target + done, chunk_size))
             done = done + chunk_size
             room = room - chunk_size
     return result
 
 
 def in_parallel(
-    work: list[Piece], lanes: int, connect: Callable[[], Connection], fetch: Callable[[Connection, Piece], None]
+    work: list[Piece],
+    lanes: int,
+    connect: Callable[[], MessageConnection],
+    fetch: Callable[[MessageConnection, Piece], None],
 ) -> None:
     """Fetch pieces over several connections. The first error stops all of them, and is raised once they have ended."""
     rest: Iterator[Piece] = iter(work)
@@ -78,10 +81,10 @@ def in_parallel(
         each.result()
 
 
-def over_tcp(moves: Iterable[Move], memory: Memory, connect: Callable[[], Connection]) -> None:
+def over_tcp(moves: Iterable[ByteMove], memory: WriterMemory, connect: Callable[[], MessageConnection]) -> None:
     """Fetch blocks from a store. ``connect`` starts a reading of the snapshot. Raises OSError."""
 
-    def fetch(connection: Connection, piece: Piece) -> None:
+    def fetch(connection: MessageConnection, piece: Piece) -> None:
         for _ in range(TRIES):
             connection.send(ranges=[(move.source, move.size) for move in piece])
             checksum = xxhash.xxh3_64()

@@ -10,19 +10,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from monarch_titan.data.documents import TO_CHANGE_DATA
-from monarch_titan.data.files import File, fingerprint
+from monarch_titan.data.file_ranges import FileRange, fingerprint
 from monarch_titan.data.selection.changes import listed_source
 from monarch_titan.data.selection.listing import list_files
 from monarch_titan.data.selection.manifest import ListedSource
 from monarch_titan.data.selection.search import absolute
-from monarch_titan.data.sources import Configured, readable, require_sources
+from monarch_titan.data.sources import ConfiguredSource, readable, require_sources
 from monarch_titan.errors import ConfigError
 from monarch_titan.stored.data_files import indexed_files, released_files
 from monarch_titan.stored.indexed_corpus import IndexedCorpus
 
 
 def upgraded_manifest(
-    manifest: Sequence[ListedSource], fingerprints: Sequence[str | int], sources: Sequence[Configured]
+    manifest: Sequence[ListedSource], fingerprints: Sequence[str | int], sources: Sequence[ConfiguredSource]
 ) -> list[ListedSource]:
     """Return a checkpoint's sources, with the files of each that is read. Raises ConfigError for other data.
 
@@ -42,7 +42,7 @@ def upgraded_manifest(
     return upgraded
 
 
-def _from_fingerprints(fingerprints: Sequence[str | int], sources: Sequence[Configured]) -> list[ListedSource]:
+def _from_fingerprints(fingerprints: Sequence[str | int], sources: Sequence[ConfiguredSource]) -> list[ListedSource]:
     """Find each source of a checkpoint among the configured ones, first at its own index."""
     require_sources(len(fingerprints), len(sources))
     free = [number for number, source in enumerate(sources) if source.weight]
@@ -61,7 +61,7 @@ def _from_fingerprints(fingerprints: Sequence[str | int], sources: Sequence[Conf
     return found
 
 
-def _listed(source: Configured, saved: str | int) -> ListedSource | None:
+def _listed(source: ConfiguredSource, saved: str | int) -> ListedSource | None:
     """Return a source with the files that have a fingerprint, or None if it has no such files."""
     path = source.path
     options = source.options
@@ -69,7 +69,7 @@ def _listed(source: Configured, saved: str | int) -> ListedSource | None:
     with readable(options.option):
         listing = list_files(path, options)
         for found in [indexed_files(path)] if indexed else [released_files(path, options.dtype), listing.files]:
-            files = [File(absolute(file.path), file.size, file.format) for file in found]
+            files = [FileRange(absolute(file.path), file.size, file.format) for file in found]
             if not files or not (indexed or fingerprint(files) == saved):
                 continue
             if indexed and saved:  # this takes a pass over the data, but only in the start that upgrades the run
@@ -80,10 +80,10 @@ def _listed(source: Configured, saved: str | int) -> ListedSource | None:
     return None
 
 
-def _path(source: Configured) -> str | None:
+def _path(source: ConfiguredSource) -> str | None:
     return source.path and absolute(source.path)
 
 
-def _other_data(source: Configured, saved: str | int) -> ConfigError:
+def _other_data(source: ConfiguredSource, saved: str | int) -> ConfigError:
     now = fingerprint(list_files(source.path, source.options).files)
     return source.options.error(f"hold the data of the checkpoint ({saved})", f"{now} ({TO_CHANGE_DATA})")

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from monarch_titan.data.files import File, Format, standard_library, suffixes
+from monarch_titan.data.file_ranges import FileRange, Format, standard_library, suffixes
 
 FORMATS: dict[str, Format] = {
     ".bin": "tokens",
@@ -56,7 +56,7 @@ def _paths(path: str | None) -> list[str]:
     return list(dict.fromkeys(file for each in matches for file in (_walk(each) if os.path.isdir(each) else [each])))
 
 
-def released_files(path: str | None, dtype: str | None) -> list[File]:
+def released_files(path: str | None, dtype: str | None) -> list[FileRange]:
     """Return the non-empty files that were read: text or else token files, without compressed duplicates.
 
     Raises OSError.
@@ -65,13 +65,13 @@ def released_files(path: str | None, dtype: str | None) -> list[File]:
     texts, tokens = ([each for each in known if (each[1] == "tokens") == wanted] for wanted in (False, True))
     only_readme = all(Path(each).stem.lower() == "readme" for each, _ in texts)
     chosen = tokens if tokens and (dtype or only_readme) else texts
-    files = [File(each, size, kind) for each, kind in chosen if (size := os.path.getsize(each))]
+    files = [FileRange(each, size, kind) for each, kind in chosen if (size := os.path.getsize(each))]
     plain = {file.path for file in files if not file.compressed}
     return [file for file in files if not (file.compressed and os.path.splitext(file.path)[0] in plain)]
 
 
-def indexed_files(path: str | None) -> list[File]:
+def indexed_files(path: str | None) -> list[FileRange]:
     """Return the files that ``IndexedCorpus`` reads: no compressed ones, and no tokens. Raises OSError."""
     kinds = {each: FORMATS.get(os.path.splitext(each)[1].lower()) for each in _paths(path)}
-    sized = (File(each, os.path.getsize(each), kind) for each, kind in kinds.items() if kind and kind != "tokens")
+    sized = (FileRange(each, os.path.getsize(each), kind) for each, kind in kinds.items() if kind and kind != "tokens")
     return [file for file in sized if file.size]

@@ -11,7 +11,7 @@ from monarch_titan.data.reading.text_files import shuffled
 
 
 @dataclass(kw_only=True, slots=True, order=True)
-class Cursor:
+class DocumentCursor:
     """A position in a source. Files, blocks and documents are counted in the order of the epoch."""
 
     epoch: int = 0
@@ -26,12 +26,12 @@ class Cursor:
     """Tokens of the document that were used as input. For a chat: how many of its last messages are done."""
 
     @classmethod
-    def of(cls, state: Mapping[str, Any]) -> Cursor:
+    def of(cls, state: Mapping[str, Any]) -> DocumentCursor:
         """Return the cursor in a source's saved state."""
         return cls(**{field.name: state.get(field.name, 0) for field in dataclasses.fields(cls)})
 
 
-def shard_rows(cursor: Cursor, documents: int, shard: int, num_shards: int) -> Iterator[int]:
+def shard_rows(cursor: DocumentCursor, documents: int, shard: int, num_shards: int) -> Iterator[int]:
     """Yield the indices of a shard's remaining documents in the cursor's block, moving the cursor to each.
 
     The document at position i of an epoch belongs to shard ``i % num_shards``.

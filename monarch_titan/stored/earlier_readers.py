@@ -16,11 +16,11 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from monarch_titan.data.reading.dealers import Turns
+from monarch_titan.data.reading.dealers import SampleTurns
 from monarch_titan.data.selection.manifest import Layout
-from monarch_titan.stored.document_cursor import Cursor
+from monarch_titan.stored.document_cursor import DocumentCursor
 
-FIELDS = tuple(field.name for field in dataclasses.fields(Cursor))
+FIELDS = tuple(field.name for field in dataclasses.fields(DocumentCursor))
 # Indices into a row of a layout, which has a cursor's fields and then the count of samples.
 EPOCH = FIELDS.index("epoch")
 DOCUMENT = FIELDS.index("document")
@@ -46,7 +46,7 @@ class EarlierReaders:
         """The layouts whose readers took turns with the samples."""
         self.last_epoch = max((row[EPOCH] for layout in self._by_document for row in layout), default=-1)
 
-    def start(self, shard: int, num_shards: int) -> tuple[Cursor, int]:
+    def start(self, shard: int, num_shards: int) -> tuple[DocumentCursor, int]:
         """Return a cursor before which all of a shard's documents are read, and the number of samples before it."""
         row = max((min(layout, key=_samples) for layout in self.by_sample), key=_samples, default=None)
         if row is not None and row[SAMPLES]:
@@ -56,7 +56,7 @@ class EarlierReaders:
         rows = (min(layout[shard % step :: step]) for layout, step in steps)
         return dataclasses.replace(_cursor(max(rows, default=[0] * SAMPLES)), token=0), 0
 
-    def tokens_used(self, cursor: Cursor) -> int | None:
+    def tokens_used(self, cursor: DocumentCursor) -> int | None:
         """Return how many tokens of the cursor's document were used as input, or None if all were."""
         used = 0
         for layout in self._by_document:
@@ -67,13 +67,13 @@ class EarlierReaders:
                 used = max(used, row[TOKEN])
         return used
 
-    def turns(self) -> Turns:
-        return Turns([list(map(_samples, layout)) for layout in self.by_sample])
+    def turns(self) -> SampleTurns:
+        return SampleTurns([list(map(_samples, layout)) for layout in self.by_sample])
 
 
 def _samples(row: Sequence[int]) -> int:
     return row[SAMPLES]
 
 
-def _cursor(row: Sequence[int]) -> Cursor:
-    return Cursor(**dict(zip(FIELDS, row, strict=False)))
+def _cursor(row: Sequence[int]) -> DocumentCursor:
+    return DocumentCursor(**dict(zip(FIELDS, row, strict=False)))

@@ -12,12 +12,12 @@ import itertools
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from monarch_titan.data.documents import TO_CHANGE_DATA, Block, Document, ReadOptions, parse_json_line
-from monarch_titan.data.files import File
-from monarch_titan.data.formats.table_formats import Parquet
+from monarch_titan.data.documents import TO_CHANGE_DATA, Document, DocumentBlock, ReadOptions, parse_json_line
+from monarch_titan.data.file_ranges import FileRange
+from monarch_titan.data.formats.table_formats import ParquetRows
 from monarch_titan.data.formats.text_formats import JsonLines, WholeText
 from monarch_titan.data.reading.text_files import shuffled
-from monarch_titan.stored.document_cursor import Cursor, shard_rows
+from monarch_titan.stored.document_cursor import DocumentCursor, shard_rows
 
 BLOCK_LINES = 1024
 
@@ -25,7 +25,7 @@ BLOCK_LINES = 1024
 class _Entry(NamedTuple):
     """A block in the index: a whole text, a row group, or ``size`` bytes of JSON Lines from line ``line`` on."""
 
-    file: WholeText | Parquet | File
+    file: WholeText | ParquetRows | FileRange
     documents: int
     start: int = 0
     """Number of the row group, or byte offset of the lines."""
@@ -39,7 +39,7 @@ class IndexedCorpus:
     ambiguity = None
     has_grown = False
 
-    def __init__(self, path: str | None, encoding: str, files: list[File]) -> None:
+    def __init__(self, path: str | None, encoding: str, files: list[FileRange]) -> None:
         self.path = path
         self.options = ReadOptions(encoding=encoding, chats=False)
         self._entries = [entry for file in files for entry in self._index(file)]
@@ -47,16 +47,16 @@ class IndexedCorpus:
         self.fingerprint = self._first[-1]
         """The number of documents, including unusable ones."""
 
-    def _index(self, file: File) -> Iterator[_Entry]:
+    def _index(self, file: FileRange) -> Iterator[_Entry]:
         if file.format == "jsonl":
             yield from self._index_lines(file)
         elif file.format == "parquet":
-            table = Parquet(file, self.options)
+            table = ParquetRows(file, self.options)
             yield from (_Entry(table, rows, group) for group, rows in enumerate(table.rows))
         else:
             yield _Entry(WholeText(file, self.options), 1)
 
-    def _index_lines(self, listed: File) -> Iterator[_Entry]:
+    def _index_lines(self, listed: FileRange) -> Iterator[_Entry]:
         file = JsonLines(listed, self.options)
         indices = itertools.count()
         start = 0
@@ -76,13 +76,13 @@ class IndexedCorpus:
         if count:
             yield _Entry(listed, count, start, end - start, first)
 
-    def _block(self, entry: _Entry) -> Block:
-        if not isinstance(entry.file, File):
+    def _block(self, entry: _Entry) -> DocumentBlock:
+        if not isinstance(entry.file, FileRange):
             return entry.file.block(entry.start)
         file = JsonLines(entry.file, self.options)
         lines = enumerate(io.BytesIO(file.read(entry.start, entry.size)), start=entry.line)
         rows = [(content, f"{file.where} line {line}") for line, content in lines if not content.isspace()]
-        return Block(len(rows), lambda row: parse_json_line(*rows[row], self.options))
+        return DocumentBlock(len(rows), lambda row: parse_json_line(*rows[row], self.options))
 
     def resume_from(self, saved: object) -> None:
         if saved != self.fingerprint:
@@ -92,7 +92,7 @@ class IndexedCorpus:
     def count(self, limit: int) -> int:
         return min(limit, self.fingerprint)
 
-    def read(self, cursor: Cursor, shard: int = 0, num_shards: int = 1) -> Iterator[tuple[int, Document]]:
+    def read(self, cursor: DocumentCursor, shard: int = 0, num_shards: int = 1) -> Iterator[tuple[int, Document]]:
         cursor.first = 0
         for number in shuffled(len(self._entries), cursor.epoch or None):
             entry = self._entries[number]
@@ -104,10 +104,10 @@ class IndexedCorpus:
         cursor.document = self.fingerprint
         cursor.token = 0
 
-    def stretch(self, first: Cursor, last: Cursor) -> str:
+    def stretch(self, first: DocumentCursor, last: DocumentCursor) -> str:
         """Name the positions of two cursors."""
         start, end = (f"document {each.document} of epoch {each.epoch}" for each in (first, last))
         return f"{self.path or self.options.option} {start} to {end}"
 
-    def is_at_end(self, cursor: Cursor) -> bool:
+    def is_at_end(self, cursor: DocumentCursor) -> bool:
         return cursor.document == self.fingerprint

@@ -12,18 +12,18 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from monarch_titan.data.documents import Block, Document
-from monarch_titan.data.reading.dealers import Turns
-from monarch_titan.data.reading.span_reader import Chunk, hashed
+from monarch_titan.data.documents import Document, DocumentBlock
+from monarch_titan.data.reading.dealers import SampleTurns
+from monarch_titan.data.reading.span_reader import DocumentChunk, hashed
 from monarch_titan.data.reading.text_files import Corpus, shuffled
 from monarch_titan.data.selection.manifest import Layout
-from monarch_titan.stored.document_cursor import Cursor, shard_rows
+from monarch_titan.stored.document_cursor import DocumentCursor, shard_rows
 from monarch_titan.stored.earlier_readers import EarlierReaders
 from monarch_titan.stored.indexed_corpus import IndexedCorpus
 
 
 class NumberedDocuments:
-    """The ``Dealer`` of such a source."""
+    """The ``DocumentDealer`` of such a source."""
 
     has_little_damage = False
     """A reader's documents are a fair sample."""
@@ -31,7 +31,7 @@ class NumberedDocuments:
     def __init__(self, corpus: Corpus | IndexedCorpus, layouts: Sequence[Layout] = ()) -> None:
         self.corpus = corpus
         self.layouts = layouts
-        self.cursor = Cursor()
+        self.cursor = DocumentCursor()
         self._order = _FileOrder(corpus) if isinstance(corpus, Corpus) else corpus
         self._earlier = EarlierReaders((), self._order.count)
         self._shard = 0, 1
@@ -52,24 +52,24 @@ class NumberedDocuments:
     def where(self) -> str:
         return f"document {self.cursor.document} of {self.corpus.options.option}"
 
-    def begin(self, reader: int, readers: int) -> tuple[Turns | None, int]:
+    def begin(self, reader: int, readers: int) -> tuple[SampleTurns | None, int]:
         earlier = self._earlier = EarlierReaders(self.layouts, self._order.count)
         takes_turns = bool(earlier.by_sample) or self._order.count(readers) < readers
         self._shard = (0, 1) if takes_turns else (reader, readers)
         skipped = 0
-        if self.cursor == Cursor():
+        if self.cursor == DocumentCursor():
             self.cursor, skipped = earlier.start(*self._shard)
         return earlier.turns() if takes_turns else None, skipped
 
-    def chunks(self) -> Iterator[tuple[int, Chunk]]:
+    def chunks(self) -> Iterator[tuple[int, DocumentChunk]]:
         cursor = self.cursor
         for key, document in self._order.read(cursor, *self._shard):
             if (used := self._earlier.tokens_used(cursor)) is not None:
                 cursor.token = max(used, cursor.token)
-                yield cursor.document, Chunk(key, document)
+                yield cursor.document, DocumentChunk(key, document)
 
     def next_epoch(self) -> None:
-        self.cursor = Cursor(epoch=self.cursor.epoch + 1)
+        self.cursor = DocumentCursor(epoch=self.cursor.epoch + 1)
 
     def state_dict(self) -> dict[str, Any]:
         key = "documents" if isinstance(self.corpus, IndexedCorpus) else "files"
@@ -78,10 +78,10 @@ class NumberedDocuments:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if state:
             self.corpus.resume_from(state.get("documents", state.get("files")))
-        self.cursor = Cursor.of(state)
+        self.cursor = DocumentCursor.of(state)
 
     def stretches(self, first: Sequence[Mapping[str, Any]], last: Sequence[Mapping[str, Any]]) -> list[str]:
-        start, end = (list(map(Cursor.of, states)) for states in (first, last))
+        start, end = (list(map(DocumentCursor.of, states)) for states in (first, last))
         return [self._order.stretch(min(start), max(end))] if start != end else []
 
 
@@ -92,20 +92,20 @@ class _FileOrder:
         self._corpus = corpus
         self.count = corpus.count
 
-    def read(self, cursor: Cursor, shard: int, num_shards: int) -> Iterator[tuple[int, Document]]:
+    def read(self, cursor: DocumentCursor, shard: int, num_shards: int) -> Iterator[tuple[int, Document]]:
         for name, block in self._blocks(cursor):
             for row in shard_rows(cursor, block.documents, shard, num_shards):
                 yield hashed(f"{name} {row}"), block.read(row)
 
-    def is_at_end(self, cursor: Cursor) -> bool:
+    def is_at_end(self, cursor: DocumentCursor) -> bool:
         return cursor.file == len(self._corpus.files)
 
-    def stretch(self, first: Cursor, last: Cursor) -> str:
+    def stretch(self, first: DocumentCursor, last: DocumentCursor) -> str:
         path, start = self._place(first)
         last_path, end = self._place(last)
         return f"{path} {start} to {end}" if path == last_path else f"{path} {start} to {last_path} {end}"
 
-    def _place(self, cursor: Cursor) -> tuple[str, str]:
+    def _place(self, cursor: DocumentCursor) -> tuple[str, str]:
         *_, number = itertools.islice(self._files(cursor.epoch), cursor.file + 1)
         file = self._corpus.files[number]
         if self.is_at_end(cursor):
@@ -120,7 +120,7 @@ class _FileOrder:
         groups = itertools.pairwise([0, *self._corpus.counts])
         return (first + index for first, end in groups for index in shuffled(end - first, epoch or None))
 
-    def _blocks(self, cursor: Cursor) -> Iterator[tuple[str, Block]]:
+    def _blocks(self, cursor: DocumentCursor) -> Iterator[tuple[str, DocumentBlock]]:
         """Yield the remaining blocks of the cursor's epoch, each with a unique name, moving the cursor to each."""
         epoch = cursor.epoch
         for number in itertools.islice(self._files(epoch), cursor.file, None):

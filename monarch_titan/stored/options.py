@@ -7,7 +7,8 @@ from typing import Any
 
 from packaging.version import Version
 
-from monarch_titan.checkpoints.folder.files import (
+from monarch_titan.checkpoints.folder.run_record import RUN_RECORD, OneTimeOptions, RunRecord
+from monarch_titan.checkpoints.folder.step_files import (
     CONFIG,
     EOS_OF_MODEL,
     FINGERPRINTS,
@@ -15,7 +16,6 @@ from monarch_titan.checkpoints.folder.files import (
     STEP,
     read_options,
 )
-from monarch_titan.checkpoints.folder.run_record import RUN_RECORD, OneTimeOptions, RunRecord
 from monarch_titan.options.given import lookup
 from monarch_titan.stored.config import read_config
 

@@ -1,6 +1,6 @@
 """The files and facts that a step of an earlier checkpoint format lacks.
 
-``checkpoints/folder/files.py`` lists what each format has added.
+``checkpoints/folder/step_files.py`` lists what each format has added.
 """
 
 from __future__ import annotations
@@ -14,10 +14,16 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import CONFIG, is_borrowed, positions_path, read_manifest, read_positions
 from monarch_titan.checkpoints.folder.reader_keys import readers_in
 from monarch_titan.checkpoints.folder.retention import complete_step_dirs
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import (
+    CONFIG,
+    is_borrowed,
+    positions_path,
+    read_manifest,
+    read_positions,
+)
 from monarch_titan.options.given import lookup
 from monarch_titan.runtime import shared_files
 from monarch_titan.stored.config import config_text, has_this_version, read_config

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from monarch_titan.data.files import fingerprint
-from monarch_titan.data.reading.dealers import Dealer, Pieces, has_pieces
+from monarch_titan.data.file_ranges import fingerprint
+from monarch_titan.data.reading.dealers import DocumentDealer, PieceDealer, has_pieces
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.stored.data_files import indexed_files, released_files
@@ -17,11 +17,11 @@ from monarch_titan.stored.numbered_documents import NumberedDocuments
 class UpgradingTextDataset(LocalTextDataset):
     """Selects the order and the files of a source by its position, because no manifest is written under torchrun."""
 
-    def dealer_of_position(self, dealer: Dealer, position: Mapping[str, Any]) -> Dealer:
+    def dealer_of_position(self, dealer: DocumentDealer, position: Mapping[str, Any]) -> DocumentDealer:
         if not isinstance(corpus := dealer.corpus, Corpus):
             return dealer
         if has_pieces(position):
-            return dealer if isinstance(dealer, Pieces) else Pieces(corpus, self._seq_len)
+            return dealer if isinstance(dealer, PieceDealer) else PieceDealer(corpus, self._seq_len)
         files = _files_of_position(corpus, position)
         if files is corpus and isinstance(dealer, NumberedDocuments):
             return dealer

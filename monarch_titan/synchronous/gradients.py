@@ -20,22 +20,22 @@ from typing import NamedTuple
 import torch
 
 from monarch_titan.options.sections import Float8Comm
-from monarch_titan.quorum.attempt import Outcome, SumAttempt
+from monarch_titan.quorum.attempt import AttemptOutcome, SumAttempt
 from monarch_titan.quorum.buffer import SumBuffer
-from monarch_titan.quorum.comparison import SharedState, StateDamaged
-from monarch_titan.quorum.frozen import Frozen
-from monarch_titan.quorum.headroom import Headroom
+from monarch_titan.quorum.frozen_parameters import FrozenParameters
 from monarch_titan.quorum.manager import ReplicaManager
-from monarch_titan.quorum.outliers.base import Guard
+from monarch_titan.quorum.memory_headroom import MemoryHeadroom
+from monarch_titan.quorum.outliers.base import BaseGuard
 from monarch_titan.quorum.outliers.meter import StepLoss
-from monarch_titan.quorum.sync import NO_TOKENS, PeerSync, Request, StepTokens, SyncResult
-from monarch_titan.rank.clock import Clock
-from monarch_titan.rank.data_position import CommittedBatches, Shards
+from monarch_titan.quorum.replica_comparison import SharedState, StateDamaged
+from monarch_titan.quorum.replica_sync import NO_TOKENS, PeerSync, Request, StepTokens, SyncResult
+from monarch_titan.rank.data_position import CommittedBatches, ShardReader
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import digest, fetch, local, parameters_of, quick_checksum, total_norm
 from monarch_titan.synchronous.in_place import InPlaceSum
-from monarch_titan.synchronous.overlap import Overlap
+from monarch_titan.synchronous.overlap import OverlappedAllReduce
 from monarch_titan.synchronous.shared_update import SharedUpdate
 from monarch_titan.synchronous.weight_sums import WeightSums
 
@@ -75,12 +75,12 @@ class GradientSync(PeerSync):
     def __init__(
         self,
         manager: ReplicaManager,
-        clock: Clock,
+        clock: StepClock,
         model_parts: list[torch.nn.Module],
-        batches: Shards,
+        batches: ShardReader,
         consumed: CommittedBatches,
         float8: Float8Comm | None = None,
-        guard: Guard | None = None,
+        guard: BaseGuard | None = None,
         frozen: Sequence[torch.Tensor] = (),
         *,
         has_user_code: bool = False,
@@ -88,7 +88,7 @@ class GradientSync(PeerSync):
         seed: int = 0,
         writer: SnapshotWriter | None = None,
     ) -> None:
-        kept = Frozen(frozen, has_user_code=has_user_code)
+        kept = FrozenParameters(frozen, has_user_code=has_user_code)
         super().__init__(manager, clock, batches, consumed, float8, guard, kept, seed)
         self._device = parameters_of(model_parts)[0].device
         self._model_parts = model_parts
@@ -98,7 +98,7 @@ class GradientSync(PeerSync):
         # backward pass would see each replica's own noise, and healthy replicas would seem to differ. On a CPU, an
         # early checksum gains nothing: there are no kernel launches to hide.
         sums_early = self._device.type != "cpu" and not has_user_code
-        self._overlap = Overlap(
+        self._overlap = OverlappedAllReduce(
             model_parts,
             lambda: SumBuffer(manager, self._exchange, self._device),
             self._device,
@@ -111,7 +111,7 @@ class GradientSync(PeerSync):
         self._update = SharedUpdate(shared_parts, self._device, seed)
         self._loss: StepLoss | None = None
         """That of the step in progress, if it has data."""
-        self._headroom = Headroom(self._device)
+        self._headroom = MemoryHeadroom(self._device)
         self._may_overlap = False
         self._writer = writer
         self._has_host_memory: bool | None = None
@@ -249,7 +249,7 @@ class GradientSync(PeerSync):
             buffer = self._overlap.send_rest(weight, divides_again=True, in_place=in_place)
             self._sum(attempt, buffer, weight, is_outdated=False)
         result = self._decide(attempt, window_steps=1)
-        if result.outcome is Outcome.RETRY:
+        if result.outcome is AttemptOutcome.RETRY:
             # A sum in place has overwritten some gradients. The next attempt would send the peers' share a second time.
             self._restore_gradients()
             return replace(result, seconds=time.monotonic() - begin)
@@ -259,7 +259,7 @@ class GradientSync(PeerSync):
         # If the data has ended in all members, the mean is 0. Adam's momentum and the weight decay would still move the
         # weights, so the step commits without the optimizer.
         lacks_data = self._consumed.finite and not buffer["contributors"]
-        has_update = result.outcome is Outcome.COMMITTED and not lacks_data
+        has_update = result.outcome is AttemptOutcome.COMMITTED and not lacks_data
         # A shared update has its own seed. One replica must keep torchrun's random numbers, to give torchrun's losses.
         if has_update and not self._is_only_replica:
             self._update.begin_update(buffer, self.outer_step)

@@ -45,7 +45,7 @@ class _Mark(NamedTuple):
     """The gradients' ``signature``. Empty without a user's code."""
 
 
-class Overlap:
+class OverlappedAllReduce:
     """Sends all buckets of a step but the last ahead. The last one travels in the attempt's buffer.
 
     Args:

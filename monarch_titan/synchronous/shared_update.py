@@ -9,7 +9,7 @@ The synchronous mode demands weights that are equal bit for bit. So each input o
     small persistent float buffers     those of the first member, as in DistributedDataParallel
     sums over a replica's ranks        added in the order of the ranks; the gradient norm is one
     torch's random numbers             seeded with the run's seed and the step
-    weights, optimizer and schedule    equal before the update, by healing and by ``quorum.comparison``
+    weights, optimizer and schedule    equal before the update, by healing and by ``quorum.replica_comparison``
 """
 
 from __future__ import annotations

@@ -16,15 +16,15 @@ from torchtitan.components.loss import CrossEntropyLoss
 from torchtitan.distributed import utils as dist_utils
 
 from monarch_titan import upstream
+from monarch_titan.installation.stock import users_methods
 from monarch_titan.options.overlay import derive
 from monarch_titan.runtime.assignments import replaced
 from monarch_titan.titan import compat, moves
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
-from monarch_titan.titan.contract import BuildShard, Dataset, TitanOptions
+from monarch_titan.titan.contract import BuildShard, DataloaderOptions, TitanOptions
 from monarch_titan.titan.model.model_parts import local
 from monarch_titan.titan.stepping import cpu
 from monarch_titan.titan.stepping.optimizers import follow_schedules
-from monarch_titan.upstream.stock import users_methods
 
 TITAN_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state")
 """The keys of the states that TorchTitan itself gives its checkpointer, besides ``other_tensor_states``."""
@@ -35,7 +35,7 @@ ADAPTER = "_monarch_titan"
 
 
 def adapter_of(trainer: object) -> Any:
-    """Return the adapter of a trainer, which is its ``training.adapter.Rank``."""
+    """Return the adapter of a trainer, which is its ``training.rank_adapter.RankAdapter``."""
     return getattr(trainer, ADAPTER)
 
 
@@ -46,11 +46,11 @@ def forwarded(path: str) -> Any:
 
 
 class BaseAdapter:
-    """The contract between ``training.adapter.Rank`` and the adapter of each version, which is its base class.
+    """The contract between ``RankAdapter`` and the adapter of each version, which is its base class.
 
     The adapter is a separate object, so that its attributes cannot clash with those of a user's trainer subclass. It
-    exposes the trainer's components under the names of TorchTitan 0.3, and calls three methods of ``Rank`` at the same
-    moments in each version.
+    exposes the trainer's components under the names of TorchTitan 0.3, and calls three methods of ``RankAdapter`` at
+    the same moments in each version.
 
     Args:
         is_plain: whether the trainer's class was written for TorchTitan alone, so that none of its attributes is
@@ -91,7 +91,7 @@ class BaseAdapter:
         """Wrap a trainer's method, including any override: a call then runs ``hook(original, *args, **kwargs)``."""
         setattr(self.trainer, method, functools.partial(hook, getattr(self.trainer, method)))
 
-    # Rank implements these. They are called in this order, and the first two only for a replica ----------------------
+    # RankAdapter implements these. They are called in this order, and the first two only for a replica ---------------
 
     @abstractmethod
     def _on_process_group(self) -> None:
@@ -158,7 +158,7 @@ class BaseAdapter:
     # The same in all versions, unless one overrides them -------------------------------------------------------------
 
     def _become_replica(self) -> None:
-        """Hold back the trackers and notify Rank. A replica calls this once its process group exists."""
+        """Hold back the trackers and notify the subclass. A replica calls this once its process group exists."""
         self.tracked_metrics = self.config.metrics  # for start_trackers: a spare does not know its folder yet
         no_trackers = {"loggers": []} if moves.since(5) else {"enable_tensorboard": False, "enable_wandb": False}
         self.config.metrics = replace(self.config.metrics, **no_trackers)
@@ -219,7 +219,7 @@ class BaseAdapter:
         names = ("ntokens_since_last_log", moves.attribute("observability.metrics.MetricsProcessor.time_last_log"))
         return {name: value for name, value in vars(self.metrics_processor).items() if name in names}
 
-    def loss_ignores_padding(self, data: Dataset | None) -> bool:
+    def loss_ignores_padding(self, data: DataloaderOptions | None) -> bool:
         """Return whether validation batches may be padded: the data is ``local_text``, or the loss is cross entropy."""
         loss = getattr(self.config.loss, "loss_fn", self.config.loss)  # a chunked loss wraps another
         return (data is not None and data.name == LOCAL_TEXT) or isinstance(loss, CrossEntropyLoss.Config)

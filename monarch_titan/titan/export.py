@@ -28,10 +28,11 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.assets import TOKENIZER, saved_assets
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.checkpoints.folder.files import PARTIAL, read_options
+from monarch_titan.checkpoints.folder.step_files import PARTIAL, read_options
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.installation.stock import is_stock
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import sync_paths
+from monarch_titan.runtime.file_io import sync_paths
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import transformers_unpatched
 from monarch_titan.titan.configuration.names import option_name
@@ -42,13 +43,13 @@ from monarch_titan.titan.hf.hugging_face import complete, for_transformers, writ
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
 from monarch_titan.titan.hf.safetensors_writer import write_safetensors
 from monarch_titan.titan.hf.transformers_config import try_describe
-from monarch_titan.titan.model.precision import Precision
+from monarch_titan.titan.model.precision import ExportPrecision
 from monarch_titan.titan.model.routing import record_routing, routing_matters
 from monarch_titan.titan.model.trained_model import built_adapters, merge_adapters, own_parts
 from monarch_titan.titan.model_record import RECORD, changed_fields, model_record
 from monarch_titan.titan.saving.averages import AverageReader
 from monarch_titan.titan.saving.checkpoint_reader import (
-    Reader,
+    CheckpointReader,
     has_installed_layout,
     load_alone,
     require_exportable_release,
@@ -58,7 +59,6 @@ from monarch_titan.titan.saving.stored_weights import optimized_weights
 from monarch_titan.titan.text.local_text import SPECIAL_INPUTS
 from monarch_titan.titan.text.tokenizer import tokenizer_config
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
-from monarch_titan.upstream.stock import is_stock
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ INSTEAD = "monarch-titan export --weights-only writes all weights as safetensors
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Export:
+class CheckpointExport:
     """The export of one model from a checkpoint.
 
     Files are staged in a subfolder, so an incomplete export is never mistaken for a complete one. All methods raise
@@ -109,7 +109,7 @@ class Export:
         tokenizer: Any = None,
         dtype: str = "",
         record: Mapping[str, Any] | None = None,
-    ) -> Export:
+    ) -> CheckpointExport:
         """Describe the export of a checkpoint.
 
         Args:
@@ -144,7 +144,7 @@ class Export:
         )
 
     @classmethod
-    def at_end(cls, config: Any, checkpoint: Path, folder: Path, tokenizer: Any) -> Export:
+    def at_end(cls, config: Any, checkpoint: Path, folder: Path, tokenizer: Any) -> CheckpointExport:
         """Describe the export of ``last_save_in_hf``. A project's model always gets its weights, as in TorchTitan."""
         export = cls.of(config, checkpoint, folder, tokenizer=tokenizer, record={})
         return replace(export, weights_only=_is_own(config, export) and bool(export.obstacle()))
@@ -267,7 +267,7 @@ class Export:
         """Raise ConfigError if the checkpoint needs a newer TorchTitan or torch. This reads only its small files."""
         self._reader().read_metadata()
 
-    def _reader(self) -> Reader:
+    def _reader(self) -> CheckpointReader:
         """Return a reader of the checkpoint, which an older TorchTitan may have written."""
         if has_installed_layout(options := read_options(self.checkpoint)):
             return _plain_reader(self.checkpoint, self.average, is_tied=_is_tied(self.model))
@@ -290,14 +290,14 @@ class Export:
                 raise
             return self._renamed(known)
 
-    def _precision(self) -> Precision:
+    def _precision(self) -> ExportPrecision:
         dtype = TORCH_DTYPE_MAP[self.dtype]
         try:
             with inspecting("buffers other than routing biases may be rounded, because building the model failed"):
-                return Precision(dtype, [] if dtype == torch.float32 else [self._on_meta()])
+                return ExportPrecision(dtype, [] if dtype == torch.float32 else [self._on_meta()])
         except InspectionFailed as failure:  # a project's model still gets its weights
             logger.warning("%s", failure)
-            return Precision(dtype, [])
+            return ExportPrecision(dtype, [])
 
     def _converter(self, stored: Mapping[str, TensorStorageMetadata]) -> Convert:
         """Return the function that turns some of a checkpoint's tensors into those of the export."""
@@ -327,10 +327,13 @@ def _has_own_head(checkpoint: Path, record: Mapping[str, Any]) -> bool:
         return described.get("tie_word_embeddings") is False
     if not (checkpoint / ".metadata").is_file():  # a check before the start has no step yet
         return False
-    return optimized_weights(Reader(checkpoint).read_metadata()) >= {"lm_head.weight", "tok_embeddings.weight"}
+    return optimized_weights(CheckpointReader(checkpoint).read_metadata()) >= {
+        "lm_head.weight",
+        "tok_embeddings.weight",
+    }
 
 
-def _is_own(config: Any, export: Export) -> bool:
+def _is_own(config: Any, export: CheckpointExport) -> bool:
     """Return whether the model or its state dict adapter has a user's code.
 
     Always False with ``torchtitan.model``, because a published model must be exported as that model.
@@ -372,8 +375,8 @@ def _weights(checkpoint: Metadata) -> dict[str, TensorStorageMetadata]:
     }
 
 
-def _plain_reader(checkpoint: Path, average: str, *, is_tied: bool = False) -> Reader:
-    return AverageReader(checkpoint, average, is_tied=is_tied) if average else Reader(checkpoint)
+def _plain_reader(checkpoint: Path, average: str, *, is_tied: bool = False) -> CheckpointReader:
+    return AverageReader(checkpoint, average, is_tied=is_tied) if average else CheckpointReader(checkpoint)
 
 
 def weight_files(checkpoint: Path, average: str = "") -> set[str]:
@@ -389,7 +392,7 @@ def _empty(stored: Mapping[str, TensorStorageMetadata], device: str) -> dict[str
     }
 
 
-def _read(reader: Reader, stored: Mapping[str, TensorStorageMetadata]) -> dict[str, torch.Tensor]:
+def _read(reader: CheckpointReader, stored: Mapping[str, TensorStorageMetadata]) -> dict[str, torch.Tensor]:
     tensors = _empty(stored, "cpu")
 
     def load(_: Path) -> None:
@@ -496,7 +499,7 @@ def is_exportable(config: Any, notes: list[str] | None = None, previous: ResumeP
         return False
     try:
         with inspecting("this model may not be exportable for transformers"):
-            export = Export.of(installed.meta_model(config).config, run, run, tokenizer=object(), record={})
+            export = CheckpointExport.of(installed.meta_model(config).config, run, run, tokenizer=object(), record={})
             routers = config.torchtitan.routing != "transformers" and routing_matters(options.model)
     except InspectionFailed as failure:
         notes.append(str(failure))

@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.installation import versions
+from monarch_titan.installation.titan_releases import RELEASES, newest_for
 from monarch_titan.titan import moves
-from monarch_titan.upstream import versions
-from monarch_titan.upstream.titan_releases import RELEASES, newest_for
 
 if TYPE_CHECKING:
     import torch
 
     from monarch_titan.options.given import OptionStatus, SourcedValue
     from monarch_titan.options.sections import Base
-    from monarch_titan.titan.contract import Routers, TitanOptions, TrainerConfig
+    from monarch_titan.titan.contract import RouterConfigs, TitanOptions, TrainerConfig
     from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel
 
 
@@ -132,7 +132,7 @@ def base_configs() -> BaseConfigs:
     return base_config
 
 
-class Options(Protocol):
+class OptionOverlay(Protocol):
     """A user's options."""
 
     def apply_options(self, config: Any, given: SourcedValue, /) -> Any:
@@ -163,7 +163,7 @@ class Options(Protocol):
         """Maps a module and a flavor, by default Llama's debug model, to the dotted paths of all its options."""
 
 
-def options() -> Options:
+def options() -> OptionOverlay:
     if version() == "v3":
         from monarch_titan.titan.v3 import options
     else:
@@ -171,7 +171,7 @@ def options() -> Options:
     return options
 
 
-class Rules(Protocol):
+class OptionRules(Protocol):
     """Checks of a configuration, before any process starts."""
 
     def check_training(self, config: TrainerConfig) -> None:
@@ -190,7 +190,7 @@ class Rules(Protocol):
         """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
 
 
-def rules() -> Rules:
+def rules() -> OptionRules:
     if version() == "v3":
         from monarch_titan.titan.v3 import rules
     else:
@@ -198,7 +198,7 @@ def rules() -> Rules:
     return rules
 
 
-class Parallelism(Protocol):
+class ParallelismRules(Protocol):
     """Checks of the degrees of parallelism."""
 
     def check_parallelism(self, config: TrainerConfig) -> None:
@@ -208,7 +208,7 @@ class Parallelism(Protocol):
         """Raise ConfigError for parallelism that does not work on a CPU."""
 
 
-def parallelism() -> Parallelism:
+def parallelism() -> ParallelismRules:
     if version() == "v3":
         from monarch_titan.titan.v3 import parallelism
     else:
@@ -243,14 +243,14 @@ def model_size() -> ModelSize:
     return model_size
 
 
-class Compat(Protocol):
+class PrivateApis(Protocol):
     """Code that needs TorchTitan's private APIs. Importing the module does not load TorchTitan."""
 
     def start_logging(self, config: TrainerConfig | None = None) -> None:
         """Start TorchTitan's log on stdout and, with a configuration, its structured log in ``dump_folder``."""
 
 
-def compat() -> Compat:
+def compat() -> PrivateApis:
     if version() == "v3":
         from monarch_titan.titan.v3 import compat
     else:
@@ -258,14 +258,14 @@ def compat() -> Compat:
     return compat
 
 
-class Cpu(Protocol):
+class CpuSupport(Protocol):
     """Training without a GPU."""
 
     def adapt_to_device(self, config: TrainerConfig) -> None:
         """Adapt a configuration in place to the device and the torch version. A second call changes nothing."""
 
 
-def cpu() -> Cpu:
+def cpu() -> CpuSupport:
     if version() == "v3":
         from monarch_titan.titan.v3 import cpu
     else:
@@ -288,7 +288,7 @@ def muon_config() -> MuonConfig:
     return muon_config
 
 
-def routers() -> Routers:
+def routers() -> RouterConfigs:
     if version() == "v3":
         from monarch_titan.titan.v3 import routers
     else:
@@ -296,7 +296,7 @@ def routers() -> Routers:
     return routers
 
 
-class Training(Protocol):
+class TrainerFunctions(Protocol):
     """The functions beside the trainer. ``titan.base_adapter.BaseAdapter`` is the contract of its adapter."""
 
     def prepare(self, config: TrainerConfig) -> None:
@@ -309,7 +309,7 @@ class Training(Protocol):
         """Allocate the state of an optimizer that has taken no step."""
 
 
-def trainer() -> Training:
+def trainer() -> TrainerFunctions:
     if version() == "v3":
         from monarch_titan.titan.v3 import trainer
     else:
@@ -373,9 +373,9 @@ def checkpoint_format(config: TrainerConfig) -> CheckpointFormat:
 def checkpoint_reader(folder: Path | str, model_parts: Iterable[torch.nn.Module]) -> Any:
     """Return a reader that presents a checkpoint in this version's names and shapes."""
     if version() == "v3":
-        from monarch_titan.titan.saving.checkpoint_reader import Reader
+        from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader
 
-        return Reader(folder)
+        return CheckpointReader(folder)
     from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 
     return MigratingReader(folder, changes_of(model_parts))

@@ -1,4 +1,4 @@
-"""Finds an option or a name of TorchTitan 0.4 in the installed release, by the rows of ``upstream/titan_releases.py``.
+"""Finds an option or a name of TorchTitan 0.4 in the installed release, by the rows of ``titan_releases.py``.
 
 The code keeps the names of 0.4. Where a later release has changed more than a name, a function asks ``since``.
 Only a module that imports TorchTitan may call these functions at its import: before that, a command has yet to put the
@@ -11,12 +11,12 @@ import functools
 import importlib
 from typing import Any
 
-from monarch_titan.upstream import versions
-from monarch_titan.upstream.titan_releases import RELEASES, Release
+from monarch_titan.installation import versions
+from monarch_titan.installation.titan_releases import RELEASES, TitanRelease
 
 
 @functools.cache
-def release() -> Release:
+def release() -> TitanRelease:
     """Return the row of the imported TorchTitan. Raises ConfigError if it cannot run here."""
     return versions.torchtitan_release()
 
@@ -26,7 +26,7 @@ def since(minor: int) -> bool:
     return release().minor >= minor
 
 
-def _rows() -> list[Release]:
+def _rows() -> list[TitanRelease]:
     return [each for each in RELEASES if since(each.minor)]
 
 

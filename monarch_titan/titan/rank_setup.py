@@ -17,15 +17,22 @@ from typing import Any
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
+from monarch_titan.installation.stock import package_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.user_code import live_folder, tree
-from monarch_titan.titan.user_code.agreement import OwnValues, Value, Values, listed
-from monarch_titan.titan.user_code.calls import RANKS, SIZES, Variables, belongs_to_run, objects_of, reading_variables
-from monarch_titan.titan.user_code.packing import UNSENT, Packed, Program
-from monarch_titan.titan.user_code.patches import LIBRARIES, Patch, find_patches, find_replacements
+from monarch_titan.titan.user_code.agreement import ConfigValue, OwnValues, Values, listed
+from monarch_titan.titan.user_code.calls import (
+    RANKS,
+    SIZES,
+    ReadVariables,
+    belongs_to_run,
+    objects_of,
+    reading_variables,
+)
+from monarch_titan.titan.user_code.packing import UNSENT, PackedConfig, ProgramState
+from monarch_titan.titan.user_code.patches import LIBRARIES, ModulePatch, find_patches, find_replacements
 from monarch_titan.titan.user_code.settings import apply_settings, torch_settings
-from monarch_titan.upstream.stock import package_of
 
 logger = logging.getLogger(__name__)
 
@@ -39,13 +46,13 @@ class CodeUnfit(ConfigError):
 
 def unpack(pickled: bytes, folder: Path, agree: Agree) -> Any:
     """Run the user's code in this rank, and return its configuration. ``folder`` is the run's. Raises CodeUnfit."""
-    packed: Packed = pickle.loads(pickled)
+    packed: PackedConfig = pickle.loads(pickled)
     program = packed.program
     sys.argv = list(program.arguments)
     sys.path.extend(each for each in program.folders if each not in sys.path)
     defaults = torch_settings()
     originals = {each[:2]: _original(*each[:2]) for each in program.patches if package_of(each.module) in LIBRARIES}
-    read = Variables()
+    read = ReadVariables()
     own, has_failed = _call_function(packed, read, folder) if packed.module else (None, False)
     _import_patches(program)
     agreed = agree(_report(_differing_values(packed, own, read), read, packed.variables)) if packed.call else {}
@@ -66,7 +73,7 @@ def _original(module: str, attribute: str) -> Any:
         return None
 
 
-def _call_function(packed: Packed, read: Variables, folder: Path) -> tuple[Any, bool]:
+def _call_function(packed: PackedConfig, read: ReadVariables, folder: Path) -> tuple[Any, bool]:
     """Return the function's result, and whether it has failed, as it may without the controller's files."""
     had_config = (config_file := RunFolder(folder).config).exists()
     own = None
@@ -87,7 +94,7 @@ def _call_function(packed: Packed, read: Variables, folder: Path) -> tuple[Any, 
     return own, has_failed
 
 
-def _import_patches(program: Program) -> None:
+def _import_patches(program: ProgramState) -> None:
     """Import the modules that are patched, and then those that may make a missing patch when they are imported."""
 
     def try_import(module: str) -> None:
@@ -103,7 +110,7 @@ def _import_patches(program: Program) -> None:
         try_import(module)
 
 
-def _apply_patches(program: Program, load_values: Callable[[], dict[Patch, Any]]) -> None:
+def _apply_patches(program: ProgramState, load_values: Callable[[], dict[ModulePatch, Any]]) -> None:
     """Give this rank the controller's patches that it has not made itself."""
     missing = _missing_patches(program)
     try:
@@ -118,14 +125,14 @@ def _apply_patches(program: Program, load_values: Callable[[], dict[Patch, Any]]
             patch.apply(values[patch])
 
 
-def _missing_patches(program: Program) -> list[Patch]:
+def _missing_patches(program: ProgramState) -> list[ModulePatch]:
     """Return the controller's patches that this rank lacks."""
     modules = {patch.module for patch in program.patches} & sys.modules.keys()
     present = find_patches(modules) | find_replacements(modules if program.is_users else (), program.unfinished)
     return [each for each in program.patches if each.module in modules and each not in present]
 
 
-def _differing_values(packed: Packed, own: Any, read: Variables) -> dict[tree.Keys, Any]:
+def _differing_values(packed: PackedConfig, own: Any, read: ReadVariables) -> dict[tree.Keys, Any]:
     """Return the nodes in which this rank's call differs from the controller's, if they may follow from the rank."""
     has_other_size = any(read.values[name] != packed.variables.values.get(name) for name in read.values.keys() & SIZES)
     if own is None or not (has_other_size or read.values.keys() & RANKS):
@@ -133,10 +140,10 @@ def _differing_values(packed: Packed, own: Any, read: Variables) -> dict[tree.Ke
     return tree.differences(own, pickle.loads(zlib.decompress(packed.unchanged)))
 
 
-def _report(differing: dict[tree.Keys, Any], read: Variables, in_controller: Variables) -> OwnValues:
+def _report(differing: dict[tree.Keys, Any], read: ReadVariables, in_controller: ReadVariables) -> OwnValues:
     return OwnValues(
         rank=int(os.environ["RANK"]),
-        values={path: Value.of(node) for path, node in differing.items()},
+        values={path: ConfigValue.of(node) for path, node in differing.items()},
         repeats_controller=read.answers.items() <= in_controller.answers.items(),
     )
 
@@ -168,7 +175,7 @@ class _Unpickler(pickle.Unpickler):
         originals: module and attribute -> what a library had there before the user's code has run in this rank.
     """
 
-    def __init__(self, packed: Packed, own: Any, originals: dict[tuple[str, str], Any]) -> None:
+    def __init__(self, packed: PackedConfig, own: Any, originals: dict[tuple[str, str], Any]) -> None:
         super().__init__(io.BytesIO(packed.config))
         self._packed = packed
         self._own = own

@@ -9,50 +9,50 @@ from typing import Any
 import torch
 
 from monarch_titan.checkpoints.folder.run_record import RunRecord
-from monarch_titan.diloco.diloco import OuterSync
+from monarch_titan.diloco.diloco import DiLoCo
+from monarch_titan.installation.stock import is_stock
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.quorum.outlier_guard import OutlierGuard
-from monarch_titan.quorum.outliers.base import Guard
-from monarch_titan.quorum.outliers.meter import Meter
-from monarch_titan.quorum.pace import Pace
-from monarch_titan.quorum.sync import Sync
-from monarch_titan.rank.clock import Clock
+from monarch_titan.quorum.outliers.base import BaseGuard
+from monarch_titan.quorum.outliers.meter import WindowMeter
+from monarch_titan.quorum.replica_sync import ReplicaSync
+from monarch_titan.quorum.window_timer import WindowTimer
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.data_position import CommittedBatches, patience
-from monarch_titan.rank.parts import Part, StateTable, Use
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.state_parts import StatePart, StateScope, StateTable
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.synchronous.gradients import GradientSync
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import Exporter, TrainerConfig
 from monarch_titan.titan.model.model_parts import RankModel
 from monarch_titan.titan.text.local_text import FINGERPRINTS
-from monarch_titan.training.batches.data_shards import Loaders
+from monarch_titan.training.batches.data_shards import ShardLoaders
 from monarch_titan.training.batches.finite_data import FiniteData
 from monarch_titan.training.batches.one_pass import OnePass
 from monarch_titan.training.batches.replica_data import ReplicaData, SharedData
-from monarch_titan.training.loop import Loop
-from monarch_titan.training.recovery.contents import Contents
-from monarch_titan.training.recovery.copies import Copies
+from monarch_titan.training.loop import TrainLoop
+from monarch_titan.training.recovery.copy_contents import CopyContents
 from monarch_titan.training.recovery.healing import frozen_parameters
-from monarch_titan.training.recovery.recovery import Recovery
-from monarch_titan.training.recovery.rejoin import Rejoin
+from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints
+from monarch_titan.training.recovery.recovery import StateRecovery
+from monarch_titan.training.recovery.rejoin import WindowRejoin
 from monarch_titan.training.recovery.snapshot_sizes import healing_bytes
 from monarch_titan.training.saving.background import CheckpointContents
 from monarch_titan.training.saving.checkpointer import ReplicaCheckpoints
-from monarch_titan.training.saving.recorder import Recorder
-from monarch_titan.upstream.stock import is_stock
+from monarch_titan.training.saving.recorder import RunRecorder
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Components:
+class TrainerComponents:
     """The objects of a built trainer that its loop needs."""
 
-    parts: list[Part]
+    parts: list[StatePart]
     """The trainer's rows of the state table."""
     model_parts: list[torch.nn.Module]
     optimizers: Any
     dataloader: Any
-    loaders: Loaders
+    loaders: ShardLoaders
     one_pass: OnePass
     takes_over_shards: bool
     """False if the trainer has replaced its dataloader, so that ``loaders`` would give other batches."""
@@ -72,17 +72,21 @@ class Components:
 
 
 def build_loop(
-    config: TrainerConfig, context: ReplicaContext, manager: ReplicaManager | None, clock: Clock, built: Components
-) -> Loop:
+    config: TrainerConfig,
+    context: ReplicaContext,
+    manager: ReplicaManager | None,
+    clock: StepClock,
+    built: TrainerComponents,
+) -> TrainLoop:
     """Build a rank's loop, and load the loop's state from the checkpoint. Without ``manager``, there are no peers."""
     monarch = config.monarch
     rejoin = None
     data = (
         ReplicaData(built.dataloader, built.loaders) if manager is None else _shared_data(config, context, clock, built)
     )
-    recorder = Recorder(config.torchtitan.start.record or RunRecord(), installed.titan_options(config), clock, data)
+    recorder = RunRecorder(config.torchtitan.start.record or RunRecord(), installed.titan_options(config), clock, data)
     if manager is None:
-        sync = Sync()
+        sync = ReplicaSync()
         writer = SnapshotWriter(context, monarch)
         table = StateTable([*built.parts, *data.parts()])
     else:
@@ -91,12 +95,14 @@ def build_loop(
         writer.add_to_healing(healing_bytes(config, built.model_parts, built.optimizers))
         sync = _peer_sync(config, manager, clock, data, built)
         table = StateTable([*built.parts, *data.parts(), *recorder.parts(), *sync.parts()])
-        manager.serve(table.select(Use.QUORUM))
-        if isinstance(sync, OuterSync):
+        manager.serve(table.select(StateScope.QUORUM))
+        if isinstance(sync, DiLoCo):
             wait_seconds = monarch.recovery.stall_timeout_seconds
-            rejoin = Rejoin(manager, clock, sync, table, data.batches, data.consumed, wait_seconds)
-    contents = Contents(table, sync, built.model_parts)
-    copies = Copies(context, monarch, clock, sync, writer, contents, built.device, has_user_code=built.has_user_code)
+            rejoin = WindowRejoin(manager, clock, sync, table, data.batches, data.consumed, wait_seconds)
+    contents = CopyContents(table, sync, built.model_parts)
+    copies = InMemoryCheckpoints(
+        context, monarch, clock, sync, writer, contents, built.device, has_user_code=built.has_user_code
+    )
     if built.checkpoints is not None:
         saved = CheckpointContents(
             sync=sync,
@@ -115,14 +121,14 @@ def build_loop(
             data.skip(skipped_steps * built.step_batches)
     may_cut = bool(sync.window and monarch.recovery.max_window_factor and monarch.global_batch != "fixed")
     may_cut = may_cut and not clock.passes_all_steps
-    return Loop(
+    return TrainLoop(
         context=context,
         monarch=monarch,
         clock=clock,
         data=data,
         sync=sync,
-        pace=Pace(context, sync, may_cut=may_cut),
-        recovery=Recovery(context, monarch, clock, table, sync, writer.slots, rejoin),
+        pace=WindowTimer(context, sync, may_cut=may_cut),
+        recovery=StateRecovery(context, monarch, clock, table, sync, writer.slots, rejoin),
         copies=copies,
         writer=writer,
         optimizers=built.optimizers,
@@ -133,7 +139,9 @@ def build_loop(
     )
 
 
-def _shared_data(config: TrainerConfig, context: ReplicaContext, clock: Clock, built: Components) -> SharedData:
+def _shared_data(
+    config: TrainerConfig, context: ReplicaContext, clock: StepClock, built: TrainerComponents
+) -> SharedData:
     section = config.fault_tolerance
     shards = config.monarch.data_shards
     dataset = installed.titan_options(config).data
@@ -159,8 +167,8 @@ def _shared_data(config: TrainerConfig, context: ReplicaContext, clock: Clock, b
 
 
 def _peer_sync(
-    config: TrainerConfig, manager: ReplicaManager, clock: Clock, data: SharedData, built: Components
-) -> Sync:
+    config: TrainerConfig, manager: ReplicaManager, clock: StepClock, data: SharedData, built: TrainerComponents
+) -> ReplicaSync:
     guard = None if config.monarch.recovery.outliers == "off" else _guard(config, manager, clock, data, built)
     frozen = frozen_parameters(built.model_parts, built.optimizers)
     layers = {type(module) for model in built.model_parts for module in model.modules()}
@@ -182,7 +190,7 @@ def _peer_sync(
             seed=seed,
             writer=manager.server.writer,
         )
-    return OuterSync(
+    return DiLoCo(
         manager,
         clock,
         built.model_parts,
@@ -203,7 +211,7 @@ def _peer_sync(
     )
 
 
-def _saving_bytes(config: TrainerConfig, built: Components) -> int:
+def _saving_bytes(config: TrainerConfig, built: TrainerComponents) -> int:
     if not installed.titan_options(config).checkpoints or config.monarch.ranks_per_replica == 1:
         return 0
     return installed.model_size().saving_bytes(
@@ -211,7 +219,9 @@ def _saving_bytes(config: TrainerConfig, built: Components) -> int:
     )
 
 
-def _guard(config: TrainerConfig, manager: ReplicaManager, clock: Clock, data: SharedData, built: Components) -> Guard:
+def _guard(
+    config: TrainerConfig, manager: ReplicaManager, clock: StepClock, data: SharedData, built: TrainerComponents
+) -> BaseGuard:
     section = config.fault_tolerance
     options = installed.titan_options(config)
     optimizers = built.optimizers.optimizers
@@ -221,7 +231,7 @@ def _guard(config: TrainerConfig, manager: ReplicaManager, clock: Clock, data: S
         manager,
         clock,
         data.consumed,
-        Meter(optimizers, built.device, section.sync_steps),
+        WindowMeter(optimizers, built.device, section.sync_steps),
         section,
         config.monarch.recovery,
         # A resumed run keeps its baseline only if this text is unchanged.

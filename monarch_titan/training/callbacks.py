@@ -10,14 +10,14 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from monarch_titan.errors import CallbackFailed
-from monarch_titan.rank.clock import Clock
-from monarch_titan.rank.parts import Part, Use
-from monarch_titan.rank.progress import Progress, TimeCategory
+from monarch_titan.installation.stock import names_in, with_users_line
+from monarch_titan.rank.progress import ProgressTracker, TimeCategory
+from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.runtime.import_path import imported, path_of
 from monarch_titan.titan.base_adapter import ADAPTER
 from monarch_titan.training.recovery import pickles
-from monarch_titan.training.recovery.erased import LoadedState, hash_of_tensors
-from monarch_titan.upstream.stock import names_in, with_users_line
+from monarch_titan.training.recovery.erased_state import LoadedState, hash_of_tensors
 
 if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed
@@ -121,7 +121,7 @@ class Callback:
 
 
 def _rank(trainer: Any) -> Any:
-    """Return the trainer's ``Rank``, whose attributes a user's subclass of the trainer cannot shadow.
+    """Return the trainer's ``RankAdapter``, whose attributes a user's subclass of the trainer cannot shadow.
 
     A user's test may pass one fake object as both trainer and rank. That object is returned as it is.
     """
@@ -207,7 +207,7 @@ class _Seen(NamedTuple):
     outer_step: int
 
 
-class Callbacks:
+class CallbackRunner:
     """The callbacks of one rank.
 
     Args:
@@ -216,7 +216,11 @@ class Callbacks:
     """
 
     def __init__(
-        self, config: Monarch, clock: Clock, trainer: object, after_untrained: Callable[[str], None] = lambda _: None
+        self,
+        config: Monarch,
+        clock: StepClock,
+        trainer: object,
+        after_untrained: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._clock = clock
         self._after_untrained = after_untrained
@@ -236,12 +240,14 @@ class Callbacks:
         """The entries of ``checkpointer.states`` that each callback has added in ``on_setup``."""
         self._has_begun = False
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[StatePart]:
         """Return their parts of the state."""
         return [
-            Part(CALLBACKS, Use.ALL, self._save, self.load_state_dict, heal=self.heal, template=self._template),
-            Part(SHARDS, Use.CHECKPOINT, self._tensor_hashes, lambda _: None, template=lambda _: {}),
-            Part("seen_by_callbacks", Use.SHARED, lambda: tuple(self._seen), self._load_seen),
+            StatePart(
+                CALLBACKS, StateScope.ALL, self._save, self.load_state_dict, heal=self.heal, template=self._template
+            ),
+            StatePart(SHARDS, StateScope.CHECKPOINT, self._tensor_hashes, lambda _: None, template=lambda _: {}),
+            StatePart("seen_by_callbacks", StateScope.SHARED, lambda: tuple(self._seen), self._load_seen),
         ]
 
     def _load_seen(self, seen: tuple[int, int]) -> None:
@@ -390,7 +396,7 @@ class Callbacks:
 class CallbackLogger:
     """A wrapper for TorchTitan's logger that also passes the metrics to the callbacks."""
 
-    def __init__(self, logger: Any, callbacks: Callbacks, progress: Progress) -> None:
+    def __init__(self, logger: Any, callbacks: CallbackRunner, progress: ProgressTracker) -> None:
         self._logger = logger
         self._callbacks = callbacks
         self._progress = progress

@@ -1,11 +1,12 @@
-"""The steps of one rank under a controller. ``Loop.step`` is one step, from its beginning to its outer step.
+"""The steps of one rank under a controller. ``TrainLoop.step`` is one step, from its beginning to its outer step.
 
-TorchTitan's ``train`` remains the outer loop. It calls ``Loop.continues``, adds 1 to the step, calls ``Loop.step``,
-and then saves and validates if that is due.
+TorchTitan's ``train`` remains the outer loop. It calls ``TrainLoop.continues``, adds 1 to the step, calls
+``TrainLoop.step``, and then saves and validates if that is due.
 
 A step has this order:
 
-    1. TorchTitan's ``train_step`` runs the passes. ``Loop.after_backward`` counts the tokens in the loss, and waits
+    1. TorchTitan's ``train_step`` runs the passes. ``TrainLoop.after_backward`` counts the tokens in the loss, and
+       waits
        for a snapshot that still reads the parameters. The inner optimizer takes its step.
     2. The step is counted in the window. A replica that has returned late, or is slow, skips steps.
     3. The controller's order to save or to end makes this step the last of its window, unless the window's exchange
@@ -29,34 +30,34 @@ from monarch_titan.control.reports import AtStep, BatchesLoaded, TrainerFinished
 from monarch_titan.options.sections import Monarch
 from monarch_titan.quorum.manager import PeersFinished, TooFewReplicas
 from monarch_titan.quorum.outliers.meter import StepLoss
-from monarch_titan.quorum.pace import Pace
-from monarch_titan.quorum.sync import StepTokens, Sync, SyncResult
-from monarch_titan.rank.clock import Clock
+from monarch_titan.quorum.replica_sync import ReplicaSync, StepTokens, SyncResult
+from monarch_titan.quorum.window_timer import WindowTimer
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import digest, significant
 from monarch_titan.snapshots.host_memory import return_free_memory
 from monarch_titan.synchronous.gradients import NoGradients, StepSuperseded
 from monarch_titan.titan import bases
 from monarch_titan.training.batches.replica_data import ReplicaData, TrainStep
-from monarch_titan.training.recovery.copies import Copies
 from monarch_titan.training.recovery.healing import optimizer_tensors
-from monarch_titan.training.recovery.recovery import Recovery
+from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints
+from monarch_titan.training.recovery.recovery import StateRecovery
 
 
 @dataclass(kw_only=True)
-class Loop:
+class TrainLoop:
     """Takes a rank's steps and reports them. All ranks of a replica call each method together."""
 
     context: ReplicaContext
     monarch: Monarch
-    clock: Clock
+    clock: StepClock
     data: ReplicaData
-    sync: Sync
-    pace: Pace
-    recovery: Recovery
-    copies: Copies
+    sync: ReplicaSync
+    pace: WindowTimer
+    recovery: StateRecovery
+    copies: InMemoryCheckpoints
     writer: SnapshotWriter
     optimizers: Any
     """TorchTitan's container of the inner optimizers."""

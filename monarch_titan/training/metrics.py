@@ -13,7 +13,7 @@ from monarch_titan.errors import message_of
 from monarch_titan.float8.counters import counter
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.tensors import significant
-from monarch_titan.training.batches.validation import Validations
+from monarch_titan.training.batches.validation import ValidationBatches
 
 PATHS = ("all_gather", "reduce_scatter", "dispatch")
 """The FP8 communication paths within a replica."""
@@ -57,7 +57,7 @@ class StepReporter:
         context: ReplicaContext,
         window: Callable[[Any], tuple[int, float]],
         loss_tokens: Callable[[], Any] = lambda: None,
-        validated: Validations | None = None,
+        validated: ValidationBatches | None = None,
     ) -> None:
         self._logger = logger
         self._context = context
@@ -66,7 +66,7 @@ class StepReporter:
         self._validated = validated
         self._write_failed = False
         self._dropped: set[str] = set()
-        self._float8 = Traffic()
+        self._float8 = Float8Traffic()
         self.has_logged = False
         """Whether the metrics of any step have come."""
 
@@ -132,7 +132,7 @@ class StepReporter:
         return getattr(object.__getattribute__(self, "_logger"), name)
 
 
-class Traffic:
+class Float8Traffic:
     """The FP8 traffic of this process between two reports."""
 
     def __init__(self) -> None:

@@ -2,7 +2,7 @@
 
 The nightlies also take torch's own reconfigurable groups (torch 2.14 and newer). Once these are the oldest versions,
 such a group could replace ``AbortableNCCL.configure``, ``connect_nccl`` and the two adapters here, if its store
-can stay off other interfaces. ``Communicator`` and ``AbortableGloo`` would stay: they end a collective when the
+can stay off other interfaces. ``NcclCommunicator`` and ``AbortableGloo`` would stay: they end a collective when the
 controller reports a peer's failure.
 """
 

@@ -44,7 +44,7 @@ import psutil
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from monarch_titan.control.events import FaultInjected, SourceUsed, Step
-from monarch_titan.upstream import versions
+from monarch_titan.installation import versions
 from tests.bench.common import ENVIRONMENT, Tables, events, monarch, run, spread
 from tests.support import ROOT
 

@@ -30,7 +30,7 @@ from huggingface_hub import snapshot_download
 from torchtitan.components import data as titan_data
 from torchtitan.components.data.text_datasets import TextProcessor
 
-from monarch_titan.data.files import standard_library
+from monarch_titan.data.file_ranges import standard_library
 from monarch_titan.titan.text.tokenizer import TransformersTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from tests.bench.common import Tables

@@ -31,7 +31,7 @@ from monarch_titan.control.events import (
     ReplicaState,
     WriteFailed,
 )
-from monarch_titan.monitor.chaos_verdict import Soak
+from monarch_titan.monitor.chaos_verdict import ChaosObserver
 from tests.bench.common import DEBUG, HEAL_AT_OUTER_STEPS, Tables, spread
 from tests.support.runs.harness import TrainingRun
 
@@ -155,7 +155,7 @@ class Measured:
             after = self._met[index + 1] if index + 1 < len(self._met) else sys.maxsize
             noticed, cause = self._noticed(fault, fault.until)
             left = any(fault.at < event.time < fault.until for event in self._events if _failed(event))
-            soak = Soak()
+            soak = ChaosObserver()
             for step in self._steps:
                 if first - 1 <= step.outer_step < after:
                     soak(step)

@@ -22,7 +22,7 @@ import torch.distributed as dist
 
 from monarch_titan.float8 import collectives
 from monarch_titan.float8.collectives import PairWire
-from monarch_titan.float8.format import Format
+from monarch_titan.float8.format import BlockFormat
 from tests.bench.common import Tables, spread
 from tests.support.clusters.network import INTERFACE, address, network, transmitted
 
@@ -52,7 +52,7 @@ def kinds(group: dist.ProcessGroupGloo, rank: int, numel: int) -> dict[str, Call
         return reduce
 
     def quantized(element: str, feedback: bool) -> Callable[[], int]:
-        buffer, carried, format = values.clone(), torch.zeros_like(values), Format(element=element)
+        buffer, carried, format = values.clone(), torch.zeros_like(values), BlockFormat(element=element)
 
         def reduce() -> int:
             return collectives.all_reduce(buffer, wire, format)

@@ -20,14 +20,14 @@ from dataclasses import dataclass
 
 import torch
 
-from monarch_titan.float8.format import BLOCK, Format
-from monarch_titan.float8.kernels import Library
+from monarch_titan.float8.format import BLOCK, BlockFormat
+from monarch_titan.float8.kernels import CpuKernels
 from monarch_titan.gpu_check import float8_kernels
 from tests.bench.common import Tables, spread
 
 NUMEL, CACHED = 1 << 25, 1 << 18
 TURNS = 15
-FORMAT = Format()
+FORMAT = BlockFormat()
 FP8 = torch.float8_e4m3fn
 
 Call = Callable[[], object]
@@ -37,7 +37,7 @@ Call = Callable[[], object]
 class Case:
     """An operation, and what it is compared with."""
 
-    kernel: float8_kernels.Call
+    kernel: float8_kernels.KernelCall
     eager: Call
     cast: Call
 
@@ -129,11 +129,11 @@ def measure(case: Case, cached: Case, copy: Call, copied: int, seconds: Callable
     return [case.kernel.name, round(rate, 1), share, eager, compiled, cast, avx2, gain]
 
 
-def with_avx2(call: float8_kernels.Call) -> Call:
+def with_avx2(call: float8_kernels.KernelCall) -> Call:
     """The same with AVX2 on a CPU that has more, else itself."""
-    if call.out.device.type != "cpu" or Library().variant != "avx512":
+    if call.out.device.type != "cpu" or CpuKernels().variant != "avx512":
         return call.run
-    operation = getattr(Library("avx2"), call.operation)
+    operation = getattr(CpuKernels("avx2"), call.operation)
     return lambda: operation(*call.arguments, out=call.out)
 
 

@@ -17,7 +17,7 @@ from concurrent.futures import ProcessPoolExecutor
 import torch
 
 from monarch_titan.options.sections import OuterOptimizer
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 from tests.bench.common import FIGURES, Tables, spread
 from tests.bench.loss_tasks import TASKS
 from tests.bench.loss_training import Variant, loss_of, train

@@ -12,7 +12,7 @@ import itertools
 import torch
 
 from monarch_titan.options.sections import FaultTolerance, Float8Comm, OuterOptimizer
-from monarch_titan.rank.missed_steps import MissedSteps, Window
+from monarch_titan.rank.missed_steps import MissedSteps, WindowWork
 from monarch_titan.titan.stepping.muon import ARGUMENTS
 from tests.bench.loss_muon import Muon, matrices
 from tests.bench.loss_tasks import SEQUENCE, TASKS
@@ -70,7 +70,7 @@ def loss_of(model, batch):
 
 
 def connect(variant, models):
-    """Give each model its ``OuterSync``."""
+    """Give each model its ``DiLoCo``."""
     outer = OuterOptimizer(
         lr=variant.lr,
         momentum=variant.momentum,
@@ -119,7 +119,7 @@ def inner_step(model, optimizers, loss, rate):
 
 def go_back(missed, trained, step, variant, replicas):
     """Count a window with each replica's ``trained`` steps, and return the step after which the run continues."""
-    window = Window(step, sum(trained), planned=len(trained), present=len(trained))
+    window = WindowWork(step, sum(trained), planned=len(trained), present=len(trained))
     missed.count(window, is_last=step == variant.steps)
     missed.repeat(steps := min(missed.due(variant.sync_steps, variant.steps - step), variant.sync_steps))
     for replica in replicas:

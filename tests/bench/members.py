@@ -13,7 +13,7 @@ from torchft.process_group import ProcessGroupDummy
 from monarch_titan.control.events import OuterStep, Step
 from monarch_titan.control.reports import OuterStepCommitted
 from monarch_titan.quorum import manager
-from monarch_titan.rank.context import Assignment
+from monarch_titan.rank.context import ReplicaAssignment
 from monarch_titan.training.trainer import MonarchTrainer
 
 WINDOW = 10.0
@@ -33,7 +33,7 @@ class Config(MonarchTrainer.Config):
 class Member:
     """Does what the controller, the lighthouse and its peers see of a trainer."""
 
-    def __init__(self, config: Config, *, place: Assignment) -> None:
+    def __init__(self, config: Config, *, place: ReplicaAssignment) -> None:
         torch.distributed.init_process_group("gloo")  # with the store that a manager needs
         manager.process_group = lambda *_, **__: ProcessGroupDummy(0, 1)
         self.context, self.step = place.wait(), 0

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from monarch_titan.control.events import OuterStep
-from monarch_titan.upstream import versions
+from monarch_titan.installation import versions
 from tests.bench.common import Tables, short_run, spread
 from tests.bench.compare import started
 from tests.support.clusters.network import INTERFACE, PREFIX, SWITCH, address, network, shape

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import monarch_titan as mt
 from monarch_titan.control.events import FaultInjected, OuterStep, Quorum, ReplicaRejoined
-from monarch_titan.estimate.plan import DAY, Assumptions, plan
+from monarch_titan.estimate.plan import DAY, PlanAssumptions, plan
 from tests.bench.common import Tables, events, short_run
 from tests.bench.models import llama3
 from tests.support.clusters.network import PREFIX, SWITCH, network
@@ -190,7 +190,7 @@ def predict(setting: Setting, run: Run, alone: float, recovery: float) -> float:
         config,
         gpu="H100-80GB",
         hosts=None,
-        assumed=Assumptions(
+        assumed=PlanAssumptions(
             days=1 / (DAY * failures) if failures else 1e9,
             recovery=recovery,
             network=setting.megabits * 1e6 / 8 / setting.ranks,

@@ -78,11 +78,11 @@ def _noting(train):
 
 def _watch():
     """Note the longest call of each kind, and the longest gap of another thread while it is the innermost one."""
-    from monarch_titan.diloco.diloco import OuterSync
+    from monarch_titan.diloco.diloco import DiLoCo
     from monarch_titan.quorum.state_server import StateServer
     from monarch_titan.rank.snapshot_writer import SnapshotWriter
-    from monarch_titan.training.recovery.copies import Copies
-    from monarch_titan.training.recovery.recovery import Recovery
+    from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints
+    from monarch_titan.training.recovery.recovery import StateRecovery
     from monarch_titan.training.saving.background import BackgroundSaves
 
     longest, running = {}, []
@@ -114,13 +114,13 @@ def _watch():
                 keep(f"gap {name}", time.monotonic() - begin - 0.005)
 
     timed(bases.Trainer, "train_step", "a step, with the writing behind it")
-    timed(Copies, "between_steps", "the start of a copy")
+    timed(InMemoryCheckpoints, "between_steps", "the start of a copy")
     timed(SnapshotWriter, "before_update", "the optimizer's wait for a snapshot")
     timed(BackgroundSaves, "start", "the start of a checkpoint")
-    timed(OuterSync, "_commit", "an outer step, with the wait for the peer")
+    timed(DiLoCo, "_commit", "an outer step, with the wait for the peer")
     timed(StateServer, "send_checkpoint", "serving a healer in a quorum")
     timed(StateServer, "recv_checkpoint", "receiving in a quorum")
-    timed(Recovery, "load", "a return")
+    timed(StateRecovery, "load", "a return")
     threading.Thread(target=tick, daemon=True).start()
 
 

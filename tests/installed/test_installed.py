@@ -23,8 +23,8 @@ import pytest
 import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
-from monarch_titan.upstream import versions
-from monarch_titan.upstream.titan_releases import DEFAULT
+from monarch_titan.installation import versions
+from monarch_titan.installation.titan_releases import DEFAULT
 
 ROOT = Path(__file__).parents[2]
 SOURCE = os.environ.get("MONARCH_TITAN_SOURCE")

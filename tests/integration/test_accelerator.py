@@ -68,14 +68,14 @@ from monarch_titan.options.sections import Monarch
 from monarch_titan.snapshots import memory
 from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.host.services import HostServer
-from monarch_titan.snapshots.store import Label, Store
+from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from tests.support.stores import context_of
 
 with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
     HostServer(os.environ["XDG_RUNTIME_DIR"], Store(shared=False))
     writer = SnapshotWriter(context_of(), Monarch())
-    memory.SEGMENT_BYTES, write, delays = 2**14, memory.Memory.write, []
+    memory.SEGMENT_BYTES, write, delays = 2**14, memory.WriterMemory.write, []
     state = {"weights": [torch.full((2**11,), float(n), device="sim") for n in range(4)]}
 
     def slow_write(file, offset, tensor):
@@ -83,7 +83,7 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
         write(file, offset, tensor)
         torch.sim.busy(2.0 * (tensor.data_ptr() == state["weights"][-1].data_ptr()))
 
-    memory.Memory.write = slow_write
+    memory.WriterMemory.write = slow_write
     writer.before_update()
     for step, forward in enumerate([3.0, 0.0, 0.0]):
         written = writer.start(Snapshot(state), Label(step, 0, "", "writer", step % 2))
@@ -112,7 +112,7 @@ from monarch_titan import upstream
 from monarch_titan.host.services import HostServer
 from monarch_titan.options.sections import Monarch
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.snapshots.store import Label, Store
+from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from tests.support.stores import context_of
 

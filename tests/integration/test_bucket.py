@@ -18,8 +18,8 @@ from monarch_titan.checkpoints.bucket.download import download_weights
 from monarch_titan.checkpoints.bucket.layout import read_history
 from monarch_titan.checkpoints.bucket.mover import move_share
 from monarch_titan.checkpoints.bucket.objects import Bucket
-from monarch_titan.checkpoints.folder.files import RankManifest, verified
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import RankManifest, verified
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.control import events

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from monarch_titan.checkpoints.folder.files import is_large, verified
+from monarch_titan.checkpoints.folder.step_files import is_large, verified
 from monarch_titan.cli.main import main
 from monarch_titan.control import events
 from tests.support import s3

@@ -17,7 +17,7 @@ import pytest
 from monarch_titan.control.events import HostsLeftOut, HostsLent, OuterStep, ReplicaFailed
 from monarch_titan.host.stacks import HEADING
 from monarch_titan.launch.network.data_network import DataNetwork
-from monarch_titan.launch.network.probe import Probe
+from monarch_titan.launch.network.probe import ProbeAddress
 from tests.support.clusters.network import INTERFACE, SWITCH, address, ip, network
 from tests.support.clusters.openssh import on_hosts
 from tests.support.clusters.probe_hosts import (
@@ -51,7 +51,7 @@ def test_choice_follows_the_hosts_that_join(names: list[str]) -> None:
     ip("-n", names[3], "link", "set", FAST, "down")
     choice = DataNetwork()
 
-    async def chosen(hosts: dict[Probe, str], count: int) -> list[str]:
+    async def chosen(hosts: dict[ProbeAddress, str], count: int) -> list[str]:
         joined = dict(list(hosts.items())[:count])
         await choice.choose(lambda: joined)
         return await asyncio.gather(*(host.ask("data address") for host in joined))

@@ -20,7 +20,7 @@ from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed,
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.agents.job_queue import agent_command
 from monarch_titan.launch.contracts import JobEnded
-from monarch_titan.launch.schedulers.ssh import Ssh
+from monarch_titan.launch.schedulers.ssh import SshScheduler
 from monarch_titan.options import schedulers
 from tests.support import ROOT
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
@@ -117,7 +117,7 @@ def test_host_that_lacks_the_controllers_directory_starts_its_command(tmp_path, 
     with network(1) as names, pytest.raises(JobEnded, match=r"exit code 0 \(/\)"):
         options = find(None, over_ssh(names)).plain()["monarch"]["ssh"]
         options["ssh"][:0] = "unshare", "--mount", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(own.parent)
-        asyncio.run(scenario(Ssh(schedulers.Ssh(**options), tmp_path)))
+        asyncio.run(scenario(SshScheduler(schedulers.Ssh(**options), tmp_path)))
 
 
 def test_agent_survives_a_closed_output(tmp_path: Path) -> None:

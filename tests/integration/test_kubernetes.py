@@ -47,7 +47,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.kubernetes, pytest.mark.skipi
 
 WAIT = """
 import asyncio, json, sys
-from monarch_titan.launch.schedulers.kubernetes import Kubernetes, Options
+from monarch_titan.launch.schedulers.kubernetes import KubernetesScheduler, Options
 
 async def reason(options, command, expected):
     scheduler, job, said = Kubernetes(Options(**options), "run"), None, ""

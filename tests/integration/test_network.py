@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed
-from monarch_titan.monitor.chaos_verdict import Soak
+from monarch_titan.monitor.chaos_verdict import ChaosObserver
 from tests.support.clusters.network import PREFIX, SWITCH, network
 from tests.support.runs.harness import TrainingRun
 
@@ -44,7 +44,7 @@ def test_replica_that_was_cut_off_is_one_of_them_again(tmp_path: Path) -> None:
         assert run.left_over() == []
     assert not run.events(ReplicaFailed)
     steps = [event for event in run.events(OuterStep) if event.committed]
-    soak = Soak()
+    soak = ChaosObserver()
     for step in steps:
         soak(step)
     assert soak.verdict().healthy

@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted, Step
-from monarch_titan.controller.replacement import SLOW_WINDOWS
+from monarch_titan.controller.straggler_replacement import SLOW_WINDOWS
 from monarch_titan.monitor.history import MEAN, PageData
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh

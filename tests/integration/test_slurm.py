@@ -30,7 +30,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.launch.contracts import CommandFailed
 from monarch_titan.launch.schedulers.job_keeper import mesh_name
-from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.launch.schedulers.slurm import SlurmScheduler
 from monarch_titan.options import schedulers
 from tests.support import ROOT
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
@@ -264,7 +264,7 @@ def scheduler(cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("SLURM_CONF", cluster.environment["SLURM_CONF"])
     monkeypatch.setenv("PATH", f"{cluster.commands()}:{os.environ['PATH']}")
     (tmp_path / "100%j/hosts").mkdir(parents=True)
-    return Slurm(schedulers.Slurm(), tmp_path / "100%j")
+    return SlurmScheduler(schedulers.Slurm(), tmp_path / "100%j")
 
 
 def test_jobs_of_a_replica_append_to_one_log(cluster, scheduler, tmp_path):

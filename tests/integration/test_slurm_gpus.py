@@ -10,7 +10,7 @@ from collections.abc import Generator
 import pytest
 
 from monarch_titan.control.events import HostsLeftOut, HostsLent, ReplicaStarted
-from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.launch.schedulers.slurm import SlurmScheduler
 from monarch_titan.options import schedulers
 from tests.support import ROOT
 from tests.support.clusters.network import SWITCH
@@ -52,7 +52,7 @@ def test_exclusive_job_can_access_gpus_only_if_it_requests_them(cluster, tmp_pat
     monkeypatch.setenv("PATH", f"{cluster.commands()}:{os.environ['PATH']}")
     (tmp_path / "hosts").mkdir()
     count = ["sh", "-c", f"find {cluster.folder}/gpu? -writable | wc -l > {tmp_path}/count"]
-    asyncio.run(Slurm(schedulers.Slurm(), tmp_path, gpus).submit("replica0", 1, count))
+    asyncio.run(SlurmScheduler(schedulers.Slurm(), tmp_path, gpus).submit("replica0", 1, count))
     cluster.wait_until_idle()
     assert int((tmp_path / "count").read_text()) == gpus
 

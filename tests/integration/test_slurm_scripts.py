@@ -16,7 +16,7 @@ from monarch_titan.control.events import (
     JobsKept,
 )
 from monarch_titan.launch.agents.job_queue import agent_command
-from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.launch.schedulers.slurm import SlurmScheduler
 from monarch_titan.options import schedulers
 from tests.support import ROOT
 from tests.support.clusters.batch_scripts import batch_job, continue_after_time_limit, script_of
@@ -75,7 +75,7 @@ def submit(cluster, tmp_path, monkeypatch):
 
     def submit(command, **options):
         setup = f"set -eu; PATH={os.environ['PATH'].partition(':')[2]}; exec > >(cat); sleep 600 &"
-        scheduler = Slurm(schedulers.Slurm(setup=setup, **options), tmp_path, outlives_nodes=True)
+        scheduler = SlurmScheduler(schedulers.Slurm(setup=setup, **options), tmp_path, outlives_nodes=True)
         return asyncio.run(scheduler.submit("replica0-abcdef", 3, command))
 
     return submit

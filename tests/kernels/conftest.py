@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from monarch_titan.float8 import compiled
-from monarch_titan.float8.kernels import Library
+from monarch_titan.float8.kernels import CpuKernels
 from tests.simulators.driver import stand_in
 from tests.simulators.machine.gpu import Gpu, Interpreter
 from tests.support.kernels import builds
@@ -21,16 +21,16 @@ BUILT = os.environ.get("MONARCH_TITAN_TEST_LIBRARIES")
 """Folder of prebuilt libraries, with which test_sanitizers.py reruns other tests."""
 
 if BUILT:
-    Library.path = Path(BUILT) / Library.path.name
+    CpuKernels.path = Path(BUILT) / CpuKernels.path.name
 
 
 @pytest.fixture(scope="session", autouse=True)
 def cpu_library() -> None:
     """Rebuild the CPU library if it is older than its sources. Without a compiler, its tests are skipped."""
     newest = max(path.stat().st_mtime for path in builds.BUILD["sources"]())
-    built = Library.path.exists() and Library.path.stat().st_mtime >= newest
+    built = CpuKernels.path.exists() and CpuKernels.path.stat().st_mtime >= newest
     if not BUILT and not built and builds.has_compiler():
-        builds.BUILD["build_cpu"](Library.path.parent)
+        builds.BUILD["build_cpu"](CpuKernels.path.parent)
 
 
 @pytest.fixture(scope="session")

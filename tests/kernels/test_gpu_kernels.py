@@ -19,13 +19,13 @@ import torch
 
 from monarch_titan.float8 import checks, compiled, ops, reference
 from monarch_titan.float8.driver import CudaDriver, DriverError
-from monarch_titan.float8.format import Format
+from monarch_titan.float8.format import BlockFormat
 from monarch_titan.gpu_check import float8_kernels
 from monarch_titan.kernels.build import ABI
 from tests.simulators.driver.stand_in import STREAM, StandIn, build_images
 from tests.support.kernels.inputs import same, spread
 
-E4M3 = Format()
+E4M3 = BlockFormat()
 WIDE = spread(40 * 30, seed=6).view(40, 30)
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from monarch_titan.float8.gpu_kernels import TEAMS, THREADS
-from monarch_titan.float8.kernels import POINTER, U32, Operation
+from monarch_titan.float8.kernels import POINTER, U32, KernelArguments
 from tests.simulators.machine import fp8, tools
 from tests.simulators.machine.gpu import Gpu, Interpreter
 from tests.simulators.machine.memory import Access, Fault, Memory, Traffic
@@ -17,7 +17,7 @@ from tests.support.kernels.builds import HERE, compile_file
 from tests.support.kernels.inputs import every_bf16, same, spread
 
 
-class Sample(Operation):
+class Sample(KernelArguments):
     name = "samples"
     _fields_ = (("input", POINTER), ("out", POINTER), ("blocks", U32))
 

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from monarch_titan.float8 import reference
-from monarch_titan.float8.format import BLOCK, Format
-from monarch_titan.float8.kernels import Library
+from monarch_titan.float8.format import BLOCK, BlockFormat
+from monarch_titan.float8.kernels import CpuKernels
 from monarch_titan.kernels.build import ABI
 from tests.support.kernels.inputs import FORMATS, LENGTHS, every_bf16, same, special_blocks, spread
 
@@ -33,15 +33,15 @@ CPU_VARIANTS = [variant for variant in FLAGS if runs(variant)]
 
 
 @pytest.fixture(params=CPU_VARIANTS)
-def library(request: pytest.FixtureRequest, cpu_variants: dict[str, Library]) -> Library:
+def library(request: pytest.FixtureRequest, cpu_variants: dict[str, CpuKernels]) -> CpuKernels:
     return cpu_variants[request.param]
 
 
 @pytest.fixture(scope="module")
-def cpu_variants() -> dict[str, Library]:
-    if not Library.path.exists():
+def cpu_variants() -> dict[str, CpuKernels]:
+    if not CpuKernels.path.exists():
         pytest.skip("there is no C++ compiler to build the library with")
-    return {variant: Library(variant) for variant in CPU_VARIANTS}
+    return {variant: CpuKernels(variant) for variant in CPU_VARIANTS}
 
 
 @functools.cache
@@ -53,7 +53,9 @@ def expected(make: Callable[..., torch.Tensor], *args: object) -> list[torch.Ten
     return [x, wire, *(reference.unpack(wire, x.numel(), dtype, format) for dtype in DTYPES)]
 
 
-def compare(library: Library, segments: int, format: Format, make: Callable[..., torch.Tensor], *args: object) -> None:
+def compare(
+    library: CpuKernels, segments: int, format: BlockFormat, make: Callable[..., torch.Tensor], *args: object
+) -> None:
     """Compare a round trip with the reference, in both output dtypes."""
     x, wire, *back = expected(make, *args, segments, format)
     same(library.quantize_pack(x, segments, format), wire)
@@ -74,7 +76,7 @@ def every_bf16_up_to(largest: float, dtype: torch.dtype) -> torch.Tensor:
 
 def ties(largest: float, element: str) -> torch.Tensor:
     """The values midway between two codes, and their neighbours on both sides."""
-    grid = reference.decode(torch.arange(256).to(torch.uint8), Format(element=element))
+    grid = reference.decode(torch.arange(256).to(torch.uint8), BlockFormat(element=element))
     grid = grid[grid.isfinite()].sort().values
     middle = (grid[1:] + grid[:-1]) / 2
     limits = torch.tensor(torch.inf), torch.tensor(-torch.inf)
@@ -134,14 +136,14 @@ def test_any_length_and_number_of_segments(library, format, dtype, segments):
 
 @functools.cache
 def expected_with_residual(
-    numel: int, segments: int, dtype: torch.dtype, format: Format
+    numel: int, segments: int, dtype: torch.dtype, format: BlockFormat
 ) -> tuple[torch.Tensor, torch.Tensor]:
     residual = spread(numel, seed=2)
     return reference.quantize_pack_ef(spread(numel, numel + segments, dtype), residual, segments, format), residual
 
 
 @functools.cache
-def expected_sum(numel: int, ranks: int, format: Format) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+def expected_sum(numel: int, ranks: int, format: BlockFormat) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     wire = torch.cat([reference.quantize_pack(spread(numel, seed=rank), 1, format) for rank in range(ranks)])
     return wire, reference.reduce_segments(wire, numel, format), reference.reduce_requant(wire, format)
 
@@ -180,7 +182,7 @@ def test_many_numbers_of_ranks(library, format):
 
 
 @functools.cache
-def expected_of_ranks(ranks: int, format: Format) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+def expected_of_ranks(ranks: int, format: BlockFormat) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     wire = reference.quantize_pack(spread(1000, seed=ranks), ranks, format)
     return wire, reference.unpack(wire, 1000, torch.float32, format), reference.reduce_requant(wire, format)
 
@@ -238,6 +240,6 @@ def test_threads_without_torch(cpu_variants, format, variant, tmp_path):
     wire = cpu_variants[variant].quantize_pack(x, 1, format)
     (tmp_path / "x").write_bytes(x.numpy().tobytes())
     kernel = f"{variant}_quantize_pack_f32_{format.element}_{ABI}"
-    arguments = (Library.path, kernel, tmp_path, x.numel(), x.numel() // BLOCK)
+    arguments = (CpuKernels.path, kernel, tmp_path, x.numel(), x.numel() // BLOCK)
     subprocess.run([sys.executable, "-S", "-c", WITHOUT_TORCH, *map(str, arguments), str(wire.numel())], check=True)
     assert (tmp_path / "wire").read_bytes() == wire.numpy().tobytes()

@@ -7,9 +7,9 @@ import functools
 import pytest
 import torch
 
-from monarch_titan.float8.format import Format
+from monarch_titan.float8.format import BlockFormat
 from monarch_titan.float8.kernels import DTYPES
-from monarch_titan.gpu_check.float8_inputs import Case, spread, with_scale
+from monarch_titan.gpu_check.float8_inputs import QuantizationCase, spread, with_scale
 from monarch_titan.gpu_check.float8_kernels import calls_of, hard_calls
 from tests.simulators.machine import hip_runtime, tools
 from tests.support.kernels.builds import ARCHITECTURES, KERNEL_NAMES
@@ -21,7 +21,7 @@ every_gpu = pytest.mark.parametrize("gpu", ARCHITECTURES, indirect=True)
 every_format = pytest.mark.parametrize("format", FORMATS, ids=lambda format: format.element)
 
 
-def labelled(cases: list[Case], format: Format, dtypes=tuple(DTYPES)):
+def labelled(cases: list[QuantizationCase], format: BlockFormat, dtypes=tuple(DTYPES)):
     return ((case.name, call) for case in cases for dtype in dtypes for call in calls_of(case, dtype, format, CPU))
 
 
@@ -34,14 +34,14 @@ def test_every_kernel_on_the_hard_cases(gpu):
 
 
 @functools.cache
-def every_bf16_cases() -> list[Case]:
+def every_bf16_cases() -> list[QuantizationCase]:
     """Every bf16 value among its neighbours, and under fixed scales of very different sizes."""
     values = every_bf16()
     scaled = [
-        Case(name=f"up to {largest}", values=with_scale(values[values.abs() <= largest], largest))
+        QuantizationCase(name=f"up to {largest}", values=with_scale(values[values.abs() <= largest], largest))
         for largest in (448.0, 3.5, 1e30, 1e-30, 2.0**-120, 2.0**-140)
     ]
-    return [Case(name="in their order", values=values, segments=3), *scaled]
+    return [QuantizationCase(name="in their order", values=values, segments=3), *scaled]
 
 
 @every_gpu
@@ -56,8 +56,8 @@ def test_every_bf16(gpu, format):
 @pytest.mark.parametrize("ranks", [4, 5, 6, 8, 33, 64])
 @pytest.mark.ci(case="gfx942")
 def test_more_ranks(gpu, ranks):
-    case = Case(name=f"{ranks} ranks", values=spread(4097, seed=ranks), segments=ranks)
-    assert gpu.wrong(labelled([case], Format(), [torch.float32])) == []
+    case = QuantizationCase(name=f"{ranks} ranks", values=spread(4097, seed=ranks), segments=ranks)
+    assert gpu.wrong(labelled([case], BlockFormat(), [torch.float32])) == []
 
 
 @pytest.mark.slow

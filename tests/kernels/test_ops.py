@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from monarch_titan.float8 import checks, kernels, ops, reference
-from monarch_titan.float8.format import BLOCK, Format
-from monarch_titan.float8.gpu_kernels import MAX_BLOCKS, Launcher
-from monarch_titan.float8.kernels import Library
+from monarch_titan.float8.format import BLOCK, BlockFormat
+from monarch_titan.float8.gpu_kernels import MAX_BLOCKS, KernelLauncher
+from monarch_titan.float8.kernels import CpuKernels
 from monarch_titan.kernels import build
 from tests.support.kernels.inputs import same, spread
 
-E4M3 = Format()
+E4M3 = BlockFormat()
 X = spread(300, seed=1)
 WIRE = reference.quantize_pack(X, 2, E4M3)
 ROWS = reference.quantize_rows(spread(512, seed=2).view(2, 256), E4M3)
@@ -192,7 +192,7 @@ def test_all_arguments_are_on_one_device_that_has_kernels():
 
 
 def test_which_implementation_runs_is_logged_once(caplog, monkeypatch, tmp_path):
-    monkeypatch.setattr(Library, "path", tmp_path / "none.so")
+    monkeypatch.setattr(CpuKernels, "path", tmp_path / "none.so")
     ops.implementation.cache_clear()
     try:
         with caplog.at_level(logging.INFO):
@@ -205,16 +205,16 @@ def test_which_implementation_runs_is_logged_once(caplog, monkeypatch, tmp_path)
 
 
 def test_a_library_that_was_built_for_other_arguments_is_refused(monkeypatch):
-    if not Library.path.exists():
+    if not CpuKernels.path.exists():
         pytest.skip("there is no C++ compiler to build the library with")
     monkeypatch.setattr(kernels, "ABI", "abi0")
     with pytest.raises(OSError, match=r"\.so was built from another version of the FP8 kernels: install monarch_titan"):
-        Library()
+        CpuKernels()
 
 
 def test_the_largest_grid():
     driver = MagicMock()
-    launcher = Launcher(driver, "gfx942", 304, lambda: 0, {"quantize_pack": b""})
+    launcher = KernelLauncher(driver, "gfx942", 304, lambda: 0, {"quantize_pack": b""})
     launcher.quantize_pack(torch.empty(MAX_BLOCKS * BLOCK, device="meta"), 1, E4M3)
     assert driver.find.call_args.args[1] == f"quantize_pack_f32_e4m3_{build.ABI}"
     _, groups, threads, *_ = driver.launch.call_args.args

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from monarch_titan.float8 import reference
-from monarch_titan.float8.format import BLOCK, Format, Layout
+from monarch_titan.float8.format import BLOCK, BlockFormat, SegmentLayout
 from tests.support.kernels.inputs import FORMATS, LENGTHS, SPECIAL, every_bf16, same, special_blocks, spread
 
-E4M3, INT8 = Format(element="e4m3"), Format(element="int8")
+E4M3, INT8 = BlockFormat(element="e4m3"), BlockFormat(element="int8")
 BITS = {"e4m3": (3, 7)}
 """Mantissa bits and exponent bias."""
 
@@ -34,13 +34,13 @@ def test_integers_mean_themselves():
     same(reference.decode(reference.encode(values, INT8), INT8), torch.tensor([2.0, 4, -2, -4, 3, -126, 127, 0]))
 
 
-def finite_codes(format: Format) -> torch.Tensor:
+def finite_codes(format: BlockFormat) -> torch.Tensor:
     """Return all valid codes, ordered by magnitude within each sign."""
     codes = torch.arange(256).to(torch.uint8)
     return codes[reference.decode(codes, format).isfinite() & (codes != reference.NEGATIVE_ZERO)]
 
 
-def nearest(values: torch.Tensor, format: Format) -> torch.Tensor:
+def nearest(values: torch.Tensor, format: BlockFormat) -> torch.Tensor:
     """Encode by exhaustive search: to nearest, ties to even."""
     positive = finite_codes(format)
     positive = positive[positive < 0x80]
@@ -87,7 +87,7 @@ def test_encoding_rounds_to_nearest_even():
 def test_layout_and_error(numel, segments, format):
     x = spread(numel, seed=numel)
     wire = reference.quantize_pack(x, segments, format)
-    layout = Layout(format=format, numel=numel, segments=segments)
+    layout = SegmentLayout(format=format, numel=numel, segments=segments)
     assert wire.shape == layout.shape and layout.stride % 16 == 0
     assert format.blocks(layout.stride) == layout.blocks
     back = reference.unpack(wire, numel, torch.float32, format)

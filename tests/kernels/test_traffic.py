@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from monarch_titan.float8 import collectives, compiled
-from monarch_titan.float8.format import BLOCK, Format
+from monarch_titan.float8.format import BLOCK, BlockFormat
 from monarch_titan.float8.kernels import DTYPES
-from monarch_titan.gpu_check.float8_inputs import Case, spread
+from monarch_titan.gpu_check.float8_inputs import QuantizationCase, spread
 from monarch_titan.gpu_check.float8_kernels import calls_of
 from tests.simulators.machine import code_object
 from tests.simulators.machine.memory import PIECE
@@ -36,7 +36,7 @@ def stated_bytes(operation: str, dtype: torch.dtype, ranks: int) -> float:
 @pytest.mark.parametrize("format", FORMATS, ids=lambda format: format.element)
 def test_each_byte_is_moved_once_in_wide_accesses_as_the_headers_say(gpu, dtype, format):
     ranks, segment = 2, 24 * BLOCK
-    case = Case(name="whole blocks", values=spread(ranks * segment, seed=1), segments=ranks)
+    case = QuantizationCase(name="whole blocks", values=spread(ranks * segment, seed=1), segments=ranks)
     for call in calls_of(case, dtype, format, CPU):
         traffic = gpu.traffic(call)
         assert traffic.read == sum(tensor.nbytes for tensor in call.inputs), call.name
@@ -53,11 +53,13 @@ def test_each_byte_is_moved_once_in_wide_accesses_as_the_headers_say(gpu, dtype,
 @pytest.mark.ci(case="gfx942")
 def test_stores_are_coalesced(gpu, dtype, replicas):
     """The segments are shorter than those of a GPU's chunk, but aligned like them. Rows are DeepSeek-V3's tokens."""
-    real = collectives.layouts(collectives.GPU_CHUNK, replicas, Format(), on_gpu=True)[0].segment
+    real = collectives.layouts(collectives.GPU_CHUNK, replicas, BlockFormat(), on_gpu=True)[0].segment
     segment = 128 * BLOCK + real % BLOCK
-    case = Case(name="a chunk", values=spread(replicas * segment, seed=replicas), segments=replicas, columns=7168)
+    case = QuantizationCase(
+        name="a chunk", values=spread(replicas * segment, seed=replicas), segments=replicas, columns=7168
+    )
     ratios = {}
-    for call in calls_of(case, dtype, Format(), CPU):
+    for call in calls_of(case, dtype, BlockFormat(), CPU):
         fewest = sum(tensor.nbytes for tensor in call.outputs) / PIECE
         ratios[call.operation] = gpu.traffic(call).write_requests / fewest
     assert sorted(ratios) == OPERATIONS

@@ -2,7 +2,7 @@
 
 import torch
 
-from monarch_titan.rank.parts import StateTable, Use
+from monarch_titan.rank.state_parts import StateScope, StateTable
 from monarch_titan.training.recovery.healing import trainer_parts
 from tests.support.titan import LRSchedulersContainer, optimizers
 
@@ -58,7 +58,7 @@ class FakeTrainer:
         return trainer_parts(self.model_parts, self.optimizers, self.lr_schedulers, self)
 
     def save(self):
-        return StateTable(self.parts()).save(Use.QUORUM)
+        return StateTable(self.parts()).save(StateScope.QUORUM)
 
     def load(self, state):
-        StateTable(self.parts()).load(Use.QUORUM, state)
+        StateTable(self.parts()).load(StateScope.QUORUM, state)

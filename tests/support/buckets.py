@@ -3,9 +3,9 @@
 import asyncio
 import shutil
 
-from monarch_titan.checkpoints.bucket.layout import Index, read_history, step_name, steps_of
-from monarch_titan.checkpoints.bucket.mover import Share, move_share
-from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.layout import StepIndex, read_history, step_name, steps_of
+from monarch_titan.checkpoints.bucket.mover import TransferShare, move_share
+from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
@@ -29,7 +29,7 @@ def name_of(bucket, step):
 def damage(bucket, step, replica, file="seal-0.json"):
     """Change the content of an object, but not its size."""
     name = name_of(bucket, step)
-    stored = Index.read(bucket, name).parts[replica][file]
+    stored = StepIndex.read(bucket, name).parts[replica][file]
     bucket.write(f"{name}/{stored.sha256}", "x" * stored.size)
 
 
@@ -57,7 +57,7 @@ class Host:
         self.bytes = 0
 
     async def move(self, share):
-        self.bytes += sum(content.size for content in Share.read(share).contents)
+        self.bytes += sum(content.size for content in TransferShare.read(share).contents)
         return move_share(share)
 
 
@@ -93,7 +93,7 @@ class Folder:
             raise
         self.saved = saved
         self.alive.add(self)
-        self.transfers = Transfers(saved.remote, lambda: self.hosts, 0, self.events.append)
+        self.transfers = BucketTransfers(saved.remote, lambda: self.hosts, 0, self.events.append)
         if download and saved.files.stored:
             self.download()
         return self.resumed

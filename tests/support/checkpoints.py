@@ -4,13 +4,13 @@ import dataclasses
 import pickle
 from types import SimpleNamespace
 
-from monarch_titan.checkpoints.folder.files import RankManifest
+from monarch_titan.checkpoints.folder.step_files import RankManifest
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.resume.checks import keep_shards, require_resumable, with_changes
 from monarch_titan.resume.previous import choose, saved_run
 from monarch_titan.runtime import shared_files
-from monarch_titan.training.saving.files import Activity, Item, write_file
-from monarch_titan.training.saving.manifest_writer import Capture, ManifestWriter
+from monarch_titan.training.saving.manifest_writer import CapturedValues, ManifestWriter
+from monarch_titan.training.saving.rank_files import CheckpointItem, SaveActivity, write_file
 
 
 def save(folder, step, *, state="a", ranks=2, replicas=2, positions=None, options=None, **fields):
@@ -21,10 +21,10 @@ def save(folder, step, *, state="a", ranks=2, replicas=2, positions=None, option
     (part / ".metadata").write_bytes(b"train_state")
     fields = {"outer_step": step // 5, "batches": step} | fields
     for rank in range(ranks):
-        weights = Item(name="weights", value=lambda rank=rank: bytes([step, rank]) * 100)
-        file = write_file(part / f"__{rank}_0.distcp", [weights], Activity())
+        weights = CheckpointItem(name="weights", value=lambda rank=rank: bytes([step, rank]) * 100)
+        file = write_file(part / f"__{rank}_0.distcp", [weights], SaveActivity())
         manifest = RankManifest(rank=rank, ranks=ranks, replicas=replicas, state=f"{state}{rank}", **fields)
-        capture = Capture(manifest=manifest, loader_states=pickle.dumps(positions or {}), committed=[])
+        capture = CapturedValues(manifest=manifest, loader_states=pickle.dumps(positions or {}), committed=[])
         seals = ManifestWriter(folder, options or {}, KnownPositions())
         seals.collect(capture, [])
         seals.write(part, capture, [file], SimpleNamespace(as_options=dict))  # a test gives all options

@@ -9,23 +9,23 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from monarch_titan.control.contracts import (
-    Allocation,
-    Checkpoint,
     DataPositions,
     EndEarly,
-    Failure,
+    ExitPermission,
+    HostAllocation,
     JoinQuorum,
-    Launch,
-    Leave,
+    LaunchSettings,
     LighthouseRestarts,
     Order,
     PeerGone,
+    ReplicaFailure,
+    RestartCheckpoint,
     SaveNow,
     WindowLimit,
 )
 from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import Event, OuterStep, ReplicaState, Step
-from monarch_titan.control.fingerprint import Fingerprint
+from monarch_titan.control.fingerprint import StateFingerprint
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.reports import (
     AtStep,
@@ -33,15 +33,15 @@ from monarch_titan.control.reports import (
     OuterStepCommitted,
     QuorumFormed,
     QuorumRequested,
-    Report,
     TrainerFinished,
+    TrainerReport,
 )
 from monarch_titan.control.sources import OwnCopy
-from monarch_titan.control.strikes import Strikes
+from monarch_titan.control.strikes import HostStrikes
 from monarch_titan.controller.controller import Controller
 from monarch_titan.errors import RunFailed
 
-WITHOUT_PLACE = Launch(replica=-1, attempt=-1, action=Action.START, positions={}, lighthouse_attempt=-1)
+WITHOUT_PLACE = LaunchSettings(replica=-1, attempt=-1, action=Action.START, positions={}, lighthouse_attempt=-1)
 HOST_NUMBERS = itertools.count()
 START, RESPAWN, REALLOCATE = Action.START, Action.RESPAWN, Action.REALLOCATE
 
@@ -49,10 +49,10 @@ START, RESPAWN, REALLOCATE = Action.START, Action.RESPAWN, Action.REALLOCATE
 class FakeReplica:
     """A replica that lives until the test ends it, and reports what the test has it report."""
 
-    def __init__(self, run: Run, launch: Launch, spare: int | None = None) -> None:
+    def __init__(self, run: Run, launch: LaunchSettings, spare: int | None = None) -> None:
         self._run, self.launch, self.spare = run, launch, spare
         self.may_be_assigned = ready()
-        self._ended: asyncio.Future[Failure | None] = asyncio.get_running_loop().create_future()
+        self._ended: asyncio.Future[ReplicaFailure | None] = asyncio.get_running_loop().create_future()
         self.attended = 0
         self.waits = False
         self.quorum = ready()
@@ -74,11 +74,11 @@ class FakeReplica:
 
     # What the controller calls
 
-    async def run(self) -> Failure | None:
+    async def run(self) -> ReplicaFailure | None:
         self.runs = True
         return await self._ended
 
-    async def assign(self, launch: Launch) -> None:
+    async def assign(self, launch: LaunchSettings) -> None:
         await self.may_be_assigned.wait()
         self.launch = launch
         self.lighthouse_attempt = launch.lighthouse_attempt
@@ -100,7 +100,7 @@ class FakeReplica:
                 self.saves = True
             case WindowLimit():
                 self.limits.append(order)
-            case Leave():
+            case ExitPermission():
                 await self.leave()
 
     async def attend(self) -> None:
@@ -126,7 +126,7 @@ class FakeReplica:
     # What the test has it do
 
     def fail(self, cause: str = "it broke", rank: int | None = None, **fields: Any) -> None:
-        self._ended.set_result(Failure(cause=cause, rank=rank, log="a.log", **fields))
+        self._ended.set_result(ReplicaFailure(cause=cause, rank=rank, log="a.log", **fields))
 
     def crash(self, error: Exception) -> None:
         self._ended.set_exception(error)
@@ -194,7 +194,7 @@ class FakeReplica:
             self.finished_ranks.add(rank)
             self.report(TrainerFinished, rank, step=60, outer_step=outer_step, state=state, **digests)
 
-    def report(self, kind: type[Report], rank: int, **values: Any) -> None:
+    def report(self, kind: type[TrainerReport], rank: int, **values: Any) -> None:
         ids = {"replica": self.launch.replica, "attempt": self.launch.attempt, "rank": rank}
         self._run.controller.receive(kind(**ids, **values))
 
@@ -217,7 +217,7 @@ class FakeLighthouse:
         self.stopped = True
 
 
-class FakeHosts(Allocation):
+class FakeHosts(HostAllocation):
     """Hosts that the test takes away."""
 
     def __init__(self, name: str) -> None:
@@ -226,7 +226,7 @@ class FakeHosts(Allocation):
         self.gone: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.old, self.signalled = asyncio.Event(), asyncio.Event()
         self.released = self.bad = False
-        self.note_wrong_numbers = Strikes().add
+        self.note_wrong_numbers = HostStrikes().add
 
     async def lost(self) -> str:
         return await asyncio.shield(self.gone)
@@ -269,7 +269,7 @@ class Run:
         self.before_hosts: Callable[[str], Awaitable[None]] = nothing
         self.hosts: list[FakeHosts] = []
         """All that were lent, in order."""
-        self.before_launch: Callable[[Launch], Awaitable[None]] = nothing
+        self.before_launch: Callable[[LaunchSettings], Awaitable[None]] = nothing
         self.before_lighthouse: Callable[[int], Awaitable[None]] = nothing
         self.controller = Controller(
             self,
@@ -284,7 +284,7 @@ class Run:
         self.hosts.append(hosts := FakeHosts(name))
         return hosts
 
-    async def launch(self, launch: Launch, hosts: FakeHosts) -> FakeReplica:
+    async def launch(self, launch: LaunchSettings, hosts: FakeHosts) -> FakeReplica:
         await self.before_launch(launch)
         self.replicas.append(replica := FakeReplica(self, launch))
         replica.hosts = hosts
@@ -372,7 +372,9 @@ def train(
 def differ(run: Run, outer_step: int, checksums: dict[int, int]) -> None:
     """Let the first of these replicas report the checksums with which they have entered an exchange."""
     members = {
-        replica: Fingerprint(attempt=run[replica].launch.attempt, step=20, lineage=1, settings=1, checksum=checksum)
+        replica: StateFingerprint(
+            attempt=run[replica].launch.attempt, step=20, lineage=1, settings=1, checksum=checksum
+        )
         for replica, checksum in checksums.items()
     }
     run[min(members)].report(MembersDiffer, 0, outer_step=outer_step, members=members)
@@ -406,16 +408,16 @@ class SavedSteps:
     """The checkpoints of a run: one, of which these replicas have a part."""
 
     def __init__(self, step: int = 20, replicas: tuple[int, ...] = (0, 1, 2), **fields: Any) -> None:
-        self.checkpoint = Checkpoint(step=step, outer_step=step // 20, replicas=replicas, **fields)
+        self.checkpoint = RestartCheckpoint(step=step, outer_step=step // 20, replicas=replicas, **fields)
         self.verified = 0
 
     async def last_step(self) -> int:
         return self.checkpoint.step
 
-    async def newest_unread(self) -> Checkpoint:
+    async def newest_unread(self) -> RestartCheckpoint:
         return self.checkpoint
 
-    async def newest(self, replicas) -> Checkpoint:
+    async def newest(self, replicas) -> RestartCheckpoint:
         self.verified += 1
         return self.checkpoint
 
@@ -438,11 +440,11 @@ async def fail(run: Run, replica_id: int, times: int = 1) -> None:
         await settle()
 
 
-def own_copy(launch: Launch) -> CopyLocation | None:
+def own_copy(launch: LaunchSettings) -> CopyLocation | None:
     """Return the copies of its own that a launch may continue from."""
     return next((each.location for each in launch.sources.order if isinstance(each, OwnCopy)), None)
 
 
-def needs_copy(launch: Launch) -> bool:
+def needs_copy(launch: LaunchSettings) -> bool:
     """Return whether a launch has no source but its own copy."""
     return [type(each) for each in launch.sources.order] == [OwnCopy]

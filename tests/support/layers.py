@@ -30,6 +30,7 @@ LAYERS = [
     ["checkpoints"],
     ["control"],
     ["upstream"],
+    ["installation"],
     ["kernels", "errors", "version"],
     ["runtime"],
 ]

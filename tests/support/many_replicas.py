@@ -7,14 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
-from monarch_titan.checkpoints.folder.files import RankManifest
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.step_files import RankManifest
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.resume.run import SavedRun
-from monarch_titan.training.saving import files
-from monarch_titan.training.saving.manifest_writer import Capture, ManifestWriter
+from monarch_titan.training.saving import rank_files
+from monarch_titan.training.saving.manifest_writer import CapturedValues, ManifestWriter
 
 STEP = 20
 POSITION_BYTES = 4000
@@ -27,25 +27,27 @@ def position(replica):
 
 def save_all(run, replicas, rank=0):
     """Save one step with each replica as a thread."""
-    savers = [files.Saver(folder=run.step_dir(each, STEP), is_done=lambda: False) for each in range(replicas)]
-    common = [files.Item(name=f"{each}.weight", value=lambda: b"a weight", size=8) for each in range(1000)]
+    savers = [rank_files.SavingPeer(folder=run.step_dir(each, STEP), is_done=lambda: False) for each in range(replicas)]
+    common = [
+        rank_files.CheckpointItem(name=f"{each}.weight", value=lambda: b"a weight", size=8) for each in range(1000)
+    ]
 
     def save(replica):
         (folder := savers[replica].folder).mkdir(parents=True)
         (folder / ".metadata").touch()
         place = {"savers": savers, "own": replica, "rank": rank, "occasion": ""}
-        shares = files.Shares(**place, activity=files.Activity(), longest_wait=300)
+        shares = rank_files.SharedFiles(**place, activity=rank_files.SaveActivity(), longest_wait=300)
         shares.offer_positions(positions := pickle.dumps({replica: {STEP: position(replica)}}))
         written = [file for file, _ in shares.write([], common)]
         fields = {"replica": replica, "replicas": replicas, "outer_step": 1, "state": "a", "batches": STEP}
         manifest = RankManifest(rank=0, ranks=1, **fields)
-        capture = Capture(manifest=manifest, loader_states=positions, committed=[STEP] * replicas)
+        capture = CapturedValues(manifest=manifest, loader_states=positions, committed=[STEP] * replicas)
         seals = ManifestWriter(run.path, {}, KnownPositions())
         seals.collect(capture, shares.offered_positions())
         seals.write(folder, capture, written, RunRecord())
 
     with (
-        mock.patch.object(files, "SHARE_WAIT_SECONDS", 300),
+        mock.patch.object(rank_files, "SHARE_WAIT_SECONDS", 300),
         mock.patch.object(os, "fsync"),
         ThreadPoolExecutor(replicas) as pool,
     ):

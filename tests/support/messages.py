@@ -14,7 +14,7 @@ from tests.support import ROOT
 PACKAGE = ROOT / "monarch_titan"
 
 FAILURES = {
-    *("RunFailed", "_fail", "_fail_with", "Failure", "ActorDied"),
+    *("RunFailed", "_fail", "_fail_with", "ReplicaFailure", "ActorDied"),
     *("LaunchError", "JobEnded", "NoCapacity", "HostsLost", "HostsUnfit"),
     *("CheckpointCorrupt", "NoRoom", "NoCodeObjects", "DriverError"),
     *("CallbackFailed", "FloatingPointError", "RuntimeError", "TimeoutError", "TooManyFailedCommits", "StateIsWrong"),

@@ -1,6 +1,6 @@
 """A dataloader for tests of what is read."""
 
-from monarch_titan.rank.data_position import Batches, Shards
+from monarch_titan.rank.data_position import ShardBatches, ShardReader
 
 
 class Numbers:
@@ -23,9 +23,9 @@ class Numbers:
 
 def shards(seen, replica=0):
     """What a replica reads, whose shards are all consecutive numbers."""
-    return Shards(Batches(Numbers(), shard=replica), seen, load)
+    return ShardReader(ShardBatches(Numbers(), shard=replica), seen, load)
 
 
 def load(shard):
     """What another has left, from its beginning."""
-    return Batches(Numbers(), shard=shard)
+    return ShardBatches(Numbers(), shard=shard)

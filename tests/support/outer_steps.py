@@ -1,4 +1,4 @@
-"""``OuterSync`` alone, for tests of its arithmetic, with a stand-in for its manager. ``threads`` has whole trainers."""
+"""``DiLoCo`` alone, for tests of its arithmetic, with a stand-in for its manager. ``threads`` has whole trainers."""
 
 import contextlib
 import dataclasses
@@ -10,11 +10,11 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed import ReduceOp
 
-from monarch_titan.diloco.diloco import OuterSync
+from monarch_titan.diloco.diloco import DiLoCo
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.rank.data_position import CommittedBatches
 from monarch_titan.rank.global_request import GlobalRequest
-from monarch_titan.rank.parts import Part, StateTable, Use
+from monarch_titan.rank.state_parts import StatePart, StateScope, StateTable
 from tests.support.numbers import shards
 
 ROWS = 4 * 2 * (3 * (4 + 8 + 4) + 1)
@@ -70,7 +70,7 @@ class Manager:
         self.registered[key] = load_state_dict, state_dict
 
     def serve(self, parts):
-        self.registered |= {part.name: (part.loader(Use.QUORUM), part.save) for part in parts}
+        self.registered |= {part.name: (part.loader(StateScope.QUORUM), part.save) for part in parts}
 
     @property
     def rank_and_size(self):
@@ -188,9 +188,12 @@ class Replica:
         self.progress = 0, 0
         """The step, and the length of the schedule."""
         clock = clock or _Clock(self)
-        self.sync = OuterSync(manager, clock, [model], config, self.batches, self.seen, float8, frozen=frozen)
-        self.parts = [Part("batches", Use.SHARED, self.seen.state_dict, self.seen.load_state_dict), *self.sync.parts()]
-        manager.serve(StateTable(self.parts).select(Use.QUORUM))
+        self.sync = DiLoCo(manager, clock, [model], config, self.batches, self.seen, float8, frozen=frozen)
+        self.parts = [
+            StatePart("batches", StateScope.SHARED, self.seen.state_dict, self.seen.load_state_dict),
+            *self.sync.parts(),
+        ]
+        manager.serve(StateTable(self.parts).select(StateScope.QUORUM))
 
     def note(self, outcome):
         self.outcomes.append(outcome)
@@ -215,7 +218,7 @@ class Replica:
 
     def restore_copy(self, other):
         """Load the outer state as from a copy that another replica has taken of itself."""
-        StateTable(self.parts).load(Use.OWN_COPY, StateTable(other.parts).save(Use.OWN_COPY))
+        StateTable(self.parts).load(StateScope.OWN_COPY, StateTable(other.parts).save(StateScope.OWN_COPY))
 
     def train(self, value):
         """Pretend that inner steps brought all parameters to a value."""
@@ -253,4 +256,4 @@ def load(replica, checkpoint):
     state = table.template(keys, with_data_position=True)
     with torch.no_grad():
         dcp.load(state, checkpoint_id=checkpoint, no_dist=True)
-    table.load(Use.CHECKPOINT, state)
+    table.load(StateScope.CHECKPOINT, state)

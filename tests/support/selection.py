@@ -6,8 +6,8 @@ import re
 
 import pytest
 
+from monarch_titan.installation.titan_releases import RELEASES
 from monarch_titan.titan import moves
-from monarch_titan.upstream.titan_releases import RELEASES
 
 OPTS_OUT = "not on this release"
 """Begins the reason of a skip by the mark ``since`` or ``until``."""

@@ -14,7 +14,7 @@ import pytest
 from monarch_titan.host.services import HostServer
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.snapshots.slots import RankSlots
-from monarch_titan.snapshots.store import Store
+from monarch_titan.snapshots.store import SnapshotStore
 from monarch_titan.upstream import LOOPBACK
 
 SECRET = "the secret of this run"
@@ -28,7 +28,7 @@ def new_store(monkeypatch):
         def new(shared=False, free=2**32):
             folder = stack.enter_context(tempfile.TemporaryDirectory(dir="/tmp"))  # socket paths must be short
             monkeypatch.setenv("XDG_RUNTIME_DIR", folder)
-            server = HostServer(folder, Store(shared=shared, available=lambda: free))
+            server = HostServer(folder, SnapshotStore(shared=shared, available=lambda: free))
             return stack.enter_context(contextlib.closing(server))
 
         yield new

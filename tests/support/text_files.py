@@ -6,8 +6,8 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from monarch_titan.data.documents import Unusable
-from monarch_titan.data.reading.dealers import Pieces
+from monarch_titan.data.documents import UnusableDocument
+from monarch_titan.data.reading.dealers import PieceDealer
 from monarch_titan.data.reading.text_files import Corpus
 from tests.support.data_files import check_files
 
@@ -18,7 +18,7 @@ def check_dataset_path(path, encoding="utf-8"):
 
 def read(path, encoding="utf-8", *, epoch=0, reader=0, readers=1, **options):
     """Return the documents and chunks that a reader gets in an epoch, by their number."""
-    dealer = Pieces(Corpus(str(path), encoding, **options), seq_len=1)
+    dealer = PieceDealer(Corpus(str(path), encoding, **options), seq_len=1)
     dealer.begin(reader, readers)
     dealer.cursor.epoch = epoch
     return dict(enumerate(chunk.content for _, chunk in dealer.chunks()))
@@ -26,7 +26,7 @@ def read(path, encoding="utf-8", *, epoch=0, reader=0, readers=1, **options):
 
 def resumes_everywhere(path, **options):
     """Return the chunks of a source, after asserting that a reader continues with the same ones from each of them."""
-    dealer = Pieces(Corpus(str(path), **options), seq_len=1)
+    dealer = PieceDealer(Corpus(str(path), **options), seq_len=1)
     states, chunks = zip(*((dealer.state_dict(), chunk.content) for _, chunk in dealer.chunks()), strict=True)
     for number in range(max(0, len(states) - 20), len(states)):
         dealer.load_state_dict(states[number])
@@ -39,7 +39,7 @@ def texts(path, **where):
 
 
 def defects(path, **where):
-    return {row: str(each) for row, each in read(path, **where).items() if isinstance(each, Unusable)}
+    return {row: str(each) for row, each in read(path, **where).items() if isinstance(each, UnusableDocument)}
 
 
 def find_files(path):

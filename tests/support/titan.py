@@ -14,10 +14,10 @@ from torch import nn
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.trainer import Trainer
 
+from monarch_titan.installation import versions
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
-from monarch_titan.upstream import versions
 
 MINOR = versions.torchtitan()
 

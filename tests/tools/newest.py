@@ -17,8 +17,8 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from monarch_titan.upstream import versions
-from monarch_titan.upstream.versions import Package
+from monarch_titan.installation import versions
+from monarch_titan.installation.versions import DirectDependency
 from tests.support import ROOT
 
 PIP = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check")
@@ -32,7 +32,7 @@ MOST_FAILURES = 30
 """After which a package is known to break the project."""
 
 
-def newest(package: Package) -> str:
+def newest(package: DirectDependency) -> str:
     """The version that pip would install without any range."""
     with tempfile.NamedTemporaryFile() as report:
         options = ("--dry-run", "--no-deps", "--ignore-installed", "--report", report.name)
@@ -40,7 +40,7 @@ def newest(package: Package) -> str:
         return json.load(report)["install"][0]["metadata"]["version"]
 
 
-def install(package: Package, version: str, folder: Path) -> str:
+def install(package: DirectDependency, version: str, folder: Path) -> str:
     """Install one version with the packages that it asks for: the versions of this environment, if it takes them.
 
     Returns pip's last line if that is impossible, and else an empty string.

@@ -13,9 +13,9 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any
 
+from monarch_titan.installation.titan_releases import RELEASES
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.upstream.titan_releases import RELEASES
 from tests.support import ROOT, messages
 from tests.support.layers import LAYERS
 

@@ -7,19 +7,19 @@ import shutil
 from collections.abc import Callable, Collection, Generator, Mapping
 from pathlib import Path
 
-from monarch_titan.checkpoints.bucket.layout import Index, ReplicaFiles, hashes, read_history, step_name, steps_of
+from monarch_titan.checkpoints.bucket.layout import ReplicaFiles, StepIndex, hashes, read_history, step_name, steps_of
 from monarch_titan.checkpoints.bucket.objects import STEP_NAME, Bucket
-from monarch_titan.checkpoints.folder.files import is_large
 from monarch_titan.checkpoints.folder.retention import new_hold
+from monarch_titan.checkpoints.folder.step_files import is_large
 from monarch_titan.errors import reason_of
-from monarch_titan.runtime.files import link_or_copy, sync_paths
+from monarch_titan.runtime.file_io import link_or_copy, sync_paths
 from monarch_titan.runtime.timeouts import BUCKET_PROBE_SECONDS
 
 
 class StoredStep:
     """A step's folder in a bucket. The constructor and the methods raise OSError."""
 
-    def __init__(self, bucket: Bucket, name: str, index: Index) -> None:
+    def __init__(self, bucket: Bucket, name: str, index: StepIndex) -> None:
         self.bucket = bucket
         self.name = name
         self.url = f"{bucket.url}/{name}"
@@ -120,7 +120,7 @@ def download_step(
             history = read_history(bucket)
             names = {each: step_name(history, each) for each in steps_of(history, bucket.sizes())}
         for name in (name for each, name in names.items() if step in (None, each)):
-            if (index := Index.read(bucket, name)) is None:
+            if (index := StepIndex.read(bucket, name)) is None:
                 skip(f"{bucket.url}/{name}: its index is missing or damaged")
                 continue
             stored = StoredStep(bucket, name, index)

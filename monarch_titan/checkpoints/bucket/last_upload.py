@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
-from monarch_titan.checkpoints.bucket.transfers import Transfers
-from monarch_titan.checkpoints.bucket.uploader import Uploader
+from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
+from monarch_titan.checkpoints.bucket.uploader import CheckpointUploader
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.control.signals import Interrupted, interruptible
@@ -22,7 +22,7 @@ from monarch_titan.runtime.tasks import alongside, cancel, finish_uncancelled
 async def train_and_upload(
     train: Callable[[Callable[[], None]], Awaitable[None]],
     remote: RunBucket,
-    transfers: Transfers,
+    transfers: BucketTransfers,
     events: EventLog,
     *,
     release_hosts: Callable[[], Awaitable[None]],
@@ -35,7 +35,7 @@ async def train_and_upload(
         release_hosts: called early if the hosts do not help the last upload.
         continues: returns whether another start follows at once. It then uploads that step while it trains.
     """
-    uploader = Uploader(remote, transfers, events)
+    uploader = CheckpointUploader(remote, transfers, events)
     events.react(uploader)
     at_once = asyncio.Event()
 
@@ -64,8 +64,8 @@ async def train_and_upload(
         await uploader.close()
 
 
-async def _wait(uploader: Uploader, remote: RunBucket, release_hosts: Callable[[], Awaitable[None]]) -> str:
-    """Return the result of ``Uploader.finish``. Raises Interrupted if a signal ends it."""
+async def _wait(uploader: CheckpointUploader, remote: RunBucket, release_hosts: Callable[[], Awaitable[None]]) -> str:
+    """Return the result of ``CheckpointUploader.finish``. Raises Interrupted if a signal ends it."""
 
     async def release_idle_hosts() -> None:
         await uploader.until_hosts_are_idle()
@@ -85,6 +85,6 @@ async def _wait(uploader: Uploader, remote: RunBucket, release_hosts: Callable[[
 
 def _stop(request: dict[str, Any]) -> str:
     if not request.get("stop"):
-        raise requests.Refused("the run has ended, and uploads its last checkpoint.")
+        raise requests.RequestRefused("the run has ended, and uploads its last checkpoint.")
     os.kill(os.getpid(), signal.SIGINT)
     return "the run stops without the upload of its last checkpoint"

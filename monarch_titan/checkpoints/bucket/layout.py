@@ -15,24 +15,24 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from monarch_titan.checkpoints.bucket.objects import STEP_NAME, Bucket, File
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.bucket.objects import STEP_NAME, Bucket, StoredFile
+from monarch_titan.checkpoints.folder.history import RunHistory
 
 HISTORY = "history.json"
 
 OWNER = "owner.json"
 
-ReplicaFiles = dict[str, File]
+ReplicaFiles = dict[str, StoredFile]
 """The files of one replica's checkpoint, with its manifests, by name."""
 
 
-def read_history(bucket: Bucket) -> History:
+def read_history(bucket: Bucket) -> RunHistory:
     """Read the history in a bucket. Raises OSError."""
     text = bucket.read(HISTORY)
-    return History() if text is None else History.parse(text, HISTORY)
+    return RunHistory() if text is None else RunHistory.parse(text, HISTORY)
 
 
-def step_name(history: History, step: int) -> str:
+def step_name(history: RunHistory, step: int) -> str:
     """Return the name of a step's folder in the bucket."""
     return f"step-{step}.{history.start_of(step).id}"
 
@@ -43,13 +43,13 @@ def complete_steps(listing: Iterable[str]) -> list[tuple[int, str]]:
     return sorted(((int(match[1]), match[2]) for match in matches if match), reverse=True)
 
 
-def steps_of(history: History, listing: Iterable[str]) -> list[int]:
+def steps_of(history: RunHistory, listing: Iterable[str]) -> list[int]:
     """Return the complete steps that a history has not abandoned, the newest first."""
     return [step for step, start in complete_steps(listing) if history.starts and start == history.start_of(step).id]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Index:
+class StepIndex:
     """The files of one step."""
 
     parts: dict[int, ReplicaFiles]
@@ -63,7 +63,7 @@ class Index:
         try:
             stored = json.loads(bucket.read(f"{name}.json") or b"")
             parts = {
-                int(replica): {name: File(**file) for name, file in files.items()}
+                int(replica): {name: StoredFile(**file) for name, file in files.items()}
                 for replica, files in stored["parts"].items()
             }
             index = cls(parts=parts, outer_step=int(stored["outer_step"]), within_window=stored["within_window"])

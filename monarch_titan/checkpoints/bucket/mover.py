@@ -1,6 +1,7 @@
 """The process that moves one host's share of a checkpoint between the run's folder and its bucket.
 
-Its argument is the file of a ``Share``. It prints an empty line for each block, and at its end a ``TransferResult``.
+Its argument is the file of a ``TransferShare``. It prints an empty line for each block, and at its end a
+``TransferResult``.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from typing import Self
 from setproctitle import setproctitle
 
 from monarch_titan.checkpoints.bucket.layout import read_history
-from monarch_titan.checkpoints.bucket.objects import Bucket, BucketError, File
+from monarch_titan.checkpoints.bucket.objects import Bucket, BucketError, StoredFile
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.runtime import shared_files, stop_signals, tasks
-from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
+from monarch_titan.runtime.file_io import link_or_copy, sync_paths, write_atomically
 from monarch_titan.runtime.timeouts import BUCKET_PROBE_SECONDS, EXIT_CODE_SECONDS, MOVER_SILENCE_SECONDS
 
 COMMAND = (sys.executable, "-m", "monarch_titan.checkpoints.bucket.mover")
@@ -33,7 +34,7 @@ NICENESS = 10
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Content:
+class ObjectContent:
     """One object, and the files that have or get its bytes."""
 
     size: int
@@ -42,7 +43,7 @@ class Content:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Share:
+class TransferShare:
     """The work of one process."""
 
     url: str
@@ -51,7 +52,7 @@ class Share:
     could lead to another server."""
     step_name: str
     upload: bool
-    contents: list[Content]
+    contents: list[ObjectContent]
 
     def write(self, path: Path) -> None:
         """Write the share's file. Raises OSError."""
@@ -62,7 +63,7 @@ class Share:
     def read(cls, path: Path) -> Self:
         """Read a share's file. Raises OSError."""
         stored = json.loads(path.read_bytes())
-        stored["contents"] = [Content(**each) for each in stored["contents"]]
+        stored["contents"] = [ObjectContent(**each) for each in stored["contents"]]
         return cls(**stored)
 
 
@@ -104,7 +105,7 @@ def move_share(path: Path, on_block: Callable[[], object] = lambda: None) -> Tra
     """Move the share in a file in this process, and compare each content with its hash on the way."""
     outcome = TransferResult()
 
-    def move(file: File) -> bool:
+    def move(file: StoredFile) -> bool:
         paths = list(map(Path, files[file]))
         for announced in paths[:1] if share.upload else {each.parent for each in paths}:
             shared_files.wait_for(announced)
@@ -124,11 +125,11 @@ def move_share(path: Path, on_block: Callable[[], object] = lambda: None) -> Tra
     try:
         shared_files.refresh_from_root(path.parent)
         shared_files.wait_for(path)
-        share = Share.read(path)
+        share = TransferShare.read(path)
         bucket = Bucket(share.url, on_block=on_block)
         if read_history(bucket.with_timeout(BUCKET_PROBE_SECONDS)).run != share.run:
             raise BucketError("the run is not there")
-        files = {File(size=each.size, sha256=each.sha256, shared=False): each.paths for each in share.contents}
+        files = {StoredFile(size=each.size, sha256=each.sha256, shared=False): each.paths for each in share.contents}
         bucket.transfer(move, files)
     except (OSError, ConfigError) as error:
         return dataclasses.replace(outcome, error=reason_of(error))

@@ -42,7 +42,7 @@ class BucketError(OSError):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class File:
+class StoredFile:
     """The content of a checkpoint's file."""
 
     size: int
@@ -154,7 +154,7 @@ class Bucket:
         for first in range(0, len(names), MAX_DELETED):
             self._bounded(self._files.rm, [f"{self._root}/{name}" for name in names[first : first + MAX_DELETED]])
 
-    def put(self, path: Path, folder: str, file: File) -> bool:
+    def put(self, path: Path, folder: str, file: StoredFile) -> bool:
         """Upload a file under its hash. Returns False, and leaves no object, if it has another content."""
         size = block_bytes(file.size)
         digest = hashlib.sha256()
@@ -174,7 +174,7 @@ class Bucket:
                 with contextlib.suppress(OSError):
                     self._bounded(target.discard)
 
-    def get(self, path: Path, folder: str, file: File) -> bool:
+    def get(self, path: Path, folder: str, file: StoredFile) -> bool:
         """Download a file durably. Returns False, and leaves no file, if the object is gone or has changed."""
         name = f"{self._root}/{folder}/{file.sha256}"
         partial = path.with_suffix(".partial")
@@ -193,7 +193,7 @@ class Bucket:
         partial.rename(path)
         return True
 
-    def transfer(self, move: Callable[[File], bool], files: Iterable[File]) -> set[str]:
+    def transfer(self, move: Callable[[StoredFile], bool], files: Iterable[StoredFile]) -> set[str]:
         """Move a few files at a time, and return the hashes of the damaged ones. An error stops all transfers."""
         self._stopped.clear()
         pool = ThreadPoolExecutor(TRANSFERS)

@@ -27,7 +27,7 @@ POLL_SECONDS = 1.0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Stamp:
+class OwnerStamp:
     """The content of the owner's object."""
 
     start: str
@@ -42,18 +42,18 @@ class Stamp:
 class UrlInUse(BucketError):
     """Another start is training on the URL."""
 
-    def __init__(self, owner: Stamp) -> None:
+    def __init__(self, owner: OwnerStamp) -> None:
         super().__init__(f"the run in {owner.folder} on {owner.host} is training there")
 
 
-class Owner:
+class BucketOwner:
     """One start's claim to a URL. The caller holds the lock of ``folder``. All but ``release`` raise OSError."""
 
     def __init__(self, bucket: Bucket, folder: RunFolder, start: str) -> None:
         self._bucket = bucket
         self._folder = folder
         self._start = start
-        self._seen: Stamp | None = None
+        self._seen: OwnerStamp | None = None
         self._seen_at = 0.0
         self._renewing: Future[None] | None = None
         self._released = threading.Event()
@@ -102,7 +102,7 @@ class Owner:
         stamp = self._read()
         return stamp is not None and stamp.start == self._start
 
-    def _other_owner(self) -> Stamp | None:
+    def _other_owner(self) -> OwnerStamp | None:
         """Return the stamp of another start that may be alive."""
         stamp = self._read()
         if stamp is None or stamp.start == self._start:
@@ -118,14 +118,14 @@ class Owner:
             self._seen_at = time.monotonic()
         return stamp if time.monotonic() - self._seen_at < patience else None
 
-    def _read(self) -> Stamp | None:
+    def _read(self) -> OwnerStamp | None:
         try:
-            return Stamp(**json.loads(self._bucket.read(OWNER) or b""))
+            return OwnerStamp(**json.loads(self._bucket.read(OWNER) or b""))
         except (ValueError, TypeError):
             return None
 
     def _write(self) -> None:
-        stamp = Stamp(
+        stamp = OwnerStamp(
             start=self._start,
             host=socket.gethostname(),
             folder=str(self._folder.path),

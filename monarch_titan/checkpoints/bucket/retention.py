@@ -7,7 +7,7 @@ from collections.abc import Collection
 from monarch_titan.checkpoints.bucket.layout import step_name, steps_of
 from monarch_titan.checkpoints.bucket.objects import STEP_NAME, Bucket, BucketError
 from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.folder.history import RunHistory
 from monarch_titan.checkpoints.folder.retention import (
     KEEP,
     KEPT_IN_BUCKET,
@@ -47,7 +47,7 @@ def retire(remote: RunBucket, newest: int) -> str:
     return "it keeps deleted objects, unless a lifecycle rule removes them" if old and bucket.is_versioned else ""
 
 
-def _limit_of(remote: RunBucket, history: History, step: int) -> int:
+def _limit_of(remote: RunBucket, history: RunHistory, step: int) -> int:
     """Return the ``keep_latest_k`` that a step was saved with, or 0 if it is exempt."""
     saver = history.start_of(step)
     now = history.starts[-1]
@@ -70,7 +70,7 @@ def _delete(bucket: Bucket, prefix: str, names: Collection[str]) -> bool:
     return bucket.sizes(prefix).keys().isdisjoint(names)
 
 
-def _sync_keep_files(remote: RunBucket, history: History, steps: Collection[int]) -> Collection[int]:
+def _sync_keep_files(remote: RunBucket, history: RunHistory, steps: Collection[int]) -> Collection[int]:
     """Upload each local ``KEEP`` file, and remove from the bucket those deleted locally. Returns the kept steps."""
     folders = remote.folder.all_checkpoints()
     kept = kept_steps(folders)

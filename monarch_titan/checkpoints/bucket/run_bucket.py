@@ -14,9 +14,9 @@ from collections.abc import Callable, Collection
 
 from monarch_titan.checkpoints.bucket.layout import HISTORY, complete_steps, read_history, steps_of
 from monarch_titan.checkpoints.bucket.objects import Bucket, BucketError
-from monarch_titan.checkpoints.bucket.owner import Owner, UrlInUse
-from monarch_titan.checkpoints.folder.announced import Announced
-from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable, NewerLayout
+from monarch_titan.checkpoints.bucket.owner import BucketOwner, UrlInUse
+from monarch_titan.checkpoints.folder.announced import AnnouncedCheckpoints
+from monarch_titan.checkpoints.folder.history import HistoryUnreadable, NewerLayout, RunHistory
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.timeouts import BUCKET_PROBE_SECONDS
@@ -29,18 +29,18 @@ class OtherRun(BucketError):
 class RunBucket:
     """The bucket of one start, whose id is ``start``."""
 
-    def __init__(self, bucket: Bucket, folder: RunFolder, start: str, announced: Announced) -> None:
+    def __init__(self, bucket: Bucket, folder: RunFolder, start: str, announced: AnnouncedCheckpoints) -> None:
         self.bucket = bucket
         self.folder = folder
         self.start = start
         self.announced = announced
-        self.owner = Owner(bucket.with_timeout(BUCKET_PROBE_SECONDS), folder, start)
+        self.owner = BucketOwner(bucket.with_timeout(BUCKET_PROBE_SECONDS), folder, start)
         self.compared = False
         """Whether the two histories have been compared. After an outage at the start, an upload does that."""
         self.last_folder = ""
         """The ``dump_folder`` of the bucket's last earlier start that belongs to the chosen history."""
 
-    def compare(self, here: History, say: Callable[[str], None], *, saves: bool) -> History:
+    def compare(self, here: RunHistory, say: Callable[[str], None], *, saves: bool) -> RunHistory:
         """Return the history to resume, given the history of the folder's steps. Nothing is written.
 
         Args:
@@ -66,7 +66,7 @@ class RunBucket:
         self.last_folder = next((start.folder for start in reversed(there.starts) if start.id in known), "")
         return history
 
-    def claim(self, here: History) -> History:
+    def claim(self, here: RunHistory) -> RunHistory:
         """Become or stay the URL's owner, and return its history. Raises OSError, also if the run has moved on."""
         there = read_history(self.bucket)
         if there != here and there.starts:
@@ -79,7 +79,7 @@ class RunBucket:
         self.compared = True
         return there
 
-    def publish(self) -> History:
+    def publish(self) -> RunHistory:
         """Write the folder's history to the bucket, and return it. Raises OSError as ``claim`` does."""
         here = self.folder.history()
         if self.start not in here.ids:
@@ -114,7 +114,7 @@ class RunBucket:
             cause = f"it has {foreign[0]} and no {HISTORY}: {remedy}."
             raise self.bucket.refusal("have no checkpoints but a run's own", cause)
 
-    def _agree(self, here: History, there: History, listing: Collection[str], *, saves: bool) -> History:
+    def _agree(self, here: RunHistory, there: RunHistory, listing: Collection[str], *, saves: bool) -> RunHistory:
         """Choose the folder's history or the bucket's. Raises OtherRun if the choice would harm either."""
         if not (steps := self.folder.steps()):
             return there
@@ -138,7 +138,7 @@ class RunBucket:
             raise OtherRun(f"the run there has resumed from step {fork} with other options")
         return there
 
-    def _require_nothing_abandoned(self, here: History, there: History, listing: Collection[str]) -> None:
+    def _require_nothing_abandoned(self, here: RunHistory, there: RunHistory, listing: Collection[str]) -> None:
         """Raise OtherRun if starts that the bucket does not know would abandon the steps of another folder."""
         for step in steps_of(there, listing):
             saver = there.start_of(step)
@@ -149,7 +149,7 @@ class RunBucket:
                 )
 
 
-def _has_moved_on(here: History, there: History, listing: Collection[str]) -> bool:
+def _has_moved_on(here: RunHistory, there: RunHistory, listing: Collection[str]) -> bool:
     """Return whether a start that the folder does not know has saved a step. Starts that saved none are ignored."""
     unknown = there.ids - here.ids
     return any(start in unknown for _, start in complete_steps(listing))

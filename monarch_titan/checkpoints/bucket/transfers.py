@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from monarch_titan.checkpoints.bucket.layout import read_history
-from monarch_titan.checkpoints.bucket.mover import Content, Share, TransferResult, run_mover
+from monarch_titan.checkpoints.bucket.mover import ObjectContent, TransferResult, TransferShare, run_mover
 from monarch_titan.checkpoints.bucket.objects import TRANSFERS, BucketError
 from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
 from monarch_titan.control.events import Event, FallbackUsed
@@ -37,7 +37,7 @@ SHARE_FILES = 500
 POLL_SECONDS = 0.2
 
 
-class Mover(Protocol):
+class TransferHost(Protocol):
     """A host that can move shares."""
 
     name: str
@@ -54,7 +54,7 @@ class _Pause:
     end: float
 
 
-class Transfers:
+class BucketTransfers:
     """Moves files between a run's folder and its bucket.
 
     Args:
@@ -63,13 +63,17 @@ class Transfers:
     """
 
     def __init__(
-        self, remote: RunBucket, hosts: Callable[[], Sequence[Mover]], expected: int, log: Callable[[Event], None]
+        self,
+        remote: RunBucket,
+        hosts: Callable[[], Sequence[TransferHost]],
+        expected: int,
+        log: Callable[[Event], None],
     ) -> None:
         self._remote = remote
         self._hosts = hosts
         self._expected = expected
         self._log = log
-        self._pauses: dict[Mover, _Pause] = {}
+        self._pauses: dict[TransferHost, _Pause] = {}
         self._gathered = False
         self._ending = False
         self.without_hosts = False
@@ -80,7 +84,7 @@ class Transfers:
         self._ending = True
 
     async def move(
-        self, step_name: str, contents: Iterable[Content], done: Callable[[TransferResult], None], *, upload: bool
+        self, step_name: str, contents: Iterable[ObjectContent], done: Callable[[TransferResult], None], *, upload: bool
     ) -> None:
         """Move objects of a step, and give each share's outcome to ``done``. Raises OSError."""
         left = {content.sha256: content for content in contents}
@@ -118,19 +122,21 @@ class Transfers:
                     await asyncio.sleep(POLL_SECONDS)
         return len(self._hosts()) >= count
 
-    def _usable_hosts(self) -> list[Mover]:
+    def _usable_hosts(self) -> list[TransferHost]:
         hosts = self._hosts()
         now = asyncio.get_running_loop().time()
         self._pauses = {host: self._pauses[host] for host in hosts if host in self._pauses}
         paused = {host for host, pause in self._pauses.items() if self._ending or now < pause.end}
         return [host for host in hosts if host not in paused]
 
-    def _write_shares(self, step_name: str, shares: list[list[Content]], *, upload: bool) -> list[Path]:
+    def _write_shares(self, step_name: str, shares: list[list[ObjectContent]], *, upload: bool) -> list[Path]:
         folder = self._remote.folder
         run = folder.history().run
         paths = [folder.transfers / f"{secrets.token_hex(8)}.json" for _ in shares]
         for path, contents in zip(paths, shares, strict=True):
-            share = Share(url=self._remote.bucket.url, run=run, step_name=step_name, upload=upload, contents=contents)
+            share = TransferShare(
+                url=self._remote.bucket.url, run=run, step_name=step_name, upload=upload, contents=contents
+            )
             share.write(path)
         return paths
 
@@ -141,7 +147,7 @@ class Transfers:
         finally:
             self.without_hosts = False
 
-    async def _note_outcomes(self, outcomes: dict[Mover, TransferResult]) -> None:
+    async def _note_outcomes(self, outcomes: dict[TransferHost, TransferResult]) -> None:
         """Pause the hosts that have failed without moving a file. Raises OSError if the bucket fails for us too."""
         bucket = self._remote.bucket
         if any(outcome.error for outcome in outcomes.values()):
@@ -158,9 +164,9 @@ class Transfers:
                 self._log(FallbackUsed(hosts=[host.name], subject="bucket", reason=reason))
 
 
-def divide(contents: Iterable[Content], count: int) -> list[list[Content]]:
+def divide(contents: Iterable[ObjectContent], count: int) -> list[list[ObjectContent]]:
     """Return the shares of one round, of about equal size. Contents that do not fit wait for the next round."""
-    shares: list[list[Content]] = [[] for _ in range(count)]
+    shares: list[list[ObjectContent]] = [[] for _ in range(count)]
     sizes = dict.fromkeys(range(count), 0)
     for content in sorted(contents, key=lambda content: -content.size):
         if not sizes:

@@ -12,14 +12,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from monarch_titan.checkpoints.bucket.layout import HISTORY, Index, ReplicaFiles, hashes, step_name, steps_of
-from monarch_titan.checkpoints.bucket.mover import Content
-from monarch_titan.checkpoints.bucket.objects import BucketError, File
+from monarch_titan.checkpoints.bucket.layout import HISTORY, ReplicaFiles, StepIndex, hashes, step_name, steps_of
+from monarch_titan.checkpoints.bucket.mover import ObjectContent
+from monarch_titan.checkpoints.bucket.objects import BucketError, StoredFile
 from monarch_titan.checkpoints.bucket.retention import retire
 from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
-from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.folder.choice import newest
-from monarch_titan.checkpoints.folder.files import (
+from monarch_titan.checkpoints.folder.history import RunHistory
+from monarch_titan.checkpoints.folder.retention import kept_steps
+from monarch_titan.checkpoints.folder.step_files import (
     CheckpointCorrupt,
     RankManifest,
     is_borrowed,
@@ -27,8 +29,6 @@ from monarch_titan.checkpoints.folder.files import (
     read_manifests,
     verified,
 )
-from monarch_titan.checkpoints.folder.history import History
-from monarch_titan.checkpoints.folder.retention import kept_steps
 from monarch_titan.control.events import BucketNotFreed, CheckpointUploaded, Event, UploadStarted
 from monarch_titan.runtime.tasks import run_in_thread
 
@@ -40,11 +40,11 @@ class _Step:
     number: int
     name: str
     """Its folder in the bucket."""
-    index: Index
+    index: StepIndex
 
 
 async def upload_missing(
-    remote: RunBucket, transfers: Transfers, report: Callable[[Event], None], *, ended: bool
+    remote: RunBucket, transfers: BucketTransfers, report: Callable[[Event], None], *, ended: bool
 ) -> None:
     """Upload the newest checkpoint, and those with a file ``KEEP``, until none is missing. Raises OSError.
 
@@ -79,7 +79,7 @@ def _next_step(remote: RunBucket, *, ended: bool) -> tuple[_Step | None, int]:
 class _LocalSteps:
     """The steps in a run's folder that have a manifest and belong to its history."""
 
-    def __init__(self, remote: RunBucket, history: History, *, ended: bool) -> None:
+    def __init__(self, remote: RunBucket, history: RunHistory, *, ended: bool) -> None:
         self._history = history
         self._start = remote.start
         self._folders = remote.folder.all_checkpoints()
@@ -114,7 +114,7 @@ class _LocalSteps:
                     parts[replica] = _files(checkpoint)
         if not parts or (is_new and step == self._in_progress and len(parts) < point.saved_members):
             return None
-        index = Index(parts=parts, outer_step=point.outer_step, within_window=point.within_window)
+        index = StepIndex(parts=parts, outer_step=point.outer_step, within_window=point.within_window)
         return _Step(number=step, name=step_name(self._history, step), index=index)
 
 
@@ -126,13 +126,13 @@ def _files(folder: Path) -> ReplicaFiles:
         content = path.read_bytes()
         named[path.name] = len(content), hashlib.sha256(content).hexdigest()
     return {
-        name: File(size=size, sha256=sha256, shared=(folder / name).stat().st_nlink > 1)
+        name: StoredFile(size=size, sha256=sha256, shared=(folder / name).stat().st_nlink > 1)
         for name, (size, sha256) in named.items()
     }
 
 
-def _is_uploaded(remote: RunBucket, history: History, step: _Step) -> bool:
-    if (there := Index.read(remote.bucket, step.name)) is None:
+def _is_uploaded(remote: RunBucket, history: RunHistory, step: _Step) -> bool:
+    if (there := StepIndex.read(remote.bucket, step.name)) is None:
         return False
     if not history.is_ours(history.start_of(step.number)):
         return True  # the step of another folder is never replaced
@@ -141,7 +141,7 @@ def _is_uploaded(remote: RunBucket, history: History, step: _Step) -> bool:
     )
 
 
-async def _upload(remote: RunBucket, transfers: Transfers, step: _Step, report: Callable[[Event], None]) -> None:
+async def _upload(remote: RunBucket, transfers: BucketTransfers, step: _Step, report: Callable[[Event], None]) -> None:
     """Upload the files that an earlier attempt has not, and then the index."""
     began = time.monotonic()
     held = remote.folder.transfers / step.name
@@ -158,18 +158,18 @@ async def _upload(remote: RunBucket, transfers: Transfers, step: _Step, report: 
     report(CheckpointUploaded(step=step.number, url=url, bytes=size, seconds=round(time.monotonic() - began, 3)))
 
 
-def _missing_contents(remote: RunBucket, step: _Step) -> list[Content]:
+def _missing_contents(remote: RunBucket, step: _Step) -> list[ObjectContent]:
     present = remote.bucket.sizes(step.name)
     contents = {}
     for replica, checkpoint in step.index.parts.items():
         for name, file in checkpoint.items():
             if present.get(file.sha256) != file.size and file.sha256 not in contents:
                 path = remote.folder.step_dir(replica, step.number) / name
-                contents[file.sha256] = Content(size=file.size, sha256=file.sha256, paths=[str(path)])
+                contents[file.sha256] = ObjectContent(size=file.size, sha256=file.sha256, paths=[str(path)])
     return list(contents.values())
 
 
-def _hold(content: Content, folder: Path) -> Content:
+def _hold(content: ObjectContent, folder: Path) -> ObjectContent:
     """Keep a file with a hard link, if the file system has them, because ``keep_latest_k`` may delete its step."""
     folder.mkdir(parents=True, exist_ok=True)
     link = folder / content.sha256

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
-from monarch_titan.checkpoints.bucket.transfers import POLL_SECONDS, Transfers
+from monarch_titan.checkpoints.bucket.transfers import POLL_SECONDS, BucketTransfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
 from monarch_titan.control import events
 from monarch_titan.errors import one_line, reason_of
@@ -16,14 +16,14 @@ from monarch_titan.runtime.tasks import cancel
 from monarch_titan.runtime.timeouts import BUCKET_OUTAGE_SECONDS, MAX_UPLOAD_RETRY_SECONDS, RETRY_SECONDS
 
 
-class Uploader:
+class CheckpointUploader:
     """Keeps a bucket up to date with a run's folder. Call it with every event, on the thread of the event loop.
 
     Args:
         log: receives the events of uploads.
     """
 
-    def __init__(self, remote: RunBucket, transfers: Transfers, log: Callable[[events.Event], None]) -> None:
+    def __init__(self, remote: RunBucket, transfers: BucketTransfers, log: Callable[[events.Event], None]) -> None:
         self._remote = remote
         self._url = remote.bucket.url
         self._transfers = transfers

@@ -6,13 +6,13 @@ import threading
 import time
 from pathlib import Path
 
-from monarch_titan.checkpoints.folder.files import CheckpointCorrupt, manifest_path, read_manifest
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt, manifest_path, read_manifest
 from monarch_titan.control.events import CheckpointSaved, Event
 from monarch_titan.runtime.shared_files import wait_for
 
 
-class Announced:
+class AnnouncedCheckpoints:
     """Call it with every event, and call ``wait`` before the folder is read. Thread-safe."""
 
     def __init__(self, folder: RunFolder) -> None:

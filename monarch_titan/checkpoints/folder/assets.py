@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from monarch_titan.runtime.files import sync_paths
+from monarch_titan.runtime.file_io import sync_paths
 
 ASSETS = "assets"
 TOKENIZER = "tokenizer"

@@ -31,7 +31,7 @@ def new_id() -> str:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Start:
+class RunStart:
     """A start of the run, or a return of all its replicas to a checkpoint."""
 
     id: str
@@ -54,10 +54,10 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class RunHistory:
     """The starts of a run, the oldest first."""
 
-    starts: tuple[Start, ...] = ()
+    starts: tuple[RunStart, ...] = ()
 
     @classmethod
     def parse(cls, text: bytes, source: object) -> Self:
@@ -66,7 +66,7 @@ class History:
             stored = json.loads(text)
             if (layout := stored.get("layout", 1)) > LAYOUT:
                 raise NewerLayout(f"{source} has layout {layout}, and this version reads up to {LAYOUT}")
-            return cls(tuple(Start(**start) for start in stored["starts"]))
+            return cls(tuple(RunStart(**start) for start in stored["starts"]))
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise HistoryUnreadable(f"{source} is damaged") from error
 
@@ -84,16 +84,16 @@ class History:
         """The ids of all starts."""
         return {start.id for start in self.starts}
 
-    def then(self, start: Start) -> Self:
+    def then(self, start: RunStart) -> Self:
         """Return the history with one more start."""
         return type(self)((*self.starts, start))
 
-    def missing_in(self, other: History) -> list[Start]:
+    def missing_in(self, other: RunHistory) -> list[RunStart]:
         """Return the starts that another history lacks."""
         known = other.ids
         return [start for start in self.starts if start.id not in known]
 
-    def is_ours(self, start: Start) -> bool:
+    def is_ours(self, start: RunStart) -> bool:
         """Return whether the last start may delete or replace the steps of an earlier one.
 
         Both starts must have the same ``dump_folder``. Also, no start after ``start`` may have begun in a folder
@@ -102,6 +102,6 @@ class History:
         later = self.starts[self.starts.index(start) + 1 :]
         return start.folder == self.starts[-1].folder and not any(each.changed and each.new_folder for each in later)
 
-    def start_of(self, step: int) -> Start:
+    def start_of(self, step: int) -> RunStart:
         """Return the start that has trained a step. Steps from before the first start count for that one."""
         return next((start for start in reversed(self.starts) if start.step < step), self.starts[0])

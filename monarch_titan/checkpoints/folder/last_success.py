@@ -11,7 +11,7 @@ from typing import Self
 
 from monarch_titan.control import events
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 
 
 @dataclass(kw_only=True, slots=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
-from monarch_titan.checkpoints.folder.files import (
+from monarch_titan.checkpoints.folder.step_files import (
     DATA_LAYOUT,
     CheckpointCorrupt,
     RankManifest,

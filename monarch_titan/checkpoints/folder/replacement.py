@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import sync_paths
+from monarch_titan.runtime.file_io import sync_paths
 
 NEW = ".replacing"
 OLD = ".replaced"

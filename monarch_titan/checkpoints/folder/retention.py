@@ -11,12 +11,8 @@ import time
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 from pathlib import Path
 
-from monarch_titan.checkpoints.folder.files import (
-    STEP,
-    is_complete,
-    is_half_written,
-)
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.folder.history import RunHistory
+from monarch_titan.checkpoints.folder.step_files import STEP, is_complete, is_half_written
 from monarch_titan.runtime import shared_files
 
 logger = logging.getLogger(__name__)
@@ -40,7 +36,7 @@ HOLD = re.compile(r"KEEP\.until-(\d+)-[0-9a-f]+")
 HOLD_SECONDS = 3 * 24 * 3600
 
 
-def expired(history: History, limits: Mapping[int, int], keep: int) -> list[int]:
+def expired(history: RunHistory, limits: Mapping[int, int], keep: int) -> list[int]:
     """Return the steps that may be deleted so that ``keep`` remain, the oldest first.
 
     A step stays for good once any start after its own has had a lower limit.
@@ -139,7 +135,7 @@ def keep_before_spikes(folder: Path, healthy_steps: Iterable[int]) -> None:
                 (path / BEFORE_SPIKE).unlink()
 
 
-def retire(folder: Path, saved: int, keep: int, limit_of: Callable[[int], int], history: History) -> list[Path]:
+def retire(folder: Path, saved: int, keep: int, limit_of: Callable[[int], int], history: RunHistory) -> list[Path]:
     """Rename the checkpoints that the new step ``saved`` replaces, and return all folders that are to be deleted.
 
     Half-written steps before it go too: their links would keep the files of deleted steps on the disk. A step that

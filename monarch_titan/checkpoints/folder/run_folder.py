@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Self
 
 from monarch_titan.checkpoints.folder.choice import ASIDE, checkpoint_steps
-from monarch_titan.checkpoints.folder.files import (
+from monarch_titan.checkpoints.folder.history import RunHistory
+from monarch_titan.checkpoints.folder.step_files import (
     CONFIG,
     DATA_MANIFESTS,
     FIRST_MODEL,
@@ -18,10 +19,9 @@ from monarch_titan.checkpoints.folder.files import (
     manifest_path,
     step_folder,
 )
-from monarch_titan.checkpoints.folder.history import History
 from monarch_titan.control.folder.event_log import EVENTS
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 
 CHECKPOINTS = "checkpoint"
 """Each replica's folder of checkpoints by default, and in a run with a bucket."""
@@ -149,14 +149,14 @@ class RunFolder:
     def _starts_of_0_3(self) -> Path:
         return self.path / "bucket_history.json"
 
-    def history(self) -> History:
+    def history(self) -> RunHistory:
         """Read the history, which is empty without its file. Raises OSError."""
         for path in (self.starts, self._starts_of_0_3):
             if (content := shared_files.read_file(path)) is not None:
-                return History.parse(content, path)
-        return History()
+                return RunHistory.parse(content, path)
+        return RunHistory()
 
-    def store_history(self, history: History) -> None:
+    def store_history(self, history: RunHistory) -> None:
         """Replace the history. Raises OSError."""
         write_atomically(self.starts, history.to_json())
         self._starts_of_0_3.unlink(missing_ok=True)

@@ -39,7 +39,7 @@ class SourceTokens:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Parent:
+class ParentRun:
     """The step of another run at which a run has begun."""
 
     run: str
@@ -81,7 +81,7 @@ class RunRecord:
     """In the order of the data manifest, followed by the sources of earlier phases."""
     sources_since: int = 0
     """The step from which on ``sources`` were counted."""
-    parent: Parent | None = None
+    parent: ParentRun | None = None
     make_up: MakeUp = field(default_factory=MakeUp)
 
     @classmethod
@@ -92,7 +92,7 @@ class RunRecord:
         parts = {
             "one_time": OneTimeOptions(**stored["one_time"]),
             "sources": [SourceTokens(**each) for each in stored["sources"]],
-            "parent": stored["parent"] and Parent(**stored["parent"]),
+            "parent": stored["parent"] and ParentRun(**stored["parent"]),
             "make_up": MakeUp(**stored.get("make_up", {})),
         }
         return cls(**stored | parts)
@@ -106,5 +106,5 @@ class RunRecord:
         The options that name a step stay applied: the new run has no earlier one to go back to.
         """
         one_time = dataclasses.replace(self.one_time, excluded=[])
-        parent = Parent(run=run, step=step, tokens=self.tokens)
+        parent = ParentRun(run=run, step=step, tokens=self.tokens)
         return dataclasses.replace(self, one_time=one_time, ended_by="", parent=parent)

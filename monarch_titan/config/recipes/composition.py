@@ -19,7 +19,7 @@ from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.config.recipes import references, yaml_files
-from monarch_titan.config.recipes.yaml_files import Origin
+from monarch_titan.config.recipes.yaml_files import OptionOrigin
 from monarch_titan.config.shape import in_shape, without_headings
 from monarch_titan.config.sources import RECIPE, line_numbers, without_plus
 from monarch_titan.config.toml_text import as_toml
@@ -202,7 +202,7 @@ def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any
     return references.with_arguments(read(name, choices)).plain()
 
 
-def origins(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Origin]:
+def origins(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, OptionOrigin]:
     """Return the file and the reason of each option of a recipe. Raises like read()."""
     overrides = _group_overrides(name, choices)
     with _composition(name):
@@ -219,7 +219,7 @@ def show(name: str, choices: Mapping[str, str] = NO_CHOICES) -> str:
     return with_reasons(as_toml(compose(name, choices), heading), origins(name, choices))
 
 
-def with_reasons(text: str, known: Mapping[str, Origin]) -> str:
+def with_reasons(text: str, known: Mapping[str, OptionOrigin]) -> str:
     """Put the reason of each option above its line in TOML text. A table without a line passes it to its first key."""
     lines = text.split("\n")
     numbers = line_numbers(text)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from monarch_titan.options.given import SourcedValue, lookup, nested
 
 
-class Origin(NamedTuple):
+class OptionOrigin(NamedTuple):
     file: Path
     reason: list[str]
     """The lines of its comment, if it has one."""
@@ -46,7 +46,7 @@ def _with_texts(given: SourcedValue, node: Any) -> SourcedValue:
     return given
 
 
-def origins(files: Iterable[tuple[Path, str]]) -> dict[str, Origin]:
+def origins(files: Iterable[tuple[Path, str]]) -> dict[str, OptionOrigin]:
     """Return the origin of each option and table, by its dotted path.
 
     Args:
@@ -54,7 +54,7 @@ def origins(files: Iterable[tuple[Path, str]]) -> dict[str, Origin]:
     """
     import yaml
 
-    found: dict[str, Origin] = {}
+    found: dict[str, OptionOrigin] = {}
     for file, table in files:
         text = file.read_text(encoding="utf-8-sig")
         if isinstance(root := yaml.compose(text, yaml.SafeLoader), yaml.MappingNode):
@@ -63,10 +63,10 @@ def origins(files: Iterable[tuple[Path, str]]) -> dict[str, Origin]:
                 if is_table and heading is not None:  # the file's first comment is about its first value
                     heading += reason
                 elif not is_table:
-                    found[path] = Origin(file, [*(heading or ()), *reason])
+                    found[path] = OptionOrigin(file, [*(heading or ()), *reason])
                     heading = None
                 elif reason:  # a later file adds to a table, but replaces a value and thus its reason
-                    found[path] = Origin(file, reason)
+                    found[path] = OptionOrigin(file, reason)
     return found
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Self
 
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -55,7 +55,7 @@ def _has_flock(lock: int) -> bool:
 
 
 def is_held(folder: Path) -> bool:
-    """Return whether this host sees a lock of a run. Raises Unreadable."""
+    """Return whether this host sees a lock of a run. Raises UnreadablePath."""
 
     def test(path: Path) -> bool:
         with path.open("rb") as file:  # enough to test locks, and allowed to a colleague
@@ -84,18 +84,18 @@ def write_text(lock: int, text: str) -> None:
 
 
 def read_text(folder: Path) -> str:
-    """Return the text; empty if no run has started in the folder. Raises Unreadable."""
+    """Return the text; empty if no run has started in the folder. Raises UnreadablePath."""
     return (shared_files.read_file(folder / LOCK) or b"").decode(errors="replace").strip()
 
 
 def holder(folder: Path) -> str:
-    """Return the words for the folder's last controller. Raises Unreadable."""
+    """Return the words for the folder's last controller. Raises UnreadablePath."""
     text = read_text(folder).removesuffix(ENDED)
     return f"process {text}" if HOLDER.fullmatch(text) else f"process {text or 'unknown'} on the host that started it"
 
 
 def has_ended(folder: Path) -> bool:
-    """Return whether the last controller has certainly ended, given that its lock is free. Raises Unreadable."""
+    """Return whether the last controller has certainly ended, given that its lock is free. Raises UnreadablePath."""
     text = read_text(folder)
     if not text or text.endswith(ENDED):
         return True

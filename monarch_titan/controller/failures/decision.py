@@ -1,7 +1,7 @@
 """The decision about a failure of a replica or spare: who is to blame, and what the replica does next.
 
 ``decide`` is a pure function, whose branches are the rows of "Who is to blame" in docs/reference/failures.md.
-``controller.failures.history`` gathers its arguments, and ``controller.ending`` decides about the run as a whole.
+``controller.failures.history`` gathers its arguments, and ``controller.run_outcome`` decides about the run as a whole.
 """
 
 from __future__ import annotations
@@ -11,10 +11,16 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from monarch_titan.control.causes import Kind
+from monarch_titan.control.causes import FailureKind
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.controller.failures.incidents import HOST_SETS, Blame, Incident, Repeat, host_sets
+from monarch_titan.controller.failures.incidents import (
+    HOST_SETS,
+    FailureBlame,
+    FailureIncident,
+    RepeatedFailure,
+    host_sets,
+)
 from monarch_titan.runtime.timeouts import SHORTEST_REPEAT_SECONDS
 
 HOST_LEAD = 4
@@ -22,7 +28,7 @@ HOST_LEAD = 4
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Situation:
+class FailureContext:
     """The run at the moment of a failure. Peers are the other replicas."""
 
     policy: RecoveryPolicy
@@ -64,10 +70,10 @@ class Situation:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Decision:
+class FailureDecision:
     action: Action
-    blame: Blame
-    repeat: Repeat | None
+    blame: FailureBlame
+    repeat: RepeatedFailure | None
     suspects: frozenset[str]
     """The hosts to exclude."""
     may_be_chance: bool
@@ -84,7 +90,7 @@ class Decision:
     """Whether the run may return to a checkpoint, should no replica have a state now."""
 
 
-def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> Decision:
+def decide(failure: FailureIncident, earlier: Sequence[FailureIncident], run: FailureContext) -> FailureDecision:
     """Decide about a failure, given the earlier ones of all replicas and spares in their order."""
     failures = [*earlier, failure]
     in_a_row = [each for each in failures if each.owner == failure.owner][-run.failures :]
@@ -94,17 +100,17 @@ def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> De
     action = _advice(in_a_row, run, repeat, counts=counts)
     bad_hosts: frozenset[str] = frozenset()
     if is_outage:
-        blame = Blame.OUTAGE  # the file server is down
+        blame = FailureBlame.OUTAGE  # the file server is down
     elif repeat is not None and _stays(repeat, run, action):
         blame = repeat.blame  # a callback has raised at step 1,000 for an hour, or a document has made a kernel fail
     elif bad_hosts := _hosts_that_fail_most(failure, failures, run):
-        blame = Blame.HOST  # a GPU crashes once a day, and passes its check
+        blame = FailureBlame.HOST  # a GPU crashes once a day, and passes its check
     else:
-        blame = Blame.UNKNOWN  # a single crash, a lost host, or a repeat that may still pass
+        blame = FailureBlame.UNKNOWN  # a single crash, a lost host, or a repeat that may still pass
 
     ends_run = blame.ends_run or run.is_failing
     # A stop would wait for the step that fails, and by then the copy before that step would be in doubt.
-    stops_at_failure = run.is_stopping and repeat is not None and repeat.blame is Blame.CODE
+    stops_at_failure = run.is_stopping and repeat is not None and repeat.blame is FailureBlame.CODE
     saves_only = run.has_last_copy and (ends_run or stops_at_failure)
     if saves_only:
         action = Action.RESPAWN
@@ -113,9 +119,9 @@ def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> De
     else:
         action = _with_hosts(action, failure, failures, run, blame, repeat)
     moves = action is Action.REALLOCATE and run.has_hosts and failure.fault is not StateFault.BAD_HOST
-    is_innocent = blame is Blame.OUTAGE and (failure.kind is Kind.OUTAGE or not failure.had_begun)
+    is_innocent = blame is FailureBlame.OUTAGE and (failure.kind is FailureKind.OUTAGE or not failure.had_begun)
     has_one_place = repeat is not None and in_a_row[0] in repeat.failures
-    return Decision(
+    return FailureDecision(
         action=action,
         blame=blame,
         repeat=repeat,
@@ -132,8 +138,8 @@ def decide(failure: Incident, earlier: Sequence[Incident], run: Situation) -> De
 # Who is to blame -----------------------------------------------------------------------------------------------------
 
 
-def _stops_all(failure: Incident, failures: list[Incident], run: Situation) -> bool:
-    if failure.kind is Kind.OUTAGE:
+def _stops_all(failure: FailureIncident, failures: list[FailureIncident], run: FailureContext) -> bool:
+    if failure.kind is FailureKind.OUTAGE:
         return not run.peers_train
     if run.has_healthy_peer or not failure.had_worked:
         return False
@@ -141,36 +147,40 @@ def _stops_all(failure: Incident, failures: list[Incident], run: Situation) -> b
     return host_sets(alike) > 1 if run.is_cluster else len(alike) > 1
 
 
-def _repeat(failure: Incident, failures: list[Incident], run: Situation) -> Repeat | None:
+def _repeat(failure: FailureIncident, failures: list[FailureIncident], run: FailureContext) -> RepeatedFailure | None:
     """Return the failures at this one's step or batch, if it is not the first there."""
     longest = run.policy.max_outage_seconds
     at_batch = [each for each in failures if each.has_batch_of(failure) and not each.batch_passed]
-    at_batch = [each for each in at_batch if each.may_be_users or each.kind is Kind.OUTAGE]
+    at_batch = [each for each in at_batch if each.may_be_users or each.kind is FailureKind.OUTAGE]
     if failure in at_batch and len({each.owner for each in at_batch}) > 1:
-        return Repeat(Blame.DATA, at_batch, longest)  # it has followed the shard to a peer
+        return RepeatedFailure(FailureBlame.DATA, at_batch, longest)  # it has followed the shard to a peer
     at_step = [each for each in failures if each.step == failure.step and not each.step_passed]
     at_step = [each for each in at_step if each.step is not None and each.may_be_users and not each.had_worked]
     owners = [each.owner for each in at_step]
     # Each replica's first failure is no repeat: the power may have failed for all at once.
     if failure in at_step and owners.count(failure.owner) > 1 and run.peers_with_state.issubset(owners):
-        return Repeat(Blame.CODE, at_step, longest)
-    return Repeat(Blame.DATA, at_batch, longest) if run.peers_with_state and failure in at_batch[1:] else None
+        return RepeatedFailure(FailureBlame.CODE, at_step, longest)
+    return (
+        RepeatedFailure(FailureBlame.DATA, at_batch, longest)
+        if run.peers_with_state and failure in at_batch[1:]
+        else None
+    )
 
 
-def _stays(repeat: Repeat, run: Situation, action: Action) -> bool:
+def _stays(repeat: RepeatedFailure, run: FailureContext, action: Action) -> bool:
     """Return whether the time is up, and neither other hosts nor a peer have got past the place."""
     is_at_users_limit = action is run.advice is Action.GIVE_UP and not run.peers_with_state
-    if is_at_users_limit and repeat.blame is Blame.CODE:
+    if is_at_users_limit and repeat.blame is FailureBlame.CODE:
         return True  # the user's own limit ends the run, which should still save its copy and name the step
     if _may_be_gpus(repeat, run) or _needs_second_try(repeat, run):
         return False
-    if repeat.blame is Blame.DATA:
+    if repeat.blame is FailureBlame.DATA:
         return repeat.is_due and host_sets(repeat.failures) > 1 and not _needs_peer(repeat)
     peers_repeat = all(repeat.tries[peer] > 1 for peer in run.peers_with_state)
     return repeat.is_due and peers_repeat and (repeat.has_tried_other_hosts or not run.is_cluster)
 
 
-def _may_be_gpus(repeat: Repeat, run: Situation) -> bool:
+def _may_be_gpus(repeat: RepeatedFailure, run: FailureContext) -> bool:
     """Return whether the last GPU has reported a fault of its own, and further hosts are worth the wait.
 
     A replica fails with ECC errors, waits two hours in the queue, and gets a second bad host. Its hour is over, and
@@ -180,10 +190,10 @@ def _may_be_gpus(repeat: Repeat, run: Situation) -> bool:
     last = repeat.failures[-1]
     is_cleared = repeat.clears_hosts or len(repeat.tries) > 1
     has_outlasted = last.time > first.time + run.policy.max_outage_seconds
-    return run.is_cluster and last.kind is Kind.GPU_FAULT and not (is_cleared or has_outlasted)
+    return run.is_cluster and last.kind is FailureKind.GPU_FAULT and not (is_cleared or has_outlasted)
 
 
-def _needs_second_try(repeat: Repeat, run: Situation) -> bool:
+def _needs_second_try(repeat: RepeatedFailure, run: FailureContext) -> bool:
     """Return whether the first step on new hosts has failed only once, with an error that may pass.
 
     A replica fails on a bad host, waits two hours in the queue, and has one error of NCCL on the next. Its hour is
@@ -191,17 +201,21 @@ def _needs_second_try(repeat: Repeat, run: Situation) -> bool:
     """
     is_new_job = repeat.failures[0].age < SHORTEST_REPEAT_SECONDS
     kind = repeat.failures[-1].kind
-    is_unclear = not kind.always_counts and kind is not Kind.GPU_FAULT
-    return run.is_cluster and repeat.blame is Blame.CODE and repeat.has_just_moved and is_unclear and not is_new_job
+    is_unclear = not kind.always_counts and kind is not FailureKind.GPU_FAULT
+    return (
+        run.is_cluster and repeat.blame is FailureBlame.CODE and repeat.has_just_moved and is_unclear and not is_new_job
+    )
 
 
-def _needs_peer(repeat: Repeat) -> bool:
+def _needs_peer(repeat: RepeatedFailure) -> bool:
     """Return whether a peer must try the batch: as the first of each attempt, it does not tell if the hosts work."""
     is_untried = len(repeat.tries) == 1 and not any(each.awaited_peer for each in repeat.failures)
-    return repeat.blame is Blame.DATA and repeat.is_due and is_untried
+    return repeat.blame is FailureBlame.DATA and repeat.is_due and is_untried
 
 
-def _hosts_that_fail_most(failure: Incident, failures: list[Incident], run: Situation) -> frozenset[str]:
+def _hosts_that_fail_most(
+    failure: FailureIncident, failures: list[FailureIncident], run: FailureContext
+) -> frozenset[str]:
     """Return the failure's suspects that are far ahead of all other hosts. Each batch counts once."""
     if not run.is_cluster or failure.step is None or failure.kind.is_external:
         return frozenset()
@@ -241,23 +255,23 @@ def _explained_by_chance(worst: int, usual: int) -> int:
     return min(2 * worst, max(worst, 3 * usual + 2))
 
 
-def _usual_suspects(failure: Incident, recent: list[Incident]) -> frozenset[str]:
+def _usual_suspects(failure: FailureIncident, recent: list[FailureIncident]) -> frozenset[str]:
     """Return the host whose ranks have failed most often, or all hosts if no rank is known."""
     known = (each for each in recent if each.rank is not None)
     counts = Counter(host for each in known for host in each.suspects if host in failure.hosts)
     return frozenset([host for host, _ in counts.most_common(1)] or failure.hosts)
 
 
-def _failed_restarts(failure: Incident, failures: list[Incident]) -> list[Incident]:
+def _failed_restarts(failure: FailureIncident, failures: list[FailureIncident]) -> list[FailureIncident]:
     return [each for each in failures if each.progress == failure.progress and each.had_worked]
 
 
 # What happens next ---------------------------------------------------------------------------------------------------
 
 
-def _is_excused(failure: Incident, in_a_row: list[Incident], run: Situation) -> bool:
+def _is_excused(failure: FailureIncident, in_a_row: list[FailureIncident], run: FailureContext) -> bool:
     """Return whether waiting or other hosts may help, so that a failure does not count towards ``max_failures``."""
-    if failure.kind is Kind.NO_HOSTS and run.peers_may_load:
+    if failure.kind is FailureKind.NO_HOSTS and run.peers_may_load:
         return True  # a run resumes while one of its hosts is in repair
     if not run.has_trained or run.is_ending or failure.kind.always_counts:
         return False  # a wrong path in a new job, or a KeyError
@@ -268,17 +282,19 @@ def _is_excused(failure: Incident, in_a_row: list[Incident], run: Situation) -> 
     has_outlasted = failure.time - in_a_row[0].time > run.policy.max_outage_seconds
     if not run.is_cluster or (has_outlasted and host_sets(in_a_row) >= HOST_SETS):
         return False  # there are no other hosts, or they have not helped
-    return run.peers_train or failure.kind is Kind.GPU_FAULT
+    return run.peers_train or failure.kind is FailureKind.GPU_FAULT
 
 
-def _may_pass(failures: list[Incident], run: Situation, repeat: Repeat | None) -> bool:
+def _may_pass(failures: list[FailureIncident], run: FailureContext, repeat: RepeatedFailure | None) -> bool:
     """Return whether some failures have their hour left. At one a minute, the default limits would be reached first."""
     has_time = failures[-1].time < failures[0].time + min(failures[0].patience, run.policy.max_outage_seconds)
     is_open = repeat is not None and (not repeat.is_due or _needs_peer(repeat) or _needs_second_try(repeat, run))
     return (has_time or is_open) and not (run.has_own_limit or run.is_ending)
 
 
-def _advice(in_a_row: list[Incident], run: Situation, repeat: Repeat | None, *, counts: bool) -> Action:
+def _advice(
+    in_a_row: list[FailureIncident], run: FailureContext, repeat: RepeatedFailure | None, *, counts: bool
+) -> Action:
     """Return the policy's action, unless it gives up for failures that do not count, or that may still pass."""
     policy = run.policy
     if run.advice is not Action.GIVE_UP or run.failures < policy.max_failures:
@@ -289,31 +305,41 @@ def _advice(in_a_row: list[Incident], run: Situation, repeat: Repeat | None, *, 
 
 
 def _with_hosts(
-    action: Action, failure: Incident, failures: list[Incident], run: Situation, blame: Blame, repeat: Repeat | None
+    action: Action,
+    failure: FailureIncident,
+    failures: list[FailureIncident],
+    run: FailureContext,
+    blame: FailureBlame,
+    repeat: RepeatedFailure | None,
 ) -> Action:
     """Return the action with a change of hosts if one is needed, and without one that cannot help."""
     if action is Action.GIVE_UP or not run.has_hosts:
         return action
-    if blame is Blame.HOST or failure.fault is StateFault.BAD_HOST:
+    if blame is FailureBlame.HOST or failure.fault is StateFault.BAD_HOST:
         return Action.REALLOCATE
     if run.is_cluster and repeat is not None and repeat.is_due_next and not repeat.has_tried_other_hosts:
         return Action.REALLOCATE  # each try replays for 40 minutes, so the fourth would come late
-    if action is Action.REALLOCATE and failure.kind is Kind.OUTAGE and run.is_stopping:
+    if action is Action.REALLOCATE and failure.kind is FailureKind.OUTAGE and run.is_stopping:
         return Action.GIVE_UP  # a run that is to stop must not queue for hosts
-    if blame is Blame.OUTAGE and not failure.kind.is_of_gpu:
-        may_be_hosts = run.is_cluster and failure.kind is not Kind.OUTAGE
+    if blame is FailureBlame.OUTAGE and not failure.kind.is_of_gpu:
+        may_be_hosts = run.is_cluster and failure.kind is not FailureKind.OUTAGE
         stays = not may_be_hosts or host_sets(_failed_restarts(failure, failures)) >= HOST_SETS
-    elif failure.kind is Kind.IMPORT and not run.has_healthy_peer:
+    elif failure.kind is FailureKind.IMPORT and not run.has_healthy_peer:
         # A package is missing in the environment. Only in a job that has run before may one host lack its mount.
-        alike = [each for each in failures if each.kind is Kind.IMPORT and each.progress == failure.progress]
+        alike = [each for each in failures if each.kind is FailureKind.IMPORT and each.progress == failure.progress]
         stays = not (run.has_trained or run.resumes) or host_sets(alike) > 1
     else:  # with NO_HOSTS, it is a peer that lacks hosts
-        stays = failure.kind is Kind.NO_HOSTS or (repeat is not None and repeat.clears_hosts)
+        stays = failure.kind is FailureKind.NO_HOSTS or (repeat is not None and repeat.clears_hosts)
     return Action.RESPAWN if stays else action
 
 
 def _may_return(
-    failure: Incident, failures: list[Incident], run: Situation, repeat: Repeat | None, *, counts: bool
+    failure: FailureIncident,
+    failures: list[FailureIncident],
+    run: FailureContext,
+    repeat: RepeatedFailure | None,
+    *,
+    counts: bool,
 ) -> bool:
     if run.is_stopping:  # it must not queue for hosts, and a checkpoint gives it nothing new to save
         return run.has_hosts and (run.is_single or run.failures == 1)
@@ -321,9 +347,11 @@ def _may_return(
         return run.is_single
     recent = [each for each in failures if each.progress == failure.progress]
     since_return = (each for each in recent if each.returns == failure.returns)
-    if not counts or any(each.kind is Kind.NO_HOSTS or each.fault is StateFault.COPY_LOST for each in since_return):
+    if not counts or any(
+        each.kind is FailureKind.NO_HOSTS or each.fault is StateFault.COPY_LOST for each in since_return
+    ):
         return True
-    may_be_outside = failure.had_worked and (run.is_cluster or failure.kind is Kind.OUTAGE)
+    may_be_outside = failure.had_worked and (run.is_cluster or failure.kind is FailureKind.OUTAGE)
     if not (run.has_trained or (run.resumes and (failure.step is not None or may_be_outside))):
         return False  # a new job with a bug, or a resumed one whose changed code cannot start
     # A memory leak strikes at another step each time, and each replay resets the count of failures.

@@ -6,10 +6,10 @@ import itertools
 from collections import defaultdict
 from dataclasses import dataclass
 
-from monarch_titan.control.causes import Kind
-from monarch_titan.control.contracts import Allocation
-from monarch_titan.controller.failures.decision import Decision
-from monarch_titan.controller.failures.incidents import Blame, Incident, host_sets
+from monarch_titan.control.causes import FailureKind
+from monarch_titan.control.contracts import HostAllocation
+from monarch_titan.controller.failures.decision import FailureDecision
+from monarch_titan.controller.failures.incidents import FailureBlame, FailureIncident, host_sets
 
 IN_A_ROW = "a replica failed there again and again"
 MOST_OFTEN = "it has failed far more often than other hosts, on different batches"
@@ -19,13 +19,13 @@ MOST_OFTEN = "it has failed far more often than other hosts, on different batche
 class _Suspicion:
     """A failure for which some of its hosts may be excluded."""
 
-    hosts: Allocation
+    hosts: HostAllocation
     is_gpu_fault: bool
     is_doubtful: bool
     """Whether a passing fault may explain it, or the failures have also hit other hosts."""
 
 
-class Exclusions:
+class HostExclusions:
     """The suspects of one start. They stay excluded while their owner fails, so that it tries other hosts."""
 
     def __init__(self) -> None:
@@ -33,13 +33,13 @@ class Exclusions:
         """Owner -> those since its last progress."""
         self._suspected: set[str] = set()
 
-    def carry_out(self, failure: Incident, decision: Decision, hosts: Allocation) -> None:
+    def carry_out(self, failure: FailureIncident, decision: FailureDecision, hosts: HostAllocation) -> None:
         """Count a failure against its host, and exclude the suspects of its decision."""
-        is_gpu_fault = failure.kind is Kind.GPU_FAULT
-        if failure.rank is not None and (is_gpu_fault or decision.blame is not Blame.OUTAGE):
+        is_gpu_fault = failure.kind is FailureKind.GPU_FAULT
+        if failure.rank is not None and (is_gpu_fault or decision.blame is not FailureBlame.OUTAGE):
             hosts.note_failure(failure.suspects, is_gpu_fault=is_gpu_fault)
         if decision.suspects:
-            is_proven = decision.blame is Blame.HOST
+            is_proven = decision.blame is FailureBlame.HOST
             hosts.suspect(decision.suspects, MOST_OFTEN if is_proven else IN_A_ROW, longer_each_time=is_proven)
         if decision.suspects or is_gpu_fault:
             # A file that returns just as the replica moves looks like a bad host. That is unlikely to happen twice.

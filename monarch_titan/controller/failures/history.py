@@ -9,18 +9,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from monarch_titan.control.causes import Kind
-from monarch_titan.control.contracts import Allocation, Failure
+from monarch_titan.control.causes import FailureKind
+from monarch_titan.control.contracts import HostAllocation, ReplicaFailure
 from monarch_titan.control.data_positions import AWAY_OUTER_STEPS, AWAY_STEPS
 from monarch_titan.control.events import Event, RepeatEnded
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.controller.end_barrier import EndBarrier
-from monarch_titan.controller.failures.decision import Decision, Situation, decide
-from monarch_titan.controller.failures.exclusions import Exclusions
-from monarch_titan.controller.failures.incidents import Blame, Incident, Repeat
+from monarch_titan.controller.failures.decision import FailureContext, FailureDecision, decide
+from monarch_titan.controller.failures.exclusions import HostExclusions
+from monarch_titan.controller.failures.incidents import FailureBlame, FailureIncident, RepeatedFailure
+from monarch_titan.controller.full_restart import FullRestart
 from monarch_titan.controller.replica_record import ReplicaRecord
-from monarch_titan.controller.restart import Restart
-from monarch_titan.controller.wait_limits import Patience
+from monarch_titan.controller.wait_limits import WaitLimits
 from monarch_titan.errors import one_line
 
 KEPT_FAILURES = 4096
@@ -30,12 +30,12 @@ KEPT_FAILURES = 4096
 class _Wait(NamedTuple):
     """A replica's wait for a peer to try the batch of its failure."""
 
-    failure: Incident
+    failure: FailureIncident
     last_step: int
     last_outer_step: int
 
 
-class Failures:
+class FailureHistory:
     """The failures of one start of a run.
 
     Args:
@@ -48,9 +48,9 @@ class Failures:
         self,
         records: Sequence[ReplicaRecord],
         policy: RecoveryPolicy,
-        patience: Patience,
+        patience: WaitLimits,
         barrier: EndBarrier,
-        restart: Restart,
+        restart: FullRestart,
         log: Callable[[Event], None],
         *,
         is_cluster: bool,
@@ -70,17 +70,17 @@ class Failures:
         self._trained_seconds = trained_seconds
         self._trains_since = math.inf
         self._has_own_limit = policy.max_failures != RecoveryPolicy().max_failures
-        self._all: list[Incident] = []
-        self._open: deque[Incident] = deque(maxlen=KEPT_FAILURES)
+        self._all: list[FailureIncident] = []
+        self._open: deque[FailureIncident] = deque(maxlen=KEPT_FAILURES)
         """Those whose step or batches no replica has got past yet."""
-        self._repeats: dict[str, Repeat] = {}
+        self._repeats: dict[str, RepeatedFailure] = {}
         """Those among them that have repeated, by their place."""
         self._reached = 0
         """The highest step that a replica has begun."""
         self._of_spares: defaultdict[str, list[bool]] = defaultdict(list)
         """Spare -> whether each of its consecutive failures counts."""
         self._waits: dict[str, _Wait] = {}
-        self._exclusions = Exclusions()
+        self._exclusions = HostExclusions()
 
     # Progress --------------------------------------------------------------------------------------------------------
 
@@ -106,7 +106,7 @@ class Failures:
         self._open = deque(still_open, maxlen=KEPT_FAILURES)
         for place, repeat in list(self._repeats.items()):
             last = repeat.failures[-1]
-            if last.batch_passed if repeat.blame is Blame.DATA else last.step_passed:
+            if last.batch_passed if repeat.blame is FailureBlame.DATA else last.step_passed:
                 del self._repeats[place]
                 self._log(RepeatEnded(place=place, outcome=outcome))
 
@@ -118,13 +118,13 @@ class Failures:
     def report_blocked_shards(self) -> None:
         """Warn, at the last step, of each batch that has failed more than once and was never trained."""
         untrained = [each for each in self._open if each.batches and not each.batch_passed]
-        for place, count in Counter(each.place(Blame.DATA) for each in untrained).items():
+        for place, count in Counter(each.place(FailureBlame.DATA) for each in untrained).items():
             if count > 1:
                 self._exclusions.readmit_open()
                 self._log(RepeatEnded(place=place, outcome="untrained"))
 
     def wait_is_over(self, record: ReplicaRecord) -> bool:
-        """Return False while a replica carries out ``Decision.awaits_peer``, and its peers can do without it."""
+        """Return False while a replica carries out ``FailureDecision.awaits_peer``, and its peers can do without it."""
         if (wait := self._waits.get(record.name)) is None:
             return True
         has_trained = self._patience.furthest + self._repeated_steps > wait.last_step
@@ -144,7 +144,9 @@ class Failures:
 
     # Decisions -------------------------------------------------------------------------------------------------------
 
-    def of_replica(self, record: ReplicaRecord, failure: Failure, *, run_fails: bool) -> tuple[Incident, Decision]:
+    def of_replica(
+        self, record: ReplicaRecord, failure: ReplicaFailure, *, run_fails: bool
+    ) -> tuple[FailureIncident, FailureDecision]:
         """Decide about the failure of an attempt that has not ended yet. ``run_fails``: the run is already failing."""
         advice = None
         if record.wanted and not (failure.hopeless or run_fails):
@@ -164,18 +166,18 @@ class Failures:
         )
         return incident, self._decide(incident, situation, record.hosts)
 
-    def of_spare(self, owner: str, failure: Failure, hosts: Allocation | None) -> Decision:
+    def of_spare(self, owner: str, failure: ReplicaFailure, hosts: HostAllocation | None) -> FailureDecision:
         """Decide about the failure of a spare."""
         earlier = self._of_spares[owner]
         advice = None if failure.hopeless else RecoveryPolicy.next(self._policy, len(earlier) + 1)
         if hosts is None:
-            incident = self._incident(owner, replace(failure, kind=Kind.NO_HOSTS), ())
+            incident = self._incident(owner, replace(failure, kind=FailureKind.NO_HOSTS), ())
         else:
             incident = self._incident(owner, failure, hosts.names)
         situation = replace(
             self._situation(advice, len(earlier), sum(earlier), [each for each in self._records if each.has_state]),
             has_hosts=hosts is not None,
-            has_advanced=failure.kind is not Kind.OUTAGE,  # replicas need less storage to train than to start
+            has_advanced=failure.kind is not FailureKind.OUTAGE,  # replicas need less storage to train than to start
         )
         decision = self._decide(incident, situation, hosts)
         earlier.append(decision.counts)
@@ -185,12 +187,14 @@ class Failures:
         """Return the consecutive failures of a spare. Those of a replica are in its record."""
         return len(self._of_spares[spare])
 
-    def _decide(self, incident: Incident, situation: Situation, hosts: Allocation | None) -> Decision:
+    def _decide(
+        self, incident: FailureIncident, situation: FailureContext, hosts: HostAllocation | None
+    ) -> FailureDecision:
         decision = decide(incident, self._all, situation)
         incident.counted = decision.counts
         incident.moved = decision.action is Action.REALLOCATE
         incident.awaited_peer = decision.awaits_peer
-        incident.has_blamed_host = decision.blame is Blame.HOST
+        incident.has_blamed_host = decision.blame is FailureBlame.HOST
         self._all.append(incident)
         if len(self._all) > KEPT_FAILURES:  # the first failures of a standstill have started its clocks
             del self._all[0 if self._all[0].progress < incident.progress else KEPT_FAILURES // 2]
@@ -198,7 +202,7 @@ class Failures:
             self._open.append(incident)
         if decision.repeat is not None:
             self._repeats[decision.repeat.place] = decision.repeat
-        if decision.blame is Blame.OUTAGE:
+        if decision.blame is FailureBlame.OUTAGE:
             self.note_passed(math.inf, "outage")
         if decision.awaits_peer:  # some dataloaders cannot be taken over, so it waits at most twice as long
             last_step = incident.progress + self._repeated_steps + 2 * AWAY_STEPS
@@ -222,9 +226,11 @@ class Failures:
         self._has_own_limit |= failures >= policy.max_failures and action is not Action.GIVE_UP
         return action, cause
 
-    def _situation(self, advice: Action | None, earlier: int, counted: int, peers: list[ReplicaRecord]) -> Situation:
+    def _situation(
+        self, advice: Action | None, earlier: int, counted: int, peers: list[ReplicaRecord]
+    ) -> FailureContext:
         """Return the situation of a failure that follows ``earlier`` ones in a row, of which ``counted`` count."""
-        return Situation(
+        return FailureContext(
             policy=self._policy,
             advice=advice,
             has_own_limit=self._has_own_limit,
@@ -241,15 +247,15 @@ class Failures:
             has_healthy_peer=any(not each.failures for each in peers),
         )
 
-    def _incident_of(self, record: ReplicaRecord, failure: Failure) -> Incident:
+    def _incident_of(self, record: ReplicaRecord, failure: ReplicaFailure) -> FailureIncident:
         attempt = record.attempt
         fault = (attempt.forced_failure or failure).state_fault
         waits_for_hosts = bool(attempt.asking) and self._patience.lacks_hosts()
         kind = failure.kind
         if fault is not None or failure.hopeless:
-            kind = Kind.MISTAKE
+            kind = FailureKind.MISTAKE
         elif (record.hosts is None or waits_for_hosts) and not kind.always_counts:
-            kind = Kind.NO_HOSTS
+            kind = FailureKind.NO_HOSTS
         names = attempt.hosts if record.hosts is None else record.hosts.names
         incident = self._incident(record.name, replace(failure, kind=kind), names)
         incident = replace(incident, fault=fault, had_begun=attempt.has_begun)
@@ -264,14 +270,14 @@ class Failures:
         incident = replace(incident, step=at.step, shard=at.shard, batches=at.batches, began=attempt.at_time)
         return replace(incident, trained=trained, had_worked=had_worked)
 
-    def _incident(self, owner: str, failure: Failure, names: Sequence[str]) -> Incident:
+    def _incident(self, owner: str, failure: ReplicaFailure, names: Sequence[str]) -> FailureIncident:
         """Return the incident of a failure during a start."""
         now = asyncio.get_running_loop().time()
         hosts = tuple(names) if self._is_cluster else (owner,)
         suspects = hosts
         if failure.rank is not None and hosts:
             suspects = (hosts[failure.rank * len(hosts) // self._records[0].ranks],)
-        return Incident(
+        return FailureIncident(
             owner=owner,
             cause=failure.cause,
             kind=failure.kind,
@@ -280,7 +286,7 @@ class Failures:
             hosts=hosts,
             rank=failure.rank,
             suspects=frozenset(suspects),
-            had_worked=not failure.kind.always_counts and failure.kind is not Kind.NO_HOSTS,
+            had_worked=not failure.kind.always_counts and failure.kind is not FailureKind.NO_HOSTS,
             progress=self._patience.furthest,
             returns=self._restart.return_count,
         )

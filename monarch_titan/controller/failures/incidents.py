@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from monarch_titan.control.causes import Kind
+from monarch_titan.control.causes import FailureKind
 from monarch_titan.control.copies import StateFault
 from monarch_titan.runtime.timeouts import REPEAT_SECONDS, SHORTEST_REPEAT_SECONDS
 
@@ -25,7 +25,7 @@ HOST_SETS = 3
 """Sets of hosts that must fail alike before a move is useless. Two bad ones in a row are too common."""
 
 
-class Blame(Enum):
+class FailureBlame(Enum):
     UNKNOWN = ""
     CODE = "code"
     DATA = "data"
@@ -35,18 +35,18 @@ class Blame(Enum):
     @property
     def ends_run(self) -> bool:
         """Whether only a person can help."""
-        return self in (Blame.CODE, Blame.DATA)
+        return self in (FailureBlame.CODE, FailureBlame.DATA)
 
 
 @dataclass(kw_only=True, slots=True, eq=False)
-class Incident:
+class FailureIncident:
     """A failure with its circumstances."""
 
     owner: str
     """The replica or spare, such as ``replica1``."""
     cause: str = ""
     """For messages only."""
-    kind: Kind = Kind.UNCLEAR
+    kind: FailureKind = FailureKind.UNCLEAR
     fault: StateFault | None = None
     time: float = 0.0
     began: float = 0.0
@@ -99,51 +99,51 @@ class Incident:
         """Seconds for which such failures may go on. A new job has little to lose, and probably a bug."""
         return min(self.age, REPEAT_SECONDS)
 
-    def place(self, blame: Blame) -> str:
+    def place(self, blame: FailureBlame) -> str:
         """Name its batches for the data, and else its step. Batches count from 0, as in ``batches_skipped``."""
-        if blame is not Blame.DATA:
+        if blame is not FailureBlame.DATA:
             return f"step {self.step}"
         batches = self.batches
         numbers = f"batch {batches[0]}" if len(batches) == 1 else f"batches {batches[0]} to {batches[-1]}"
         return f"{numbers} of shard {self.shard}"
 
-    def has_batch_of(self, other: Incident) -> bool:
+    def has_batch_of(self, other: FailureIncident) -> bool:
         overlaps = max(self.batches.start, other.batches.start) < min(self.batches.stop, other.batches.stop)
         return self.shard == other.shard and overlaps
 
-    def is_elsewhere_than(self, other: Incident) -> bool:
+    def is_elsewhere_than(self, other: FailureIncident) -> bool:
         """Return whether the hosts of an earlier failure cannot have caused this one."""
         if other.rank == self.rank:
             return other.suspects.isdisjoint(self.hosts)
         return set(other.hosts).isdisjoint(self.hosts)  # the rank that fails first may be a victim of another host
 
 
-def host_sets(failures: Sequence[Incident]) -> int:
+def host_sets(failures: Sequence[FailureIncident]) -> int:
     """Return on how many different sets of hosts some failures have happened, up to ``HOST_SETS``."""
-    different: list[Incident] = []
+    different: list[FailureIncident] = []
     for each in failures:
         if len(different) < HOST_SETS and all(each.is_elsewhere_than(before) for before in different):
             different.append(each)
     return len(different)
 
 
-class Repeat:
-    """The failures at one step (``Blame.CODE``) or one batch (``Blame.DATA``), which no replica has got past.
+class RepeatedFailure:
+    """The failures at one step (blame ``CODE``) or one batch (blame ``DATA``), which no replica has got past.
 
     Args:
         longest: ``max_outage_seconds``.
     """
 
-    def __init__(self, blame: Blame, failures: Sequence[Incident], longest: float) -> None:
+    def __init__(self, blame: FailureBlame, failures: Sequence[FailureIncident], longest: float) -> None:
         self.blame = blame
         self.failures = failures
         self.place = failures[0].place(blame)
         self.tries = Counter(each.owner for each in failures)
         seconds = failures[0].patience
         usual_kind = statistics.mode(each.kind for each in failures)
-        if usual_kind is Kind.OUTAGE:  # one file is away, while the other replicas train
+        if usual_kind is FailureKind.OUTAGE:  # one file is away, while the other replicas train
             seconds = longest
-        elif usual_kind is Kind.HANG and blame is Blame.DATA:
+        elif usual_kind is FailureKind.HANG and blame is FailureBlame.DATA:
             seconds *= HANG_FACTOR
         # In a run's first minute, two unrelated crashes would outlast that time.
         self._needs_tries = seconds < SHORTEST_REPEAT_SECONDS and max(self.tries.values()) < TRIES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from monarch_titan.control.contracts import Allocation, Failure
+from monarch_titan.control.contracts import HostAllocation, ReplicaFailure
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.events import BatchesCleared, OutlierFound
 from monarch_titan.controller.replica_record import ReplicaRecord
@@ -15,7 +15,7 @@ class SuspectHosts:
 
     def __init__(self, records: Sequence[ReplicaRecord]) -> None:
         self._records = records
-        self._outliers: dict[int, tuple[ReplicaRecord, Allocation]] = {}
+        self._outliers: dict[int, tuple[ReplicaRecord, HostAllocation]] = {}
         """Shard -> the replica that was last an outlier on it, and that replica's hosts at the time."""
 
     def note_outlier(self, event: OutlierFound) -> None:
@@ -37,4 +37,4 @@ class SuspectHosts:
             and any(each.has_state for each in self._records if each is not record)
         ):
             cause = "it was an outlier twice on batches that a peer trained normally"
-            record.force_failure(Failure(cause=cause, state_fault=StateFault.BAD_HOST))
+            record.force_failure(ReplicaFailure(cause=cause, state_fault=StateFault.BAD_HOST))

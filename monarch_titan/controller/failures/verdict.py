@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from monarch_titan.controller.failures.incidents import Blame, Incident
+from monarch_titan.controller.failures.incidents import FailureBlame, FailureIncident
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
-    """The failure that has ended a run. With ``Blame.UNKNOWN``, the run had no state to try again from."""
+class FatalFailure:
+    """The failure that has ended a run. With ``FailureBlame.UNKNOWN``, the run had no state to try again from."""
 
-    blame: Blame
-    failure: Incident
+    blame: FailureBlame
+    failure: FailureIncident
 
     @property
     def place(self) -> str:
@@ -28,7 +28,7 @@ class Verdict:
             saved: the step of the newest checkpoint.
             skips: the steps of data to skip from there to get past the failure, if that can help.
         """
-        if self.blame is Blame.DATA:
+        if self.blame is FailureBlame.DATA:
             rank = "" if self.failure.rank is None else f", on rank {self.failure.rank}"
             finding = f"the data fails each time at {self.place}{rank}"
         else:
@@ -59,10 +59,10 @@ class SavedBatches:
         first = self._last_until(step) or 0
         self._by_step = {each: batches for each, batches in self._by_step.items() if each >= first}
 
-    def steps_to_skip(self, verdict: Verdict, saved: int, *, is_single: bool) -> int | None:
+    def steps_to_skip(self, verdict: FatalFailure, saved: int, *, is_single: bool) -> int | None:
         """Return the second number of ``monarch.skip_data`` that gets past a failure, if the data may be its cause."""
         failure = verdict.failure
-        if failure.step is None or not (is_single or verdict.blame is Blame.DATA):
+        if failure.step is None or not (is_single or verdict.blame is FailureBlame.DATA):
             return None
         known = self._last_until(saved)
         committed = () if known is None else self._by_step[known]

@@ -15,7 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple, TypeAlias
 
-from monarch_titan.data.chat.chat_marks import MARK, TAG, THINK_TAG, MarkedChat, Place, Span, unmarked
+from monarch_titan.data.chat.chat_marks import MARK, TAG, THINK_TAG, MarkedChat, RenderedPlace, Span, unmarked
 
 RENDERED_ANSWERS = 16
 """Up to this many answers, each is rendered as the last turn. That takes quadratic time, so longer chats use frames."""
@@ -24,11 +24,11 @@ Render: TypeAlias = Callable[[int, bool], str]
 """Renders a number of the chat's first messages, with or without the prompt for an answer."""
 
 
-class Unfit(ValueError):
+class UnfitChat(ValueError):
     """A chat cannot be trained correctly with this template. The message is the end of a sentence about the row."""
 
 
-class Turn(NamedTuple):
+class ChatTurn(NamedTuple):
     """A prompt, and the answer that is generated after it."""
 
     text: str
@@ -38,14 +38,14 @@ class Turn(NamedTuple):
     """The end of the template's prompt that the template's answer lacks, such as ``<think>``."""
 
 
-def last_turn(render: Render, marked: MarkedChat, index: int) -> Turn:
-    """Return the answer in a message as it is generated. Raises Unfit."""
+def last_turn(render: Render, marked: MarkedChat, index: int) -> ChatTurn:
+    """Return the answer in a message as it is generated. Raises UnfitChat."""
     text = render(index + 1, False)
     if index == 0:  # templates cannot render an empty chat
-        return Turn(text, next((each.begin for each in marked.places(text) if each.message == 0), len(text)))
+        return ChatTurn(text, next((each.begin for each in marked.places(text) if each.message == 0), len(text)))
     prompt = render(index, True)
     if text.startswith(prompt):
-        return Turn(text, len(prompt))
+        return ChatTurn(text, len(prompt))
 
     # The answer may change the turns before it, as gpt-oss drops the reasoning of its calls. The prompt's form counts.
     ends = {mark[0]: mark.end() for mark in MARK.finditer(text)}
@@ -55,10 +55,10 @@ def last_turn(render: Render, marked: MarkedChat, index: int) -> Turn:
     prefill = prompt[begin:]
     if THINK_TAG.sub("", prefill).strip() and begin <= _common_start(prompt, render(index, False)):
         lacked = unmarked(prefill)[-40:]
-        raise Unfit(
+        raise UnfitChat(
             f"has an answer in its message {index + 1} that the chat template renders without its prompt {lacked!r}"
         )
-    return Turn(text, begin, prefill)
+    return ChatTurn(text, begin, prefill)
 
 
 def _common_start(text: str, other: str) -> int:
@@ -116,7 +116,7 @@ class _Frames:
         self._text = text
         self._rendered_span = rendered_span
         self._counts = Counter(each.message for each in marked.texts)
-        self._places: list[Place] = []
+        self._places: list[RenderedPlace] = []
         """The first place of each text."""
         self._by_message: dict[int, list[int]] = defaultdict(list)
         seen = set()

@@ -12,8 +12,15 @@ from collections import Counter
 from collections.abc import Iterable
 
 from monarch_titan.data.chat.chats import ChatTokenizer, LabelledChat, label_chat
-from monarch_titan.data.chat_rows import Chat
-from monarch_titan.data.documents import CHAT_TEMPLATE, MAX_BROKEN_SHARE, MAX_WARNINGS, Document, ReadOptions, Unusable
+from monarch_titan.data.chat_rows import ChatRow
+from monarch_titan.data.documents import (
+    CHAT_TEMPLATE,
+    MAX_BROKEN_SHARE,
+    MAX_WARNINGS,
+    Document,
+    ReadOptions,
+    UnusableDocument,
+)
 
 CHECKED_ROWS = 1000
 
@@ -39,7 +46,7 @@ class ChatCheck:
         self._rows = 0
         self._tokens = 0
         self._split_rows = 0
-        self._skipped: list[Unusable] = []
+        self._skipped: list[UnusableDocument] = []
         self._warnings: Counter[str] = Counter()
         self._first_rows: dict[str, str] = {}
         self.end_tokens: set[int] = set()
@@ -48,20 +55,20 @@ class ChatCheck:
         """The first sequence that is trained, with one line for each stretch."""
         for document in itertools.islice(documents, CHECKED_ROWS):
             self._rows += 1
-            if isinstance(document, Chat):
+            if isinstance(document, ChatRow):
                 self._try(document)
-            elif isinstance(document, Unusable):
+            elif isinstance(document, UnusableDocument):
                 self._skipped.append(document)
             if self._tokens > CHECKED_TOKENS:
                 break
 
-    def _try(self, chat: Chat) -> None:
+    def _try(self, chat: ChatRow) -> None:
         sequences: list[LabelledChat] = []
         done = 0
         while done < len(chat.messages) and len(sequences) < CHECKED_SEQUENCES:
             skips = self._options.skips_incomplete
             sequence = label_chat(chat, self._tokenizer, self._seq_len, done, skips_incomplete=skips)
-            if isinstance(sequence, Unusable):
+            if isinstance(sequence, UnusableDocument):
                 self._skipped.append(sequence)
                 break
             sequences.append(sequence)

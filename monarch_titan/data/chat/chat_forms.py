@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from monarch_titan.data.chat_rows import Chat
-from monarch_titan.data.messages import ASSISTANT, CALLS, COMMON_ROLES, REASONING, Message, as_function, parsed
+from monarch_titan.data.chat_messages import ASSISTANT, CALLS, COMMON_ROLES, REASONING, Message, as_function, parsed
+from monarch_titan.data.chat_rows import ChatRow
 
 INLINE_REASONING = re.compile(r"\s*<think>(.*?)</think>\n*", re.DOTALL)
 
 
-def forms(chat: Chat) -> Iterator[Chat]:
+def forms(chat: ChatRow) -> Iterator[ChatRow]:
     """Yield the distinct forms of a chat, beginning with the one that is closest to the row."""
     changes = (_with_common_roles, _with_nested_tools, _with_json_arguments, _with_null_beside_calls)
     yield _with_arguments(chat, parsed)
@@ -30,7 +30,7 @@ def forms(chat: Chat) -> Iterator[Chat]:
             yield form
 
 
-def with_separate_reasoning(chat: Chat) -> Chat:
+def with_separate_reasoning(chat: ChatRow) -> ChatRow:
     """Move the reasoning that begins an answer, between ``<think>`` and ``</think>``, to its own key."""
 
     def separated(message: Message) -> Message:
@@ -42,7 +42,7 @@ def with_separate_reasoning(chat: Chat) -> Chat:
     return _changed(chat, separated)
 
 
-def with_inline_reasoning(chat: Chat, space: str) -> Chat:
+def with_inline_reasoning(chat: ChatRow, space: str) -> ChatRow:
     """Begin each answer with its reasoning, between tags that are set off by this white space."""
 
     def inlined(message: Message) -> Message:
@@ -59,15 +59,15 @@ def with_function(tool: dict[str, Any], change: Callable[[dict[str, Any]], dict[
     return tool | {"function": change(tool["function"])} if isinstance(tool.get("function"), dict) else change(tool)
 
 
-def _changed(chat: Chat, change: Callable[[Message], Message]) -> Chat:
+def _changed(chat: ChatRow, change: Callable[[Message], Message]) -> ChatRow:
     return replace(chat, messages=list(map(change, chat.messages)))
 
 
-def _with_calls(chat: Chat, change: Callable[[dict[str, Any]], dict[str, Any]]) -> Chat:
+def _with_calls(chat: ChatRow, change: Callable[[dict[str, Any]], dict[str, Any]]) -> ChatRow:
     return _changed(chat, lambda each: each | {CALLS: list(map(change, each[CALLS]))} if CALLS in each else each)
 
 
-def _with_arguments(chat: Chat, convert: Callable[[Any], Any]) -> Chat:
+def _with_arguments(chat: ChatRow, convert: Callable[[Any], Any]) -> ChatRow:
     def converted(function: dict[str, Any]) -> dict[str, Any]:
         arguments = function.get("arguments")
         return function | {"arguments": convert({} if arguments is None else arguments)}
@@ -75,17 +75,17 @@ def _with_arguments(chat: Chat, convert: Callable[[Any], Any]) -> Chat:
     return _with_calls(chat, lambda call: with_function(call, converted))
 
 
-def _with_common_roles(chat: Chat) -> Chat:
+def _with_common_roles(chat: ChatRow) -> ChatRow:
     return _changed(chat, lambda each: each | {"role": COMMON_ROLES.get(each["role"], each["role"])})
 
 
-def _with_nested_tools(chat: Chat) -> Chat:
+def _with_nested_tools(chat: ChatRow) -> ChatRow:
     return replace(_with_calls(chat, as_function), tools=chat.tools and list(map(as_function, chat.tools)))
 
 
-def _with_json_arguments(chat: Chat) -> Chat:
+def _with_json_arguments(chat: ChatRow) -> ChatRow:
     return _with_arguments(chat, lambda each: each if isinstance(each, str) else json.dumps(each, ensure_ascii=False))
 
 
-def _with_null_beside_calls(chat: Chat) -> Chat:
+def _with_null_beside_calls(chat: ChatRow) -> ChatRow:
     return _changed(chat, lambda each: each | {"content": each["content"] or None} if CALLS in each else each)

@@ -15,8 +15,8 @@ from dataclasses import replace
 from typing import Any, NamedTuple, TypeAlias
 
 from monarch_titan.data.chat.chat_forms import with_function
-from monarch_titan.data.chat_rows import Chat
-from monarch_titan.data.messages import ASSISTANT, CALLS, REASONING, Message
+from monarch_titan.data.chat_messages import ASSISTANT, CALLS, REASONING, Message
+from monarch_titan.data.chat_rows import ChatRow
 
 PREFIX = "940571382607"
 MARK = re.compile(PREFIX + r"(\d{8})")
@@ -31,7 +31,7 @@ NO_MESSAGE = -1
 Span: TypeAlias = tuple[int, int]
 
 
-class Text(NamedTuple):
+class MarkedText(NamedTuple):
     """A stretch of a chat between two marks."""
 
     message: int
@@ -42,7 +42,7 @@ class Text(NamedTuple):
     """Its length without white space."""
 
 
-class Place(NamedTuple):
+class RenderedPlace(NamedTuple):
     """Where a template has rendered a text, with both marks."""
 
     begin: int
@@ -55,13 +55,13 @@ class Place(NamedTuple):
 class MarkedChat:
     """A copy of a chat in which each text has its marks."""
 
-    def __init__(self, chat: Chat) -> None:
-        self.texts: list[Text] = []
+    def __init__(self, chat: ChatRow) -> None:
+        self.texts: list[MarkedText] = []
         tools = chat.tools and [with_function(each, self._tool) for each in chat.tools]
         messages = [self._message(each, index) for index, each in enumerate(chat.messages)]
         self.chat = replace(chat, messages=messages, tools=tools)
 
-    def places(self, rendered: str) -> list[Place]:
+    def places(self, rendered: str) -> list[RenderedPlace]:
         """Return the texts that are whole in a rendering, in its order."""
         places = []
         opened: dict[int, re.Match[str]] = {}
@@ -72,7 +72,7 @@ class MarkedChat:
             elif (opening := opened.pop(number, None)) is not None:
                 text = self.texts[number]
                 if _characters(rendered[opening.end() : mark.start()]) >= text.characters:
-                    places.append(Place(opening.start(), mark.end(), number, text.message))
+                    places.append(RenderedPlace(opening.start(), mark.end(), number, text.message))
         return places
 
     def messages_in(self, rendered: str) -> set[int]:
@@ -122,7 +122,7 @@ class MarkedChat:
         if not (text := piece.strip()):
             return piece
         opening = 2 * len(self.texts)
-        self.texts.append(Text(message, kind, _characters(text)))
+        self.texts.append(MarkedText(message, kind, _characters(text)))
         return piece.replace(text, f"{PREFIX}{opening:08}{text}{PREFIX}{opening + 1:08}", 1)
 
 

@@ -22,12 +22,20 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy
 
-from monarch_titan.data.chat.chat_answers import Unfit, earlier_answers, last_turn
+from monarch_titan.data.chat.chat_answers import UnfitChat, earlier_answers, last_turn
 from monarch_titan.data.chat.chat_forms import forms, with_inline_reasoning, with_separate_reasoning
-from monarch_titan.data.chat.chat_marks import NO_MESSAGE, PREFIX, MarkedChat, Span, Text, unmarked, unmarked_spans
-from monarch_titan.data.chat_rows import Chat
-from monarch_titan.data.documents import ANSWER_MARK, CHAT_TEMPLATE, MAX_WARNINGS, ReadOptions, Unusable
-from monarch_titan.data.messages import ASSISTANT, CALLS, REASONING, REASONING_KEYS, is_trained
+from monarch_titan.data.chat.chat_marks import (
+    NO_MESSAGE,
+    PREFIX,
+    MarkedChat,
+    MarkedText,
+    Span,
+    unmarked,
+    unmarked_spans,
+)
+from monarch_titan.data.chat_messages import ASSISTANT, CALLS, REASONING, REASONING_KEYS, is_trained
+from monarch_titan.data.chat_rows import ChatRow
+from monarch_titan.data.documents import ANSWER_MARK, CHAT_TEMPLATE, MAX_WARNINGS, ReadOptions, UnusableDocument
 from monarch_titan.errors import ConfigError, reason_of
 
 IGNORED = -100
@@ -82,11 +90,11 @@ class _Rendering:
     trained: list[Span]
     rest: int
     """The number of messages up to the last answer that needs another sequence."""
-    lost: list[Text]
+    lost: list[MarkedText]
     warnings: list[str]
 
 
-class _TooLong(Unfit):
+class _TooLong(UnfitChat):
     def __init__(self, tokens: object, seq_len: int) -> None:
         super().__init__(f"is a chat of {tokens} tokens, longer than training.seq_len ({seq_len})")
 
@@ -100,8 +108,8 @@ def chat_tokenizer(tokenizer: object, options: ReadOptions, where: str = "") -> 
 
 
 def label_chat(
-    chat: Chat, tokenizer: ChatTokenizer, seq_len: int, done: int = 0, *, skips_incomplete: bool = True
-) -> LabelledChat | Unusable:
+    chat: ChatRow, tokenizer: ChatTokenizer, seq_len: int, done: int = 0, *, skips_incomplete: bool = True
+) -> LabelledChat | UnusableDocument:
     """Return the next sequence of a chat: its ids without the last one, and their labels. It is never cut.
 
     Args:
@@ -116,20 +124,22 @@ def label_chat(
         for text in rendering.lost:
             if skips_incomplete or text.kind == CALLS:
                 place = "" if text.message == NO_MESSAGE else f" in its message {text.message + 1}"
-                raise Unfit(f"has {text.kind}{place} that the chat template leaves out")
+                raise UnfitChat(f"has {text.kind}{place} that the chat template leaves out")
             warnings.append(f"rows are trained without {text.kind} that the chat template leaves out")
         return _labelled(rendering, tokenizer, seq_len, len(chat.messages) - rendering.rest, warnings)
-    except Unfit as error:
-        return Unusable(where, str(error), broken=False)
+    except UnfitChat as error:
+        return UnusableDocument(where, str(error), broken=False)
     except Exception as error:  # noqa: BLE001 (a template can raise anything, which affects only this chat)
         if chat.has_system_column and not skips_incomplete:
             return _without_system_column(chat, tokenizer, seq_len, done)
-        return Unusable(where, f"is refused by the chat template: {reason_of(error)}")
+        return UnusableDocument(where, f"is refused by the chat template: {reason_of(error)}")
 
 
-def _without_system_column(chat: Chat, tokenizer: ChatTokenizer, seq_len: int, done: int) -> LabelledChat | Unusable:
+def _without_system_column(
+    chat: ChatRow, tokenizer: ChatTokenizer, seq_len: int, done: int
+) -> LabelledChat | UnusableDocument:
     """Train a row as version 0.3.0 has, for a template that refuses a system message."""
-    rest = Chat(chat.where, chat.messages[1:], chat.tools, (*chat.unused, "system"))
+    rest = ChatRow(chat.where, chat.messages[1:], chat.tools, (*chat.unused, "system"))
     sequence = label_chat(rest, tokenizer, seq_len, done, skips_incomplete=False)
     if isinstance(sequence, LabelledChat) and sequence.done == len(rest.messages):
         return replace(sequence, done=len(chat.messages))
@@ -143,10 +153,10 @@ def answer_ends(tokenizer: object) -> list[int]:
     function = {"name": "ask", "description": "Ask.", "parameters": {"type": "object", "properties": {}}}
     call = {"id": "123456789", "type": "function", "function": {"name": "ask", "arguments": {}}}
     chats = [
-        Chat("", [QUESTION, ANSWER]),
-        Chat("", [QUESTION, ANSWER | {REASONING: "Well"}]),
-        Chat("", [QUESTION, ANSWER | {"content": "", CALLS: [call, call]}], [function]),
-        Chat("", [QUESTION, ANSWER | {"content": "", CALLS: [call]}], [function]),
+        ChatRow("", [QUESTION, ANSWER]),
+        ChatRow("", [QUESTION, ANSWER | {REASONING: "Well"}]),
+        ChatRow("", [QUESTION, ANSWER | {"content": "", CALLS: [call, call]}], [function]),
+        ChatRow("", [QUESTION, ANSWER | {"content": "", CALLS: [call]}], [function]),
     ]
     results = (label_chat(each, tokenizer, PIECE, skips_incomplete=False) for each in chats)
     labelled = [each for each in results if isinstance(each, LabelledChat)]
@@ -166,7 +176,7 @@ def _labelled(
     for begin, end in rendering.trained:
         counts[ends.searchsorted(begin, "right") : begins.searchsorted(end)] = True
     if not counts[1:].any():
-        raise Unfit("has no answer that the chat template renders")
+        raise UnfitChat("has no answer that the chat template renders")
 
     answer_end = len(rendering.text[: rendering.trained[-1][1]].rstrip())
     last = begins.searchsorted(answer_end) - 1
@@ -198,7 +208,7 @@ class _Renderer:
         self._now = time.gmtime()
         """Templates print the time, which must be the same in renderings that are compared."""
 
-    def most_complete(self, chat: Chat) -> _Rendering:
+    def most_complete(self, chat: ChatRow) -> _Rendering:
         """Return the first form's rendering that loses no text, or else the best. Raises if there is none."""
         if len(chat.messages) > self._seq_len + 1:
             raise _TooLong(f"at least {len(chat.messages) - 1}", self._seq_len)
@@ -216,15 +226,15 @@ class _Renderer:
                 return rendering
             renderings.append(rendering)
         if not renderings:
-            raise next((each for each in errors if isinstance(each, Unfit)), errors[0])
+            raise next((each for each in errors if isinstance(each, UnfitChat)), errors[0])
         return min(renderings, key=lambda each: len(each.lost))
 
-    def _with_reasoning_in_place(self, chat: Chat) -> Chat:
+    def _with_reasoning_in_place(self, chat: ChatRow) -> ChatRow:
         """Put reasoning under its key if the template reads that, or between tags if its prompt opens them."""
         separated = with_separate_reasoning(chat)
         if not any(REASONING in each for each in separated.messages):
             return chat
-        probe = Chat("", [QUESTION, ANSWER | {REASONING: PREFIX}])
+        probe = ChatRow("", [QUESTION, ANSWER | {REASONING: PREFIX}])
         with contextlib.suppress(Exception):  # a template may refuse the probe, and still take the chat
             if PREFIX in self._render(probe):
                 return separated
@@ -232,7 +242,7 @@ class _Renderer:
                 return with_inline_reasoning(chat, opening[1])
         return chat
 
-    def _render(self, chat: Chat, count: int | None = None, with_prompt: bool = False, **variables: Any) -> str:
+    def _render(self, chat: ChatRow, count: int | None = None, with_prompt: bool = False, **variables: Any) -> str:
         messages = [
             each | dict.fromkeys(REASONING_KEYS, each[REASONING]) if REASONING in each else each
             for each in chat.messages[:count]
@@ -246,7 +256,7 @@ class _Renderer:
             **variables,
         )
 
-    def _checked(self, chat: Chat) -> _Rendering:
+    def _checked(self, chat: ChatRow) -> _Rendering:
         plain = self._render(chat)
         self._require_room(plain)
         marked = MarkedChat(chat)
@@ -262,14 +272,14 @@ class _Renderer:
         missing = _missing_texts(marked, text, answers, count)
         lost = [each for each in missing if each.message in answers or not _is_reasoning(each, chat)]
         if not lost and unmarked(whole) != plain:
-            raise Unfit("has a text that the chat template rewrites, so that its answers cannot be found")
+            raise UnfitChat("has a text that the chat template rewrites, so that its answers cannot be found")
         blocks = _generation_blocks(
             self._render(marked.chat, count, with_prompt=False, **{ANSWER_MARK: BLOCK_MARK}), text
         )
         trained = sorted({each for span in answers.values() for each in _overlapping(blocks, span) or [span]})
         if others := {each for begin, end in trained for each in marked.messages_in(text[begin:end])} - answers.keys():
             what = "tools" if min(others) == NO_MESSAGE else f"a message {min(others) + 1}"
-            raise Unfit(f"has {what} that the chat template renders within an answer")
+            raise UnfitChat(f"has {what} that the chat template renders within an answer")
 
         warnings = list(self._unused_keys(chat, plain))
         if any(_is_reasoning(each, chat) and not is_trained(chat.messages[each.message]) for each in missing):
@@ -300,7 +310,7 @@ class _Renderer:
             if tokens > self._seq_len:
                 raise _TooLong(f"about {tokens * len(text) // min(start + PIECE, len(text))}", self._seq_len)
 
-    def _unused_keys(self, chat: Chat, rendered: str) -> Iterator[str]:
+    def _unused_keys(self, chat: ChatRow, rendered: str) -> Iterator[str]:
         """Yield a warning for each key of the messages without which the template renders the same."""
         keys = {key for each in chat.messages for key, value in each.items() if value not in ("", [], {})}
         for key in sorted(keys - KNOWN_KEYS)[:MAX_WARNINGS]:
@@ -313,7 +323,7 @@ class _Renderer:
                 yield _unused_key(key, "a message")
 
 
-def _missing_texts(marked: MarkedChat, text: str, answers: Mapping[int, Span], count: int) -> list[Text]:
+def _missing_texts(marked: MarkedChat, text: str, answers: Mapping[int, Span], count: int) -> list[MarkedText]:
     """Return the texts of the first ``count`` messages that a rendering lacks. An answer's must be in its span."""
     rendered = set()
     for place in marked.places(text):
@@ -323,7 +333,7 @@ def _missing_texts(marked: MarkedChat, text: str, answers: Mapping[int, Span], c
     return [each for number, each in enumerate(marked.texts) if number not in rendered and each.message < count]
 
 
-def _is_reasoning(text: Text, chat: Chat) -> bool:
+def _is_reasoning(text: MarkedText, chat: ChatRow) -> bool:
     """Return whether templates may drop a text from earlier turns. For gpt-oss, text beside a call is reasoning too."""
     message = chat.messages[text.message]
     return message["role"] == ASSISTANT and (text.kind == "reasoning" or (text.kind == "content" and CALLS in message))

@@ -6,27 +6,27 @@ import json
 import re
 from collections.abc import Iterator
 
-from monarch_titan.data.content import PART, Content
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
-    Block,
     DataFile,
     Document,
+    DocumentBlock,
     ReadOptions,
-    Unusable,
+    UnusableDocument,
     parse_json_line,
 )
-from monarch_titan.data.files import File, suffixes
+from monarch_titan.data.file_ranges import FileRange, suffixes
 from monarch_titan.data.formats.text_formats import JSON_BLOCK, require_usable_row
+from monarch_titan.data.text_content import PART, TextContent
 
 OPENING = re.compile(rb"(?:\xef\xbb\xbf)?\s*\[\s*(?=\{)")
 SEPARATOR = re.compile(r"[ \t\r\n,]*")
 
 
-def is_json_array(file: File) -> bool:
+def is_json_array(file: FileRange) -> bool:
     if suffixes(file.path)[0] != ".json" or file.start:
         return False
-    return OPENING.match(Content(file, "utf-8").read(0, PART)) is not None
+    return OPENING.match(TextContent(file, "utf-8").read(0, PART)) is not None
 
 
 class JsonArray(DataFile):
@@ -34,10 +34,10 @@ class JsonArray(DataFile):
 
     blocks: int | None = None
 
-    def __init__(self, file: File, options: ReadOptions) -> None:
+    def __init__(self, file: FileRange, options: ReadOptions) -> None:
         self._file = file
         self._options = options
-        self._content = Content(file, options.encoding)
+        self._content = TextContent(file, options.encoding)
         self._blocks = enumerate(self._read())
         self._lost = 0
 
@@ -45,13 +45,13 @@ class JsonArray(DataFile):
     def lost(self) -> int:
         return self._lost
 
-    def block(self, index: int, line: int | None = None) -> Block | None:
+    def block(self, index: int, line: int | None = None) -> DocumentBlock | None:
         return next((block for number, block in self._blocks if number == index), None)
 
     def check(self) -> None:
         require_usable_row(self, self._options, self._content)
 
-    def _read(self) -> Iterator[Block]:
+    def _read(self) -> Iterator[DocumentBlock]:
         opening = OPENING.match(self._content.read(0, PART))
         offset = opening.end() if opening else 0
         count = 0
@@ -71,16 +71,16 @@ class JsonArray(DataFile):
         if content.strip(b" \t\r\n,") != b"]":
             self._lost = self._content.lost if self._content.size is None else self._content.size - offset
             why = self._content.damage or f"is not JSON after its row {count}, so the rest of it is not read"
-            yield Block(1, lambda _: Unusable(repr(self._file.path), why))
+            yield DocumentBlock(1, lambda _: UnusableDocument(repr(self._file.path), why))
 
-    def _block(self, rows: list[bytes], earlier: int, share: float) -> Block:
+    def _block(self, rows: list[bytes], earlier: int, share: float) -> DocumentBlock:
         def where(row: int) -> str:
             return f"row {earlier + row + 1}"
 
         def read(row: int) -> Document:
             return parse_json_line(rows[row], f"{self._file.path!r} {where(row)}", self._options)
 
-        return Block(len(rows), read, place=(share, share), sizes=lambda: list(map(len, rows)), where=where)
+        return DocumentBlock(len(rows), read, place=(share, share), sizes=lambda: list(map(len, rows)), where=where)
 
 
 def _whole_rows(content: bytes) -> tuple[list[bytes], int]:

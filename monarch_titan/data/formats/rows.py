@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from monarch_titan.data.documents import Chat, DataFile, Document, ReadOptions, Unusable
-from monarch_titan.data.files import File
+from monarch_titan.data.chat_rows import ChatRow
+from monarch_titan.data.documents import DataFile, Document, ReadOptions, UnusableDocument
+from monarch_titan.data.file_ranges import FileRange
 from monarch_titan.data.formats.json_array import JsonArray, is_json_array
-from monarch_titan.data.formats.table_formats import Arrow, Parquet
+from monarch_titan.data.formats.table_formats import ArrowRows, ParquetRows
 from monarch_titan.data.formats.text_formats import JsonLines
 from monarch_titan.errors import ConfigError
 
-READERS = {"jsonl": JsonLines, "parquet": Parquet, "arrow": Arrow}
+READERS = {"jsonl": JsonLines, "parquet": ParquetRows, "arrow": ArrowRows}
 
 
-def open_rows(file: File, options: ReadOptions) -> DataFile:
+def open_rows(file: FileRange, options: ReadOptions) -> DataFile:
     """Raises ConfigError for a wrong header."""
     return (JsonArray if is_json_array(file) else READERS[file.format])(file, options)
 
 
-def first_row(file: File, options: ReadOptions) -> Document | None:
+def first_row(file: FileRange, options: ReadOptions) -> Document | None:
     """Return the first document of a file of rows; None for any other file."""
     try:
         block = open_rows(file, options).block(0) if file.format in READERS else None
@@ -27,10 +28,10 @@ def first_row(file: File, options: ReadOptions) -> Document | None:
 
 
 def is_chat(row: Document | None) -> bool:
-    return isinstance(row, Chat) or (isinstance(row, Unusable) and row.is_chat)
+    return isinstance(row, ChatRow) or (isinstance(row, UnusableDocument) and row.is_chat)
 
 
-def have_same_first_row(files: list[File], options: ReadOptions) -> bool:
+def have_same_first_row(files: list[FileRange], options: ReadOptions) -> bool:
     rows = (first_row(file, options) for file in files)
-    first, *others = (row.messages if isinstance(row, Chat) else row for row in rows)
+    first, *others = (row.messages if isinstance(row, ChatRow) else row for row in rows)
     return all(first == other for other in others)

@@ -10,19 +10,19 @@ import itertools
 from collections.abc import Generator, Iterator
 from typing import Any
 
+from monarch_titan.data.chat_messages import parsed
 from monarch_titan.data.chat_rows import CHAT_FIELDS, MESSAGE_LISTS
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
-    Block,
     DataFile,
     Document,
+    DocumentBlock,
     ReadOptions,
-    Unusable,
+    UnusableDocument,
     read_row,
     too_long,
 )
-from monarch_titan.data.files import File, first_bytes
-from monarch_titan.data.messages import parsed
+from monarch_titan.data.file_ranges import FileRange, first_bytes
 from monarch_titan.errors import reason_of
 
 
@@ -96,7 +96,7 @@ def _document(table: Any, row: int, all_names: list[str], where: str, options: R
             fields[name] = _as_in_json(column[row].as_py(), column.type)
         except UnicodeDecodeError:
             if name == options.text_field or options.text_field not in fields:  # beside a text, it may be anything
-                return Unusable(where, "is not utf-8")
+                return UnusableDocument(where, "is not utf-8")
     if any(isinstance(each, str) and len(each) > LONGEST_DOCUMENT for each in fields.values()):
         return too_long(where)
     document = read_row(fields, where, options)
@@ -116,10 +116,10 @@ def _sizes(table: Any, options: ReadOptions) -> list[int]:
     return [0] * len(table)
 
 
-class Parquet(DataFile):
+class ParquetRows(DataFile):
     """A file with one block per row group. Raises ConfigError for another schema."""
 
-    def __init__(self, file: File, options: ReadOptions) -> None:
+    def __init__(self, file: FileRange, options: ReadOptions) -> None:
         self._path = file.path
         self._options = options
         self._metadata = None
@@ -160,7 +160,7 @@ class Parquet(DataFile):
         ):
             yield parquet
 
-    def block(self, index: int, line: int | None = None) -> Block:
+    def block(self, index: int, line: int | None = None) -> DocumentBlock:
         first = self._first[index]
 
         @functools.cache
@@ -175,7 +175,7 @@ class Parquet(DataFile):
         def read(row: int) -> Document:
             where = f"{self._path!r} row {first + row}"
             if isinstance(texts := column(), str):
-                return Unusable(where, f"is in a damaged row group: {texts}")
+                return UnusableDocument(where, f"is in a damaged row group: {texts}")
             return _document(texts, row, self.columns, where, self._options)
 
         def sizes() -> list[int]:
@@ -183,13 +183,13 @@ class Parquet(DataFile):
             return _sizes(column(), self._options) if has_texts else [0] * self.rows[index]
 
         place = self._ends[index], self._ends[index + 1]
-        return Block(self.rows[index], read, place=place, sizes=sizes, where=lambda row: f"row {first + row}")
+        return DocumentBlock(self.rows[index], read, place=place, sizes=sizes, where=lambda row: f"row {first + row}")
 
     def check(self) -> None:
         """Do nothing: opening the file has checked its schema."""
 
 
-class Arrow(DataFile):
+class ArrowRows(DataFile):
     """A stream or a file of Arrow, as ``datasets`` saves it, with one block per record batch.
 
     Raises ConfigError for another schema.
@@ -197,7 +197,7 @@ class Arrow(DataFile):
 
     blocks: int | None = None
 
-    def __init__(self, file: File, options: ReadOptions) -> None:
+    def __init__(self, file: FileRange, options: ReadOptions) -> None:
         self._file = file
         self._options = options
         self._batches = self._read()
@@ -218,7 +218,7 @@ class Arrow(DataFile):
             self.columns = reader.schema.names
             yield from map(reader.get_batch, range(reader.num_record_batches)) if has_footer else reader
 
-    def block(self, index: int, line: int | None = None) -> Block | None:
+    def block(self, index: int, line: int | None = None) -> DocumentBlock | None:
         assert index >= self._index, "a stream is read in order"
         while self._batch is not None and self._index < index:
             self._index = self._index + 1
@@ -228,15 +228,15 @@ class Arrow(DataFile):
                 self._batch = next(self._batches, None)
             except ValueError as error:  # a truncated file
                 self._batch = None
-                damage = Unusable(repr(self._file.path), f"cannot be read to its end: {error.__cause__}")
-                return Block(1, lambda _, damage=damage: damage) if self._index == index else None
+                damage = UnusableDocument(repr(self._file.path), f"cannot be read to its end: {error.__cause__}")
+                return DocumentBlock(1, lambda _, damage=damage: damage) if self._index == index else None
         if self._batch is None:
             return None
         texts = self._batch.select(self._names)
         first = self._first
         path = self._file.path
         share = min(1.0, self._passed / self._file.size)
-        return Block(
+        return DocumentBlock(
             len(texts),
             lambda row: _document(texts, row, self.columns, f"{path!r} row {first + row}", self._options),
             place=(share, share),

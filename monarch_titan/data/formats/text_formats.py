@@ -10,19 +10,19 @@ import functools
 import io
 import re
 
-from monarch_titan.data.content import PART, UTF_8, Content, has_few_bad_bytes, read_range
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
-    Block,
     DataFile,
     Document,
+    DocumentBlock,
     ReadOptions,
-    Unusable,
+    UnusableDocument,
     decode,
     parse_json_line,
     read_text,
 )
-from monarch_titan.data.files import WHOLE_TEXT, File
+from monarch_titan.data.file_ranges import WHOLE_TEXT, FileRange
+from monarch_titan.data.text_content import PART, UTF_8, TextContent, has_few_bad_bytes, read_range
 
 TEXT_BLOCK = 2**18
 """Approximate bytes of the documents into which a longer text is cut."""
@@ -36,7 +36,7 @@ CUTS = (rb"\n\r?\n", rb"\n", rb" ", rb"(?=[^\x80-\xbf])")
 """Places to cut a long text, best first: after a paragraph, a line, a word or a character."""
 
 
-def _where(file: File) -> str:
+def _where(file: FileRange) -> str:
     return f"{file.path!r} (from byte {file.start})" if file.start else repr(file.path)
 
 
@@ -45,44 +45,44 @@ class WholeText(DataFile):
 
     blocks: int | None = 1
 
-    def __init__(self, file: File, options: ReadOptions) -> None:
+    def __init__(self, file: FileRange, options: ReadOptions) -> None:
         self._file = file
         self._options = options
 
-    def block(self, index: int, line: int | None = None) -> Block:
+    def block(self, index: int, line: int | None = None) -> DocumentBlock:
         file = self._file
         encoding = self._options.encoding
         where = repr(self._file.path)
-        return Block(1, lambda _: read_text(read_range(file, 0, file.size), encoding, where))
+        return DocumentBlock(1, lambda _: read_text(read_range(file, 0, file.size), encoding, where))
 
     def check(self) -> None:
         start = read_range(self._file, 0, PART)
         text = decode(start, self._options.encoding, repr(self._file.path), whole=len(start) < PART)
-        if isinstance(text, Unusable) and not has_few_bad_bytes(start, self._options.encoding):
+        if isinstance(text, UnusableDocument) and not has_few_bad_bytes(start, self._options.encoding):
             raise self._options.error("hold text", text)
 
 
 class CutText(DataFile):
     """A long or compressed plain text with one document per block, for samples of it and for earlier runs."""
 
-    def __init__(self, file: File, options: ReadOptions) -> None:
+    def __init__(self, file: FileRange, options: ReadOptions) -> None:
         self._where = _where(file)
         self._options = options
-        self._content = Content(file, options.encoding)
+        self._content = TextContent(file, options.encoding)
         self.blocks = None if self._content.size is None else -(-self._content.size // TEXT_BLOCK)
 
     @property
     def lost(self) -> int:
         return self._content.lost
 
-    def block(self, index: int, line: int | None = None) -> Block | None:
+    def block(self, index: int, line: int | None = None) -> DocumentBlock | None:
         if self.blocks is not None:
-            return Block(1, lambda _: self._piece(index))
+            return DocumentBlock(1, lambda _: self._piece(index))
         length = len(self._content.read(index * TEXT_BLOCK, TEXT_BLOCK + 1)) if self._whole is None else 0
         if index and not length:
             return None
         damage = self._content.damage if length <= TEXT_BLOCK else ""
-        return Block(1, lambda _: Unusable(self._where, damage) if damage else self._piece(index))
+        return DocumentBlock(1, lambda _: UnusableDocument(self._where, damage) if damage else self._piece(index))
 
     @functools.cached_property
     def _whole(self) -> bytes | None:
@@ -92,7 +92,7 @@ class CutText(DataFile):
         start = self._content.read(0, WHOLE_TEXT + 1)
         return start if len(start) <= WHOLE_TEXT else None
 
-    def _piece(self, index: int) -> str | Unusable:
+    def _piece(self, index: int) -> str | UnusableDocument:
         content = self._whole
         where = self._where
         if content is None:
@@ -106,8 +106,8 @@ class CutText(DataFile):
         start = self._content.read(0, PART)
         text = decode(start, UTF_8, self._where, whole=len(start) < PART)
         if self._content.damage:
-            raise self._options.error("hold text", Unusable(self._where, self._content.damage))
-        if isinstance(text, Unusable) and not has_few_bad_bytes(start, UTF_8):
+            raise self._options.error("hold text", UnusableDocument(self._where, self._content.damage))
+        if isinstance(text, UnusableDocument) and not has_few_bad_bytes(start, UTF_8):
             raise self._options.error("hold text", text)
 
 
@@ -120,11 +120,11 @@ def _first_cut(content: bytes) -> int:
 class JsonLines(DataFile):
     """A file with one document per line. A block has the lines that begin in its byte range, except blank ones."""
 
-    def __init__(self, file: File, options: ReadOptions) -> None:
+    def __init__(self, file: FileRange, options: ReadOptions) -> None:
         self.where = _where(file)
         self._file = file
         self._options = options
-        self._content = Content(file, options.encoding)
+        self._content = TextContent(file, options.encoding)
         self.blocks = None if self._content.size is None else -(-self._content.size // JSON_BLOCK)
         self._returns = self._ends_in_returns()
 
@@ -142,7 +142,7 @@ class JsonLines(DataFile):
             return False
         first = next((line for line in start.splitlines() if line.strip()), b"")
         first, whole = (parse_json_line(each, "", self._options) for each in (first, start))
-        return not isinstance(first, Unusable) or isinstance(whole, Unusable)
+        return not isinstance(first, UnusableDocument) or isinstance(whole, UnusableDocument)
 
     def read(self, offset: int, size: int) -> bytes:
         """Return a byte range, with line feeds as line ends."""
@@ -181,7 +181,7 @@ class JsonLines(DataFile):
             content = self.read(offset, size)
         return offset + start, io.BytesIO(content[start : end or None]).readlines()
 
-    def block(self, index: int, line: int | None = None) -> Block | None:
+    def block(self, index: int, line: int | None = None) -> DocumentBlock | None:
         if (found := self._lines_at(index)) is None:
             return None
         offset, lines = found
@@ -193,7 +193,7 @@ class JsonLines(DataFile):
 
         def read(row: int) -> Document:
             if row == len(rows):
-                return Unusable(self.where, damage)
+                return UnusableDocument(self.where, damage)
             return parse_json_line(lines[rows[row]], f"{self.where} {where(row)}", self._options)
 
         def where(row: int) -> str:
@@ -204,13 +204,13 @@ class JsonLines(DataFile):
 
         stored = (offset, offset + sum(map(len, lines))) if self.blocks else (self._content.used,) * 2
         place = stored[0] / self._file.size, stored[1] / self._file.size
-        return Block(len(rows) + bool(damage), read, len(lines), place, sizes, where)
+        return DocumentBlock(len(rows) + bool(damage), read, len(lines), place, sizes, where)
 
     def check(self) -> None:
         require_usable_row(self, self._options, self._content)
 
 
-def require_usable_row(file: DataFile, options: ReadOptions, content: Content) -> None:
+def require_usable_row(file: DataFile, options: ReadOptions, content: TextContent) -> None:
     """Sample the rows of a JSON file, and raise ConfigError if all of these are unusable."""
     first = None
     blocks = file.blocks or 3
@@ -219,7 +219,7 @@ def require_usable_row(file: DataFile, options: ReadOptions, content: Content) -
             break
         for start in (block.documents * third // 3 for third in range(3)):
             for document in map(block.read, range(start, block.documents)[:CHECKED_LINES]):
-                if not isinstance(document, Unusable) or document.is_unwanted:
+                if not isinstance(document, UnusableDocument) or document.is_unwanted:
                     return
                 first = first or document
     if first is not None:

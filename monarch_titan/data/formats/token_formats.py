@@ -15,8 +15,8 @@ from itertools import pairwise
 
 import numpy
 
-from monarch_titan.data.documents import TOKEN_BYTES, Block, DataFile, Document, ReadOptions, Unusable
-from monarch_titan.data.files import LLM_C_HEADER, LLM_C_TYPES, File, first_bytes
+from monarch_titan.data.documents import TOKEN_BYTES, DataFile, Document, DocumentBlock, ReadOptions, UnusableDocument
+from monarch_titan.data.file_ranges import LLM_C_HEADER, LLM_C_TYPES, FileRange, first_bytes
 from monarch_titan.data.open_files import OpenFile
 from monarch_titan.errors import ConfigError
 
@@ -45,11 +45,11 @@ def _read(file: OpenFile, dtype: numpy.dtype | str, offset: int, count: int) -> 
     return numpy.frombuffer(file.read(offset, count * numpy.dtype(dtype).itemsize), dtype).astype(numpy.int64)
 
 
-def _defect(ids: numpy.ndarray, options: ReadOptions, where: str) -> Unusable | None:
+def _defect(ids: numpy.ndarray, options: ReadOptions, where: str) -> UnusableDocument | None:
     """Return the defect of ids that the embedding could not look up."""
     if options.vocab_size is None or not len(wrong := ids[(ids < 0) | (ids >= options.vocab_size)]):
         return None
-    return Unusable(where, f"has the id {wrong[0]}, outside the vocabulary of {options.vocab_size} tokens")
+    return UnusableDocument(where, f"has the id {wrong[0]}, outside the vocabulary of {options.vocab_size} tokens")
 
 
 def _are_halves(ids: numpy.ndarray, vocab_size: int | None) -> bool:
@@ -63,11 +63,11 @@ def _are_halves(ids: numpy.ndarray, vocab_size: int | None) -> bool:
 def _check_start(file: DataFile, options: ReadOptions) -> None:
     if file.blocks and (block := file.block(0)) is not None:
         for document in map(block.read, range(min(block.documents, CHECKED_DOCUMENTS))):
-            if isinstance(document, Unusable):
+            if isinstance(document, UnusableDocument):
                 raise options.error("hold ids of the tokenizer in hf_assets_path", document)
 
 
-class Megatron(DataFile):
+class MegatronTokens(DataFile):
     """A ``.bin`` file with its index, as ``megatron.core.datasets.indexed_dataset`` writes them.
 
     After its header, the index has the length of each sequence (int32), the byte offset of each sequence (int64), and
@@ -107,7 +107,7 @@ class Megatron(DataFile):
             return self._size
         return int(_read(self._index, "<i8", self._offsets_at + 8 * sequence, 1)[0])
 
-    def block(self, index: int, line: int | None = None) -> Block:
+    def block(self, index: int, line: int | None = None) -> DocumentBlock:
         first = index * BLOCK_DOCUMENTS
         count = min(BLOCK_DOCUMENTS, self._documents - first)
 
@@ -115,7 +115,7 @@ class Megatron(DataFile):
             offsets = map(self._start_of, range(first, first + count + 1))
             return [max(0, end - start) // self._dtype.itemsize * TOKEN_BYTES for start, end in pairwise(offsets)]
 
-        return Block(
+        return DocumentBlock(
             count,
             lambda row: self._document(first + row),
             place=(self._share_before(index), self._share_before(index + 1)),
@@ -144,7 +144,7 @@ class Megatron(DataFile):
             first, last = _read(self._index, "<i8", self._bounds_at + 8 * number, 2).tolist()
         start, end = map(self._offset, (first, last)) if 0 <= first <= last <= self._sequences else (-1, -1)
         if not 0 <= start <= end <= self._size:
-            return Unusable(where, "has a damaged entry in the index")
+            return UnusableDocument(where, "has a damaged entry in the index")
         ids = _read(self._ids, self._dtype, start, (end - start) // self._dtype.itemsize)
         return _defect(ids, self._options, where) or [ids]
 
@@ -158,7 +158,7 @@ class TokenArray(DataFile):
     Raises ConfigError for other content.
     """
 
-    def __init__(self, file: File, options: ReadOptions) -> None:
+    def __init__(self, file: FileRange, options: ReadOptions) -> None:
         self._file = file
         self._path = file.path
         self._opened = OpenFile(file.path)
@@ -202,10 +202,10 @@ class TokenArray(DataFile):
         flat = array.ndim == 1 or 1 in array.shape
         return array.dtype, array.offset, (array.size,) if flat else array.shape
 
-    def block(self, index: int, line: int | None = None) -> Block:
+    def block(self, index: int, line: int | None = None) -> DocumentBlock:
         first = index * BLOCK_DOCUMENTS
         count = min(BLOCK_DOCUMENTS, self._pieces - first)
-        return Block(
+        return DocumentBlock(
             count,
             lambda row: self.piece(first + row, is_whole=not self.is_flat or self._pieces == 1),
             place=(first / self._pieces, (first + count) / self._pieces),

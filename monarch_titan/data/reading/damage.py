@@ -8,8 +8,8 @@ import itertools
 from collections import defaultdict
 from collections.abc import Iterator
 
-from monarch_titan.data.documents import Unusable, blocks_of
-from monarch_titan.data.files import File
+from monarch_titan.data.documents import UnusableDocument, blocks_of
+from monarch_titan.data.file_ranges import FileRange
 from monarch_titan.data.reading.text_files import Corpus
 
 PLACES = 100
@@ -18,15 +18,15 @@ PLACES = 100
 def broken_share(corpus: Corpus) -> float:
     """Return the share of broken documents at evenly spread places. Raises ConfigError and OSError."""
     ends = list(itertools.accumulate(file.size for file in corpus.files))
-    places: dict[File, list[float]] = defaultdict(list)
+    places: dict[FileRange, list[float]] = defaultdict(list)
     for offset in ((number + 0.5) * ends[-1] / PLACES for number in range(PLACES)):
         index = bisect.bisect(ends, offset)
         places[corpus.files[index]].append(1 - (ends[index] - offset) / corpus.files[index].size)
     documents = (each for file, shares in places.items() for each in _documents_at(corpus, file, shares))
-    return sum(isinstance(each, Unusable) and each.broken for each in documents) / PLACES
+    return sum(isinstance(each, UnusableDocument) and each.broken for each in documents) / PLACES
 
 
-def _documents_at(corpus: Corpus, file: File, shares: list[float]) -> Iterator[object]:
+def _documents_at(corpus: Corpus, file: FileRange, shares: list[float]) -> Iterator[object]:
     opened = corpus.open(file)
     first = list(itertools.islice(blocks_of(opened), len(shares))) if opened.blocks is None else []  # of a stream
     count = opened.blocks or len(first)

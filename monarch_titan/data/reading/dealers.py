@@ -14,10 +14,10 @@ from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
 from monarch_titan.data.documents import CHUNK, MAX_BROKEN_SHARE, TO_CHANGE_DATA, ReadOptions, blocks_of
-from monarch_titan.data.positions import Cursor, Division, Span, part_size
+from monarch_titan.data.positions import FileSpan, ReaderCursor, SourceDivision, part_size
 from monarch_titan.data.reading.damage import broken_share
-from monarch_titan.data.reading.division import Epoch, weight_of
-from monarch_titan.data.reading.span_reader import Chunk, SpanReader, chunks_in_part
+from monarch_titan.data.reading.division import EpochShares, weight_of
+from monarch_titan.data.reading.span_reader import DocumentChunk, SpanReader, chunks_in_part
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
 
@@ -28,7 +28,7 @@ ENOUGH_PARTS = 256
 """From so many parts on, their number in the whole source is estimated."""
 
 
-class Files(Protocol):
+class SourceFiles(Protocol):
     """The files of a source."""
 
     options: ReadOptions
@@ -44,12 +44,12 @@ class Files(Protocol):
     def has_grown(self) -> bool: ...
 
 
-class Position(Protocol):
+class DealerPosition(Protocol):
     epoch: int
     token: int
 
 
-class Turns(NamedTuple):
+class SampleTurns(NamedTuple):
     """The samples of a source whose readers take turns."""
 
     earlier: Sequence[Sequence[int]] = ()
@@ -60,14 +60,14 @@ class Turns(NamedTuple):
         return any(sample < counts[sample % len(counts)] for counts in self.earlier)
 
 
-class Dealer(Protocol):
+class DocumentDealer(Protocol):
     """The order of one reader's documents, and its position in them."""
 
     @property
-    def corpus(self) -> Files: ...
+    def corpus(self) -> SourceFiles: ...
 
     @property
-    def cursor(self) -> Position: ...
+    def cursor(self) -> DealerPosition: ...
 
     @property
     def is_at_end(self) -> bool:
@@ -89,10 +89,10 @@ class Dealer(Protocol):
     def where(self) -> str:
         """The cursor's document, for messages."""
 
-    def begin(self, reader: int, readers: int) -> tuple[Turns | None, int]:
+    def begin(self, reader: int, readers: int) -> tuple[SampleTurns | None, int]:
         """Become one of some readers. Returns their turns, if any, and the samples that this has skipped."""
 
-    def chunks(self) -> Iterator[tuple[int, Chunk]]:
+    def chunks(self) -> Iterator[tuple[int, DocumentChunk]]:
         """Yield the chunks from the cursor to the end of its epoch, each with a number for reports, and move it."""
 
     def next_epoch(self) -> None: ...
@@ -107,24 +107,24 @@ class Dealer(Protocol):
 
 
 def has_pieces(state: Mapping[str, Any]) -> bool:
-    """Return whether a source's saved state is one of ``Pieces``."""
+    """Return whether a source's saved state is one of ``PieceDealer``."""
     return "span" in state
 
 
-class Pieces:
+class PieceDealer:
     """The dealer that ``data.reading.division`` describes."""
 
-    def __init__(self, corpus: Corpus, seq_len: int, division: Division | None = None) -> None:
+    def __init__(self, corpus: Corpus, seq_len: int, division: SourceDivision | None = None) -> None:
         self.corpus = corpus
-        division = division or Division()
+        division = division or SourceDivision()
         self._division = replace(division, part=division.part or part_size(seq_len))
         self._reader = 0
         self._readers = 1
         self._takes_turns = False
         self.cursor = self._first_cursor()
 
-    def _first_cursor(self) -> Cursor:
-        return Cursor(epoch=min(self._division.unread, default=max(0, self._division.epoch - 1)))
+    def _first_cursor(self) -> ReaderCursor:
+        return ReaderCursor(epoch=min(self._division.unread, default=max(0, self._division.epoch - 1)))
 
     @property
     def is_at_end(self) -> bool:
@@ -146,7 +146,7 @@ class Pieces:
     def where(self) -> str:
         return f"{self.corpus.files[self.cursor.file].path!r} {self.cursor.where}"
 
-    def begin(self, reader: int, readers: int) -> tuple[Turns | None, int]:
+    def begin(self, reader: int, readers: int) -> tuple[SampleTurns | None, int]:
         division = self._division
         self._takes_turns = bool(division.turns) or not _has_parts(self.corpus, division.part, readers)
         if not self._takes_turns:
@@ -154,14 +154,14 @@ class Pieces:
             self._readers = readers
             return None, 0
         if not (division.start and self.cursor == self._first_cursor()):
-            return Turns(division.turns), 0
-        self.cursor = Cursor.of(division.start)
-        return Turns(division.turns), division.start["samples"]
+            return SampleTurns(division.turns), 0
+        self.cursor = ReaderCursor.of(division.start)
+        return SampleTurns(division.turns), division.start["samples"]
 
-    def chunks(self) -> Iterator[tuple[int, Chunk]]:
+    def chunks(self) -> Iterator[tuple[int, DocumentChunk]]:
         cursor = self.cursor
         cursor.ended = 0
-        epoch = Epoch(self.corpus, self._division, cursor.epoch, self._readers)
+        epoch = EpochShares(self.corpus, self._division, cursor.epoch, self._readers)
         for dealt in itertools.islice(epoch.of(self._reader), cursor.span, None):
             for chunk in SpanReader(self.corpus, dealt.span, cursor):
                 yield chunk.key, chunk
@@ -169,7 +169,7 @@ class Pieces:
         cursor.ended = len(self.corpus.files)
 
     def next_epoch(self) -> None:
-        self.cursor = Cursor(epoch=self.cursor.epoch + 1)
+        self.cursor = ReaderCursor(epoch=self.cursor.epoch + 1)
 
     def state_dict(self) -> dict[str, Any]:
         own = {"part": self._division.part, "turns": self._takes_turns}
@@ -186,13 +186,13 @@ class Pieces:
             raise corpus.options.error(rule, f"{corpus.first_bytes} ({TO_CHANGE_DATA})")
         self._division = replace(self._division, part=state["part"])  # under torchrun, seq_len may have changed
         self._takes_turns = state["turns"]
-        self.cursor = Cursor.of(state)
+        self.cursor = ReaderCursor.of(state)
 
     def stretches(self, first: Sequence[Mapping[str, Any]], last: Sequence[Mapping[str, Any]]) -> list[str]:
-        pairs = zip(map(Cursor.of, first), map(Cursor.of, last), strict=True)
+        pairs = zip(map(ReaderCursor.of, first), map(ReaderCursor.of, last), strict=True)
         return [self._stretch(start, end) for start, end in pairs if start != end]
 
-    def _stretch(self, start: Cursor, end: Cursor) -> str:
+    def _stretch(self, start: ReaderCursor, end: ReaderCursor) -> str:
         path, last_path = (self.corpus.files[each.file].path for each in (start, end))
         until = "end" if end.ended else end.where
         if path != last_path and start.where:
@@ -235,7 +235,9 @@ def _parts_of(corpus: Corpus, number: int, part: int) -> Iterator[tuple[int, flo
             )
 
 
-def redivided(corpus: Corpus, division: Division, states: Sequence[Mapping[str, Any]], seq_len: int) -> Division:
+def redivided(
+    corpus: Corpus, division: SourceDivision, states: Sequence[Mapping[str, Any]], seq_len: int
+) -> SourceDivision:
     """Return what is left for other readers, given the saved state of each present one, which may be empty."""
     part = part_size(seq_len)
     division = replace(division, reshardings=division.reshardings + 1)
@@ -243,7 +245,7 @@ def redivided(corpus: Corpus, division: Division, states: Sequence[Mapping[str, 
         return division if division.turns else replace(division, part=part)
     division = replace(division, part=begun[0]["part"])
     if division.turns or any(state["turns"] for state in begun):
-        turns = Turns([*division.turns, [state.get("samples", 0) for state in states]])
+        turns = SampleTurns([*division.turns, [state.get("samples", 0) for state in states]])
         gap = next(each for each in itertools.count(division.start.get("samples", 0)) if not turns.was_read(each))
         before_gap = (state for state in (division.start, *begun) if state.get("samples", 0) <= gap)
         start = max(before_gap, key=lambda state: state.get("samples", 0))
@@ -251,12 +253,14 @@ def redivided(corpus: Corpus, division: Division, states: Sequence[Mapping[str, 
         if part == division.part and start.get("samples", 0) < max(map(max, turns.earlier)):
             return replace(division, turns=turns.earlier, start=dict(start))
         states = [start]
-    first = Pieces(corpus, seq_len, division).cursor
-    cursors = [Cursor.of(state) if state else first for state in states]
+    first = PieceDealer(corpus, seq_len, division).cursor
+    cursors = [ReaderCursor.of(state) if state else first for state in states]
     end = max(division.epoch, *(cursor.epoch + 1 for cursor in cursors))
-    unread: dict[int, list[Span]] = {}
+    unread: dict[int, list[FileSpan]] = {}
     for epoch in range(min(cursor.epoch for cursor in cursors), end):
         behind = {reader: cursor for reader, cursor in enumerate(cursors) if cursor.epoch <= epoch}
-        if spans := Epoch(corpus, division, epoch, len(cursors)).unread(behind):
+        if spans := EpochShares(corpus, division, epoch, len(cursors)).unread(behind):
             unread[epoch] = spans
-    return Division(part=part, reshardings=division.reshardings, epoch=end, unread=unread, files=len(corpus.files))
+    return SourceDivision(
+        part=part, reshardings=division.reshardings, epoch=end, unread=unread, files=len(corpus.files)
+    )

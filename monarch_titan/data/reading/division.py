@@ -21,8 +21,8 @@ import random
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from monarch_titan.data.files import File
-from monarch_titan.data.positions import NOT_BEGUN, Cursor, Cut, Division, Span
+from monarch_titan.data.file_ranges import FileRange
+from monarch_titan.data.positions import NOT_BEGUN, FileSpan, ReaderCursor, SourceDivision, SpanCut
 from monarch_titan.data.reading.text_files import Corpus, shuffled
 
 MOST_ROUNDS = 32
@@ -37,7 +37,7 @@ SLIVER = 8
 """No reader decompresses a file for less than an eighth of it, or of its piece."""
 
 
-class Dealt(NamedTuple):
+class DealtShare(NamedTuple):
     """A reader's share of a span."""
 
     line: int
@@ -45,51 +45,51 @@ class Dealt(NamedTuple):
     """These two identify the whole span."""
     start: int
     """The weight of the whole span before this share."""
-    span: Span
+    span: FileSpan
 
 
-def weight_of(file: File, size: int) -> int:
+def weight_of(file: FileRange, size: int) -> int:
     """Return about the bytes of text in a file, so that the formats of one source get fair shares."""
     return size * (3 if file.compressed else 2 if file.format == "parquet" else 1)
 
 
-def _is_stream(file: File) -> bool:
+def _is_stream(file: FileRange) -> bool:
     return file.compressed or file.format == "arrow"
 
 
-def _is_read_in_bulk(file: File) -> bool:
+def _is_read_in_bulk(file: FileRange) -> bool:
     """Return whether each reader of a file may have to read all of it. One row group may be a whole file."""
     return _is_stream(file) or file.format == "parquet"
 
 
-class Epoch:
+class EpochShares:
     """The spans of one epoch of a source, and the reader of each share."""
 
-    def __init__(self, corpus: Corpus, division: Division, epoch: int, readers: int) -> None:
+    def __init__(self, corpus: Corpus, division: SourceDivision, epoch: int, readers: int) -> None:
         self._files = corpus.files
         self._part = division.part
         self._epoch = epoch
         self._readers = readers
         self._weights = list(map(weight_of, corpus.files, corpus.sizes))
         groups = [range(first, end) for first, end in itertools.pairwise([0, *corpus.counts])]
-        self._lines: list[list[Span]] = []
+        self._lines: list[list[FileSpan]] = []
         if epoch < division.epoch:
             self._lines.append(division.unread.get(epoch, []))
             # Added files are not repeated in each epoch of which a rest is left.
             groups = [each for each in groups if each.start >= division.files and epoch == division.epoch - 1]
-        self._lines += [[Span(group[index]) for index in shuffled(len(group), epoch or None)] for group in groups]
+        self._lines += [[FileSpan(group[index]) for index in shuffled(len(group), epoch or None)] for group in groups]
         self._ends = [list(itertools.accumulate(map(self._weight, line), initial=0)) for line in self._lines]
         self._rounds = [self._count_rounds(line, ends[-1]) for line, ends in zip(self._lines, self._ends, strict=True)]
 
-    def _weight(self, span: Span) -> int:
+    def _weight(self, span: FileSpan) -> int:
         return max(1, round(self._weights[span.file] * (span.high - span.low) * span.left))
 
-    def _count_rounds(self, line: list[Span], total: int) -> int:
+    def _count_rounds(self, line: list[FileSpan], total: int) -> int:
         whole = [self._weights[span.file] for span in line if _is_read_in_bulk(self._files[span.file])]
         smallest = max(SMALLEST_PIECE, PARTS_IN_PIECE * self._part, FILES_IN_PIECE * sum(whole) // max(1, len(whole)))
         return min(MOST_ROUNDS, max(1, total // self._readers // smallest))
 
-    def of(self, reader: int) -> Iterator[Dealt]:
+    def of(self, reader: int) -> Iterator[DealtShare]:
         """Yield the shares of a reader in its order."""
         # A reader whose piece has no document in one epoch has another piece in the next.
         turn = (reader + (random.Random(self._epoch).randrange(self._readers) if self._epoch else 0)) % self._readers
@@ -109,27 +109,27 @@ class Epoch:
         sliver = min(ends[index + 1] - ends[index], ends[-1] // pieces) // SLIVER
         return next((each for each in ends[index : index + 2] if abs(each - edge) < sliver), edge)
 
-    def _shares(self, line: int, start: int, end: int) -> Iterator[Dealt]:
+    def _shares(self, line: int, start: int, end: int) -> Iterator[DealtShare]:
         ends = self._ends[line]
         for index in range(bisect.bisect_right(ends, start) - 1, bisect.bisect_left(ends, end)) if start < end else ():
             first = max(0, start - ends[index])
-            yield Dealt(line, index, first, self._share(self._lines[line][index], first, end - ends[index]))
+            yield DealtShare(line, index, first, self._share(self._lines[line][index], first, end - ends[index]))
 
-    def _share(self, span: Span, start: int, end: int) -> Span:
+    def _share(self, span: FileSpan, start: int, end: int) -> FileSpan:
         """Return the share of a span between two weights."""
         weight = self._weight(span)
         if not start and end >= weight:
             return span
         low, high = (span.low + (span.high - span.low) * min(each, weight) / weight for each in (start, end))
         cuts = {cut.part: cut for cut in span.cuts}
-        cut = cuts.get(self._part, Cut(self._part))
+        cut = cuts.get(self._part, SpanCut(self._part))
         # The ends of the span stay as they were cut, maybe for parts of another size.
-        cuts[self._part] = Cut(
+        cuts[self._part] = SpanCut(
             self._part, max(cut.low, low) if start else cut.low, min(cut.high, high) if end < weight else cut.high
         )
         return span._replace(low=low, high=high, cuts=tuple(cuts.values()))
 
-    def unread(self, cursors: Mapping[int, Cursor]) -> list[Span]:
+    def unread(self, cursors: Mapping[int, ReaderCursor]) -> list[FileSpan]:
         """Return what is left, given the cursor of each reader that has not gone on to a later epoch."""
         shares = []
         for reader, cursor in cursors.items():
@@ -138,7 +138,7 @@ class Epoch:
             if is_here and cursor.place != NOT_BEGUN:
                 own[0] = own[0]._replace(span=cursor.rest_of(own[0].span))
             shares += own
-        spans: list[Span] = []
+        spans: list[FileSpan] = []
         for _, of_one_span in itertools.groupby(sorted(shares), key=lambda each: (each.line, each.number)):
             first, *others = (each.span for each in of_one_span)
             spans.append(first)
@@ -147,7 +147,7 @@ class Epoch:
         return spans
 
 
-def _joined(first: Span, second: Span) -> list[Span]:
+def _joined(first: FileSpan, second: FileSpan) -> list[FileSpan]:
     """Return two shares of one span as one, if they are neighbors and equally far."""
     if (first.high, first.left, first.place) != (second.low, second.left, second.place):
         return [first, second]

@@ -19,9 +19,9 @@ from monarch_titan.data.documents import (
     LONGEST_RUN,
     TOKEN_BYTES,
     WORD_END,
-    Chunks,
     Document,
-    Mended,
+    DocumentChunks,
+    MendedText,
     TextChunk,
 )
 
@@ -148,14 +148,16 @@ class _InMemory:
             end = len(document) if is_last else start + CHUNK
             before = document[max(0, start - LONGEST_RUN) : start]
             after = document[end : end + CHUNK_SEARCH + CONTEXT]
-            return TextChunk(before, document[start:end], after, document.where if isinstance(document, Mended) else "")
+            return TextChunk(
+                before, document[start:end], after, document.where if isinstance(document, MendedText) else ""
+            )
         if isinstance(document, list) and self.chunks > 1:  # neighbors share one token
             tokens = CHUNK // TOKEN_BYTES
             return [document[0][index * tokens : None if is_last else (index + 1) * tokens + 1]]
         return document
 
 
-def chunks_of(document: Document) -> Chunks:
+def chunks_of(document: Document) -> DocumentChunks:
     """Return the chunks of a row. A chat stays whole, and so does a row of tokens with several documents."""
     size = len(document) if isinstance(document, str) else 0
     if isinstance(document, list) and not any(len(ids) for ids in document[1:]):

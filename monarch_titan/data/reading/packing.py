@@ -32,17 +32,17 @@ import numpy
 import torch
 
 from monarch_titan.data.chat.chats import IGNORED, LabelledChat, chat_tokenizer, label_chat
+from monarch_titan.data.chat_rows import ChatRow
 from monarch_titan.data.documents import (
     MAX_BROKEN_SHARE,
     MIN_DOCUMENTS,
-    Chat,
-    Mended,
+    MendedText,
     ReadOptions,
     TextChunk,
     Tokens,
-    Unusable,
+    UnusableDocument,
 )
-from monarch_titan.data.reading.dealers import Dealer
+from monarch_titan.data.reading.dealers import DocumentDealer
 from monarch_titan.data.reading.long_documents import tokenize, tokenize_chunk
 from monarch_titan.data.reading.skipped_rows import CrashMarker
 from monarch_titan.errors import ConfigError, one_line
@@ -66,7 +66,7 @@ class Tokenizer(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Reader:
+class ReaderIdentity:
     """The process that reads a source: a rank, or one of its workers."""
 
     shard: int
@@ -84,16 +84,16 @@ class SuspectAhead(Exception):
     """A process has ended during the next document before. To be blamed again, it must be all that the process does."""
 
 
-class Piece(NamedTuple):
+class TokenPiece(NamedTuple):
     """Input ids and the label of each, int64."""
 
     inputs: numpy.ndarray
     labels: numpy.ndarray
 
 
-def _pack(pieces: list[Piece], padding: int) -> Sample:
+def _pack(pieces: list[TokenPiece], padding: int) -> Sample:
     """Build one sample from pieces of documents."""
-    pieces = [*pieces, Piece(numpy.zeros(padding, numpy.int64), numpy.full(padding, IGNORED, numpy.int64))]
+    pieces = [*pieces, TokenPiece(numpy.zeros(padding, numpy.int64), numpy.full(padding, IGNORED, numpy.int64))]
     return {
         "input": torch.from_numpy(numpy.concatenate([piece.inputs for piece in pieces])),
         "positions": torch.from_numpy(numpy.concatenate([numpy.arange(len(piece.inputs)) for piece in pieces])),
@@ -123,7 +123,7 @@ def padding_at_end(positions: torch.Tensor, labels: torch.Tensor, seq_len: int) 
 class PackedSource:
     """One source and the position of its next sample. The arguments are those of ``LocalTextDataset``."""
 
-    def __init__(self, dealer: Dealer, tokenizer: Tokenizer, seq_len: int, *, infinite: bool) -> None:
+    def __init__(self, dealer: DocumentDealer, tokenizer: Tokenizer, seq_len: int, *, infinite: bool) -> None:
         self.dealer = dealer
         self._tokenizer = tokenizer
         self._seq_len = seq_len
@@ -152,7 +152,7 @@ class PackedSource:
         self._tokens = state.get("tokens", 0)
         self._samples = state.get("samples", 0)
 
-    def samples(self, reader: Reader) -> Iterator[Sample]:
+    def samples(self, reader: ReaderIdentity) -> Iterator[Sample]:
         """Yield a reader's samples, advancing the cursor past each sample first."""
         if (ambiguity := self.dealer.corpus.ambiguity) is not None:
             raise ambiguity
@@ -165,7 +165,7 @@ class PackedSource:
                 yield sample
 
     def _pack_documents(self, documents: Iterator[tuple[numpy.ndarray | LabelledChat, bool]]) -> Iterator[Sample]:
-        pieces: list[Piece] = []
+        pieces: list[TokenPiece] = []
         missing = self._seq_len
         is_chat = False
 
@@ -189,7 +189,7 @@ class PackedSource:
             if isinstance(document, LabelledChat):
                 if len(document.inputs) > missing:
                     yield sample()
-                pieces.append(Piece(document.inputs, document.labels))
+                pieces.append(TokenPiece(document.inputs, document.labels))
                 self.dealer.cursor.token = document.done
                 missing -= len(document.inputs)
                 if not missing or len(pieces) == self.max_documents:
@@ -197,9 +197,9 @@ class PackedSource:
                 continue
             start = 0
             while take := min(len(document) - 1 - start, missing):
-                piece = Piece(document[start : start + take], document[start + 1 : start + 1 + take])
+                piece = TokenPiece(document[start : start + take], document[start + 1 : start + 1 + take])
                 if continues and pieces:
-                    piece = Piece(*map(numpy.concatenate, zip(pieces.pop(), piece, strict=True)))
+                    piece = TokenPiece(*map(numpy.concatenate, zip(pieces.pop(), piece, strict=True)))
                 pieces.append(piece)
                 self.dealer.cursor.token += take
                 start += take
@@ -213,7 +213,7 @@ class PackedSource:
         is_one_pass = self.pads_last_piece and not self.infinite
         return self.dealer.addition if is_one_pass else 0
 
-    def _unread_ids(self, reader: Reader) -> Iterator[tuple[numpy.ndarray | LabelledChat, bool]]:
+    def _unread_ids(self, reader: ReaderIdentity) -> Iterator[tuple[numpy.ndarray | LabelledChat, bool]]:
         """Yield the ids of each chunk from the cursor on, if there are at least two, and whether they continue."""
         dealer = self.dealer
         empty_epochs = 0
@@ -221,7 +221,7 @@ class PackedSource:
             is_open = False  # the last ids are those of the chunk before
             for self._number, (key, document, continues) in dealer.chunks():
                 is_open &= continues
-                if isinstance(document, Chat):
+                if isinstance(document, ChatRow):
                     for sequence in self._sequences(reader, key, document):
                         empty_epochs = 0
                         yield sequence, False
@@ -249,27 +249,27 @@ class PackedSource:
     def _options(self) -> ReadOptions:
         return self.dealer.corpus.options
 
-    def _ids(self, reader: Reader, key: int, document: str | TextChunk | Tokens | Unusable) -> Tokens:
+    def _ids(self, reader: ReaderIdentity, key: int, document: str | TextChunk | Tokens | UnusableDocument) -> Tokens:
         """Return the ids of a chunk, or skip it."""
-        is_of_file = isinstance(document, Unusable)
-        if isinstance(document, Mended):
+        is_of_file = isinstance(document, UnusableDocument)
+        if isinstance(document, MendedText):
             reader.on_warning(BAD_BYTES, document.where)
         elif isinstance(document, TextChunk) and document.mended:
             reader.on_warning(BAD_BYTES, document.mended)
         if isinstance(document, str | TextChunk):
             document = self._unless_fatal(reader, key, functools.partial(self._tokenize, document))
-        if isinstance(document, Unusable):
+        if isinstance(document, UnusableDocument):
             self._skip(reader, document, is_of_file=is_of_file)
             return []
         self._usable += 1
         return document
 
-    def _sequences(self, reader: Reader, key: int, chat: Chat) -> Iterator[LabelledChat]:
+    def _sequences(self, reader: ReaderIdentity, key: int, chat: ChatRow) -> Iterator[LabelledChat]:
         """Yield the remaining sequences of a chat, each once the one before is packed."""
         self._has_chats = True
         while self.dealer.cursor.token < len(chat.messages):
             sequence = self._unless_fatal(reader, key, functools.partial(self._label, chat))
-            if isinstance(sequence, Unusable):
+            if isinstance(sequence, UnusableDocument):
                 self._skip(reader, sequence)
                 return
             for warning in sequence.warnings:
@@ -277,7 +277,7 @@ class PackedSource:
             yield sequence
         self._usable += 1
 
-    def _skip(self, reader: Reader, document: Unusable, *, is_of_file: bool = False) -> None:
+    def _skip(self, reader: ReaderIdentity, document: UnusableDocument, *, is_of_file: bool = False) -> None:
         """Report a document. Raises ConfigError if too many are broken. ``is_of_file``: no tokenizer has seen it."""
         if self.dealer.cursor.epoch == 0:
             reader.on_skip(self._number, str(document))
@@ -298,7 +298,7 @@ class PackedSource:
     def _where(self) -> str:
         return self.dealer.where
 
-    def _unless_fatal(self, reader: Reader, key: int, work: Callable[[], T]) -> T | Unusable:
+    def _unless_fatal(self, reader: ReaderIdentity, key: int, work: Callable[[], T]) -> T | UnusableDocument:
         """Tokenize a document by calling ``work``, unless the document has crashed its process twice.
 
         During the call, the document's key is recorded on disk, so that the next process knows about a crash.
@@ -306,7 +306,7 @@ class PackedSource:
         if (marker := reader.crash_marker) is None:
             return work()
         if key in marker.fatal_rows:
-            return Unusable(self._where, "has crashed its process twice")
+            return UnusableDocument(self._where, "has crashed its process twice")
         if key in marker.suspects and reader.is_ahead():
             raise SuspectAhead
         marker.note(key)
@@ -314,19 +314,19 @@ class PackedSource:
         marker.note(-1)
         return result
 
-    def _tokenize(self, text: str | TextChunk) -> Tokens | Unusable:
+    def _tokenize(self, text: str | TextChunk) -> Tokens | UnusableDocument:
         encode = functools.partial(self._tokenizer.encode, add_bos=True, add_eos=True)
         try:
             return [tokenize(encode, text) if isinstance(text, str) else tokenize_chunk(encode, text)]
         except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
-            return Unusable(self._where, f"cannot be tokenized: {one_line(error)}")
+            return UnusableDocument(self._where, f"cannot be tokenized: {one_line(error)}")
 
-    def _label(self, chat: Chat) -> LabelledChat | Unusable:
+    def _label(self, chat: ChatRow) -> LabelledChat | UnusableDocument:
         options = self._options
         try:
             tokenizer = chat_tokenizer(self._tokenizer, options)
         except ConfigError:  # a stray chat among texts must not end the run
-            return Unusable(chat.where, "is a chat, and the tokenizer has no chat template")
+            return UnusableDocument(chat.where, "is a chat, and the tokenizer has no chat template")
         return label_chat(
             chat, tokenizer, self._seq_len, self.dealer.cursor.token, skips_incomplete=options.skips_incomplete
         )

@@ -14,8 +14,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from monarch_titan.data.chat.chats import IGNORED, chat_tokenizer, label_chat
-from monarch_titan.data.documents import Block, Chat, Document, Unusable, blocks_of
-from monarch_titan.data.files import File
+from monarch_titan.data.chat_rows import ChatRow
+from monarch_titan.data.documents import Document, DocumentBlock, UnusableDocument, blocks_of
+from monarch_titan.data.file_ranges import FileRange
 from monarch_titan.data.reading.long_documents import tokenize
 from monarch_titan.data.reading.packing import Tokenizer
 from monarch_titan.data.reading.text_files import Corpus
@@ -30,7 +31,7 @@ PLACES = 16
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Measured:
+class MeasuredDocument:
     """One document."""
 
     lengths: list[int]
@@ -41,7 +42,7 @@ class Measured:
     """The number of documents that it stands for."""
 
 
-def measure(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[Measured]:
+def measure(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[MeasuredDocument]:
     """Yield the usable documents of the sample, in their order. Raises ConfigError and OSError."""
     parts = list(_parts(corpus))
     chance = random.Random(0)
@@ -55,10 +56,10 @@ def measure(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[Measured]:
             count += block.documents
         for lengths, answers in drawn:
             if lengths:
-                yield Measured(lengths=lengths, answers=answers, weight=weight * count / len(drawn))
+                yield MeasuredDocument(lengths=lengths, answers=answers, weight=weight * count / len(drawn))
 
 
-def sequences_in(documents: Iterable[Measured], length: int) -> float:
+def sequences_in(documents: Iterable[MeasuredDocument], length: int) -> float:
     """Return the number of sequences that the documents fill. A text is cut anywhere, but a chat never."""
     tokens = 0.0
     free = 0
@@ -73,7 +74,7 @@ def sequences_in(documents: Iterable[Measured], length: int) -> float:
     return tokens / length
 
 
-def _parts(corpus: Corpus) -> Iterator[tuple[float, float, Iterable[Block]]]:
+def _parts(corpus: Corpus) -> Iterator[tuple[float, float, Iterable[DocumentBlock]]]:
     """Yield parts of a source: how many like it there are, its stored bytes, and its blocks."""
     ends = list(itertools.accumulate(file.size for file in corpus.files))
     has_texts = any(file.format == "text" for file in corpus.files)  # a few of them may be most of the source
@@ -81,18 +82,18 @@ def _parts(corpus: Corpus) -> Iterator[tuple[float, float, Iterable[Block]]]:
         yield 1, ends[-1], (block for file in corpus.files for block in blocks_of(corpus.open(file)))
         return
     spacing = ends[-1] / PLACES
-    places = Counter[tuple[File, int | None, float]]()
+    places = Counter[tuple[FileRange, int | None, float]]()
     for offset in ((number + 0.5) * spacing for number in range(PLACES)):
         index = bisect.bisect(ends, offset)
         file = corpus.files[index]
         if file.is_whole_text:
             size = min(file.size, TOKENIZED_BYTES // PLACES)
-            places[File(file.path, size, file.format, file.start), None, size] += 1
+            places[FileRange(file.path, size, file.format, file.start), None, size] += 1
         elif total := corpus.open(file).blocks:
             places[file, int(total * (1 - (ends[index] - offset) / file.size)), file.size / total] += 1
         else:  # a stream is read from its start, and an Arrow file cannot be cut
             size = file.size if file.format == "arrow" else min(file.size, READ_BYTES // PLACES)
-            places[File(file.path, size, file.format, file.start), None, size] += 1
+            places[FileRange(file.path, size, file.format, file.start), None, size] += 1
     for (file, number, size), count in places.items():
         opened = corpus.open(file)
         blocks = blocks_of(opened) if number is None else filter(None, map(opened.block, [number]))
@@ -100,16 +101,16 @@ def _parts(corpus: Corpus) -> Iterator[tuple[float, float, Iterable[Block]]]:
 
 
 def _lengths(document: Document, corpus: Corpus, tokenizer: Tokenizer) -> tuple[list[int], int]:
-    """Return ``Measured.lengths`` and ``Measured.answers``."""
+    """Return ``MeasuredDocument.lengths`` and ``MeasuredDocument.answers``."""
     if isinstance(document, str):
         return [len(tokenize(lambda text: tokenizer.encode(text, add_bos=True, add_eos=True), document)) - 1], 0
     if isinstance(document, list):
         return [sum(max(0, len(ids) - 1) for ids in document)], 0
     lengths = []
     answers = done = 0
-    while isinstance(document, Chat) and corpus.options.chats and done < len(document.messages):
+    while isinstance(document, ChatRow) and corpus.options.chats and done < len(document.messages):
         sequence = label_chat(document, chat_tokenizer(tokenizer, corpus.options), sys.maxsize, done)
-        if isinstance(sequence, Unusable):
+        if isinstance(sequence, UnusableDocument):
             break
         lengths.append(len(sequence.inputs))
         answers += int((sequence.labels != IGNORED).sum())

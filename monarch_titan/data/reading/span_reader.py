@@ -17,12 +17,12 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from monarch_titan.data.content import Content
-from monarch_titan.data.documents import CHUNK, Block, Chunks, Document, FileChunks, TextChunk
+from monarch_titan.data.documents import CHUNK, Document, DocumentBlock, DocumentChunks, FileChunks, TextChunk
 from monarch_titan.data.formats.long_text import LongText
-from monarch_titan.data.positions import NOT_BEGUN, Cursor, Place, Span
+from monarch_titan.data.positions import NOT_BEGUN, ChunkPlace, FileSpan, ReaderCursor
 from monarch_titan.data.reading.long_documents import chunks_of
 from monarch_titan.data.reading.text_files import Corpus, shuffled
+from monarch_titan.data.text_content import TextContent
 
 # The fractional parts of the two constants, in units of 2 ** -64.
 GOLDEN_RATIO = 0x9E3779B97F4A7C15
@@ -39,7 +39,7 @@ def hashed(text: str) -> int:
     return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=7).digest())
 
 
-class Chunk(NamedTuple):
+class DocumentChunk(NamedTuple):
     """A document, or a stretch of one."""
 
     key: int
@@ -65,7 +65,7 @@ class _Row(NamedTuple):
 class SpanReader:
     """Moves a cursor through one span. It may be within the span already."""
 
-    def __init__(self, corpus: Corpus, span: Span, cursor: Cursor) -> None:
+    def __init__(self, corpus: Corpus, span: FileSpan, cursor: ReaderCursor) -> None:
         self._corpus = corpus
         self._file = corpus.files[span.file]
         self._span = span
@@ -74,28 +74,28 @@ class SpanReader:
         self._low = max((cut.low for cut in span.cuts), default=-1.0)
         self._high = min((cut.high for cut in span.cuts), default=2.0)
 
-    def __iter__(self) -> Iterator[Chunk]:
+    def __iter__(self) -> Iterator[DocumentChunk]:
         if self._file.format == "text" and not self._file.compressed and self._file.size < 2 * CHUNK:
             return self._of_rows() if self._admits(_Row(0, (0.0, 1.0))) else iter(())  # without opening it
         chunks = self._corpus.open_as_one_document(self._file)
         return self._of_rows() if chunks is None else self._of_one_document(chunks)
 
-    def _of_one_document(self, chunks: FileChunks) -> Iterator[Chunk]:
+    def _of_one_document(self, chunks: FileChunks) -> Iterator[DocumentChunk]:
         stream = chunks.content if isinstance(chunks, LongText) and chunks.content.size is None else None
         count = 0 if stream else chunks.count(0, sys.maxsize)
         row = _Row(0, None if stream else (0.0, 1.0))
         for index, continues in self._own_chunks(chunks, row, self._begun.chunk, may_cut=True):
             content = chunks.read(index)
-            self._move(Place(block=0, chunk=index), chunks.where(index))
+            self._move(ChunkPlace(block=0, chunk=index), chunks.where(index))
             self._note_progress(low=0.0 if stream else index / count, done=self._done_of(stream))
-            yield Chunk(hashed(f"{self._file.path} {self._file.start} {index}"), content, continues)
+            yield DocumentChunk(hashed(f"{self._file.path} {self._file.start} {index}"), content, continues)
         if stream is not None and stream.lost:
             self._corpus.note_lost(self._span.file, stream.lost)
 
-    def _done_of(self, stream: Content | None) -> float:
+    def _done_of(self, stream: TextContent | None) -> float:
         return 0.0 if stream is None else stream.used / self._file.size
 
-    def _of_rows(self) -> Iterator[Chunk]:
+    def _of_rows(self) -> Iterator[DocumentChunk]:
         file = self._corpus.open(self._file)
         begun = self._begun
         epoch = self._cursor.epoch
@@ -110,7 +110,7 @@ class SpanReader:
             lines = lines if index == expected else None if index else 0
             if (block := file.block(index, lines)) is None:
                 break
-            for rank, chunk, low in self._of_block(block, Place(index, rows, lines), is_stream=is_stream):
+            for rank, chunk, low in self._of_block(block, ChunkPlace(index, rows, lines), is_stream=is_stream):
                 if is_stream:
                     self._note_progress(done=block.place[0])
                 elif epoch:
@@ -131,7 +131,9 @@ class SpanReader:
     def _in_order(self, blocks: range) -> list[int] | range:
         return sorted(blocks, key=self._rank_of) if self._cursor.epoch else blocks
 
-    def _of_block(self, block: Block, first: Place, *, is_stream: bool) -> Iterator[tuple[int, Chunk, float]]:
+    def _of_block(
+        self, block: DocumentBlock, first: ChunkPlace, *, is_stream: bool
+    ) -> Iterator[tuple[int, DocumentChunk, float]]:
         """Yield the span's chunks in a block, each with the rank of its row and with its beginning in the file."""
         epoch = self._cursor.epoch
         begun = self._begun if self._begun.block == first.block else NOT_BEGUN
@@ -153,13 +155,15 @@ class SpanReader:
             for index, continues in self._own_chunks(chunks, row, begun.chunk * (rank == begun.row), may_cut=may_cut):
                 self._move(first._replace(row=rank, chunk=index), where)
                 key = hashed(f"{self._file.path} {self._file.start + first.block} {number} {index}")
-                yield rank, Chunk(key, chunks.read(index), continues), low + (high - low) * index / count
+                yield rank, DocumentChunk(key, chunks.read(index), continues), low + (high - low) * index / count
 
     def _admits(self, row: _Row) -> bool:
         """Return whether the span has a row that is one part."""
         return not self._span.cuts or self._low <= row.anchor() < self._high
 
-    def _own_chunks(self, chunks: Chunks, row: _Row, first: int, *, may_cut: bool) -> Iterator[tuple[int, bool]]:
+    def _own_chunks(
+        self, chunks: DocumentChunks, row: _Row, first: int, *, may_cut: bool
+    ) -> Iterator[tuple[int, bool]]:
         """Yield the span's chunks of a document from ``first`` on, and whether each follows the one before."""
         cuts = self._span.cuts if may_cut else ()
         anchors = [functools.partial(_anchor, chunks, row, cut.part) for cut in cuts]
@@ -180,7 +184,7 @@ class SpanReader:
             yield index, before == index - 1
             before = index
 
-    def _move(self, place: Place, where: str) -> None:
+    def _move(self, place: ChunkPlace, where: str) -> None:
         cursor = self._cursor
         begun = self._begun
         is_begun = (place.block, place.row, place.chunk) == (begun.block, begun.row, begun.chunk)
@@ -198,7 +202,7 @@ def chunks_in_part(part: int, chunk_size: int) -> int:
     return -(-part // chunk_size)
 
 
-def _anchor(chunks: Chunks, row: _Row, part: int, index: int) -> float:
+def _anchor(chunks: DocumentChunks, row: _Row, part: int, index: int) -> float:
     """Return the anchor of a chunk. The last part of a document also has the chunks that fill no part."""
     each = chunks_in_part(part, chunks.chunk_size)
     count = chunks.count(index, (index // each + 2) * each if row.place is None else sys.maxsize)

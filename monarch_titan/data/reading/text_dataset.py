@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
-from monarch_titan.data.reading.dealers import Dealer, Files, Pieces
+from monarch_titan.data.reading.dealers import DocumentDealer, PieceDealer, SourceFiles
 from monarch_titan.data.reading.packing import (
     PackedSource,
-    Reader,
+    ReaderIdentity,
     Sample,
     SuspectAhead,
     Tokenizer,
@@ -73,7 +73,7 @@ class LocalTextDataset(IterableDataset):
 
     def __init__(
         self,
-        corpus: Corpus | Dealer | Sequence[Corpus | Dealer | None],
+        corpus: Corpus | DocumentDealer | Sequence[Corpus | DocumentDealer | None],
         tokenizer: Tokenizer,
         *,
         seq_len: int,
@@ -87,7 +87,7 @@ class LocalTextDataset(IterableDataset):
         corpora = corpus if isinstance(corpus, Sequence) else [corpus]
         self._weights = {number: weight for number, weight in enumerate(weights or [1.0] * len(corpora)) if weight}
         read = {number: each for number, each in enumerate(corpora) if each is not None and number in self._weights}
-        dealers = {n: Pieces(each, seq_len) if isinstance(each, Corpus) else each for n, each in read.items()}
+        dealers = {n: PieceDealer(each, seq_len) if isinstance(each, Corpus) else each for n, each in read.items()}
         self._sources = {n: PackedSource(each, tokenizer, seq_len, infinite=infinite) for n, each in dealers.items()}
         self.layout = 0
         """How often the data has been resharded. Positions from before that do not fit."""
@@ -111,11 +111,11 @@ class LocalTextDataset(IterableDataset):
         """Folder in which each process records the row that it is tokenizing, so that the record survives a crash."""
 
     @property
-    def corpora(self) -> list[Files | None]:
+    def corpora(self) -> list[SourceFiles | None]:
         """The documents of each source; None if it is not read."""
         return [self._sources[n].dealer.corpus if n in self._sources else None for n in range(len(self._unread))]
 
-    def dealer_of_position(self, dealer: Dealer, position: Mapping[str, Any]) -> Dealer:
+    def dealer_of_position(self, dealer: DocumentDealer, position: Mapping[str, Any]) -> DocumentDealer:
         """Return the dealer that has saved a source's position. A subclass may know of others than ``dealer``."""
         return dealer
 
@@ -236,7 +236,7 @@ class LocalTextDataset(IterableDataset):
         marker = None if folder is None else CrashMarker(folder / f"{shard}_{worker}")
         for number in self._weights:
             on_skip = functools.partial(self._skip, worker, number)
-            reader = Reader(
+            reader = ReaderIdentity(
                 shard=shard,
                 num_shards=num_shards,
                 crash_marker=marker,

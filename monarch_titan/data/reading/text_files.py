@@ -19,24 +19,24 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from monarch_titan.data.content import UTF_8
+from monarch_titan.data.chat_rows import ChatRow
 from monarch_titan.data.documents import (
     TO_CHANGE_DATA,
-    Block,
-    Chat,
     DataFile,
     Document,
+    DocumentBlock,
     FileChunks,
     ReadOptions,
     blocks_of,
 )
-from monarch_titan.data.files import File, fingerprint
+from monarch_titan.data.file_ranges import FileRange, fingerprint
 from monarch_titan.data.formats import table_formats, text_formats
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.formats.rows import is_chat, open_rows
 from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import list_files
 from monarch_titan.data.selection.manifest import ListedSource, probe
+from monarch_titan.data.text_content import UTF_8
 from monarch_titan.errors import ConfigError
 
 ROW_FORMATS = ("jsonl", "parquet", "arrow")
@@ -84,7 +84,7 @@ class Corpus:
         """Where all readers of a run tell each other of damaged files. Each of them opens only a few."""
         self.ambiguity: ConfigError | None = None
         """The error to raise unless a checkpoint shows which files are meant."""
-        self._probes: dict[File, int] = {}
+        self._probes: dict[FileRange, int] = {}
         if listed is not None:
             self.options = dataclasses.replace(
                 self.options,
@@ -107,13 +107,15 @@ class Corpus:
     def of(cls, path: str | None, options: ReadOptions, listed: ListedSource | None = None) -> Self:
         return cls(path, listed=listed, **dataclasses.asdict(options))
 
-    def with_files(self, files: list[File]) -> Self:
+    def with_files(self, files: list[FileRange]) -> Self:
         """Return a corpus that reads other files with the same options."""
         other = copy.copy(self)
         other._use(files)
         return other
 
-    def _use(self, files: list[File], counts: Sequence[int] = (), first_sizes: dict[int, int] | None = None) -> None:
+    def _use(
+        self, files: list[FileRange], counts: Sequence[int] = (), first_sizes: dict[int, int] | None = None
+    ) -> None:
         self.files = files
         self.counts = [*counts] or [len(files)]
         """The number of files after each start that has added some."""
@@ -167,17 +169,17 @@ class Corpus:
         """Return whether most of the first rows are chats. A row group of text is not read for that."""
         if self.files[0].format not in ROW_FORMATS:
             return False
-        if isinstance(file := self.open(self.files[0]), table_formats.Parquet) and file.holds_text:
+        if isinstance(file := self.open(self.files[0]), table_formats.ParquetRows) and file.holds_text:
             return False
         first = itertools.islice(self.documents(), text_formats.CHECKED_LINES)
-        kinds = Counter(Chat if is_chat(each) else type(each) for each in first)
-        return kinds[Chat] > kinds[str]
+        kinds = Counter(ChatRow if is_chat(each) else type(each) for each in first)
+        return kinds[ChatRow] > kinds[str]
 
     def unused_keys(self) -> list[str]:
         """Return the other keys of the first rows that are read as plain text. A row group is not read for that."""
         if self.files[0].format not in ROW_FORMATS:
             return []
-        if isinstance(file := self.open(self.files[0]), table_formats.Parquet):
+        if isinstance(file := self.open(self.files[0]), table_formats.ParquetRows):
             return [name for name in file.columns if name != self.options.text_field]
         keys: list[str] = []
         watched = copy.copy(self)
@@ -199,7 +201,7 @@ class Corpus:
         pieces = (each for each in itertools.islice(self.documents(), 2) if isinstance(each, list))
         return {number for piece in pieces for ids in piece for number in ids[:-1].tolist()}
 
-    def check_file(self, file: File, *, new: bool) -> None:
+    def check_file(self, file: FileRange, *, new: bool) -> None:
         """Sample one of the files. Raises ConfigError."""
         opened = self.open(file)
         if new and file.has_tokens:
@@ -209,21 +211,21 @@ class Corpus:
                 opened.check_type()
         opened.check()
 
-    def open(self, file: File) -> DataFile:
+    def open(self, file: FileRange) -> DataFile:
         """Open one of the files. Raises ConfigError for a wrong header, or if it is not the file that was listed."""
         self._require_unchanged(file)
         if file.has_tokens:
-            from monarch_titan.data.formats.token_formats import Megatron, TokenArray  # imports numpy
+            from monarch_titan.data.formats.token_formats import MegatronTokens, TokenArray  # imports numpy
 
             stem, suffix = os.path.splitext(file.path)
             if suffix == ".bin" and os.path.exists(index := f"{stem}.idx"):
-                return Megatron(file.path, index, self.options)
+                return MegatronTokens(file.path, index, self.options)
             return TokenArray(file, self.options)
         if file.format == "text":
             return (text_formats.WholeText if file.is_whole_text else text_formats.CutText)(file, self.options)
         return open_rows(file, self.options)
 
-    def _require_unchanged(self, file: File) -> None:
+    def _require_unchanged(self, file: FileRange) -> None:
         if not file.is_whole_text:  # only the shard that reads it needs it
             size = os.path.getsize(file.path)
             end = file.start + file.size
@@ -233,7 +235,7 @@ class Corpus:
             if file in self._probes and probe(file.path, end) != self._probes[file]:
                 raise self.options.error(rule, f"{file.path!r} with other content")
 
-    def open_as_one_document(self, file: File) -> FileChunks | None:
+    def open_as_one_document(self, file: FileRange) -> FileChunks | None:
         """Open a plain text or a flat array of tokens. Returns None for a file of rows. Raises as ``open``."""
         if file.format == "text":
             self._require_unchanged(file)
@@ -262,7 +264,7 @@ class Corpus:
         """Yield the documents in the order of the files, for a check. A long text or array comes as several."""
         return (block.read(row) for block in self._blocks(len(self.files)) for row in range(block.documents))
 
-    def _blocks(self, files: int) -> Iterator[Block]:
+    def _blocks(self, files: int) -> Iterator[DocumentBlock]:
         for number in range(files):
             opened = self.open(self.files[number])
             yield from blocks_of(opened)

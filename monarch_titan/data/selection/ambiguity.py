@@ -15,16 +15,16 @@ from collections.abc import Iterator
 from typing import TypeAlias
 
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.files import COMPRESSIONS, FORMATS, File, first_bytes, suffixes
-from monarch_titan.data.selection.listing import Listing, Reason, list_files
+from monarch_titan.data.file_ranges import COMPRESSIONS, FORMATS, FileRange, first_bytes, suffixes
+from monarch_titan.data.selection.listing import FileListing, IgnoreReason, list_files
 from monarch_titan.data.selection.search import absolute, is_run_folder
 from monarch_titan.data.selection.splits import SPLITS
 from monarch_titan.errors import ConfigError
 
-MAY_BE_DATA = Reason.UNKNOWN, Reason.NOT_LINES, Reason.LFS
+MAY_BE_DATA = IgnoreReason.UNKNOWN, IgnoreReason.NOT_LINES, IgnoreReason.LFS
 """Files that are ignored for these reasons may be the intended data, so they must not outweigh the files read."""
 
-REMEDIES = {Reason.LFS: ", run git lfs pull"}
+REMEDIES = {IgnoreReason.LFS: ", run git lfs pull"}
 
 TOKEN_BYTES = 12
 """If token files have more than this many bytes per byte of the text beside them, they were not made from it."""
@@ -39,7 +39,7 @@ Ambiguity: TypeAlias = tuple[str, str, list[str] | None]
 """A broken rule, what breaks it, and the files that are probably meant. They are None if no other path helps."""
 
 
-def refusal(path: str | None, listing: Listing, options: ReadOptions) -> ConfigError | None:
+def refusal(path: str | None, listing: FileListing, options: ReadOptions) -> ConfigError | None:
     """Return the error for a path that has no data or is ambiguous, or None."""
     if not listing.files:
         return _without_data(path, listing, options)
@@ -52,7 +52,7 @@ def refusal(path: str | None, listing: Listing, options: ReadOptions) -> ConfigE
     return options.error(rule, f"{path!r} with {problem}: {_remedy(path, listing, wanted, options)}")
 
 
-def _largest(listing: Listing, reasons: tuple[Reason, ...]) -> tuple[str, int]:
+def _largest(listing: FileListing, reasons: tuple[IgnoreReason, ...]) -> tuple[str, int]:
     """Describe the largest file that is ignored for one of the reasons, and return the bytes of all of them."""
     sizes = {path: size for path, (reason, size) in listing.ignored.items() if reason in reasons}
     if (path := max(sizes, key=sizes.__getitem__, default=None)) is None:
@@ -62,15 +62,15 @@ def _largest(listing: Listing, reasons: tuple[Reason, ...]) -> tuple[str, int]:
     return f"{listing.found.name(path)} ({reason}{remedy})", sum(sizes.values())
 
 
-def _without_data(path: str | None, listing: Listing, options: ReadOptions) -> ConfigError:
+def _without_data(path: str | None, listing: FileListing, options: ReadOptions) -> ConfigError:
     endings = f"{', '.join(FORMATS)} (text and JSON also with {', '.join(COMPRESSIONS)})"
     value = "None, and the standard library has no sources" if path is None else repr(path)
-    if example := _largest(listing, MAY_BE_DATA)[0] or _largest(listing, tuple(Reason))[0]:
+    if example := _largest(listing, MAY_BE_DATA)[0] or _largest(listing, tuple(IgnoreReason))[0]:
         value += f" with only files such as {example}"
     return options.error(f"hold a file that is not empty and ends in one of {endings}", value)
 
 
-def _ambiguity(listing: Listing, options: ReadOptions) -> Ambiguity | None:
+def _ambiguity(listing: FileListing, options: ReadOptions) -> Ambiguity | None:
     found = listing.found
     files = listing.files
     if found.kind == "folder" and is_run_folder(found.root, options.run_folder):
@@ -92,15 +92,19 @@ def _ambiguity(listing: Listing, options: ReadOptions) -> Ambiguity | None:
     return _mostly_ignored(listing)
 
 
-def _mostly_ignored(listing: Listing) -> Ambiguity | None:
+def _mostly_ignored(listing: FileListing) -> Ambiguity | None:
     """Return the ambiguity of a path whose data is probably among what is left out."""
     rule = "hold mostly files that are read"
     read = sum(file.size for file in listing.files)
-    for reason, limit in ((Reason.LFS, read), (Reason.SCRIPT, read), (Reason.TOKENS, TOKEN_BYTES * read)):
+    for reason, limit in (
+        (IgnoreReason.LFS, read),
+        (IgnoreReason.SCRIPT, read),
+        (IgnoreReason.TOKENS, TOKEN_BYTES * read),
+    ):
         example, size = _largest(listing, (reason,))
         larger = [path for path, (why, _) in listing.ignored.items() if why is reason]
-        if size > limit and (reason is not Reason.SCRIPT or len(larger) > FEW_SCRIPTS):
-            return rule, f"more bytes in files such as {example}", None if reason is Reason.LFS else larger
+        if size > limit and (reason is not IgnoreReason.SCRIPT or len(larger) > FEW_SCRIPTS):
+            return rule, f"more bytes in files such as {example}", None if reason is IgnoreReason.LFS else larger
     example, size = _largest(listing, MAY_BE_DATA)
     if listing.found.kind == "folder" and size > read:
         return rule, f"more bytes in files such as {example}", [file.path for file in listing.files]
@@ -121,10 +125,10 @@ def _documents_below(folder: str) -> Iterator[str]:
                 yield path
 
 
-def _meant(listing: Listing, options: ReadOptions, within: str = "") -> list[str]:
+def _meant(listing: FileListing, options: ReadOptions, within: str = "") -> list[str]:
     """Return the files of the split that the option is for. Beside other formats, plain text is left out."""
-    beside = [path for path, (reason, _) in listing.ignored.items() if reason is Reason.TOKENS]
-    duplicates = [path for path, (reason, _) in listing.ignored.items() if reason is Reason.COPY and within]
+    beside = [path for path, (reason, _) in listing.ignored.items() if reason is IgnoreReason.TOKENS]
+    duplicates = [path for path, (reason, _) in listing.ignored.items() if reason is IgnoreReason.COPY and within]
     paths = [path for path in (*(file.path for file in listing.files), *beside, *duplicates) if within in path]
     splits = {path: listing.splits.get(path, "") for path in paths}
     for split in ("validation", "test") if options.held_out else ("train", "", "validation"):
@@ -133,7 +137,7 @@ def _meant(listing: Listing, options: ReadOptions, within: str = "") -> list[str
     return []
 
 
-def _remedy(path: str, listing: Listing, wanted: list[str], options: ReadOptions) -> str:
+def _remedy(path: str, listing: FileListing, wanted: list[str], options: ReadOptions) -> str:
     """Name a path that selects exactly the wanted files, in the form in which the user wrote ``path``."""
     for candidate in _patterns(listing, wanted) if wanted else ():
         try:
@@ -147,7 +151,7 @@ def _remedy(path: str, listing: Listing, wanted: list[str], options: ReadOptions
     return "move the files to read into a folder of their own, or name them in [[data.sources]]"
 
 
-def _patterns(listing: Listing, wanted: list[str]) -> Iterator[str]:
+def _patterns(listing: FileListing, wanted: list[str]) -> Iterator[str]:
     """Yield paths that may select the files, the simplest first. Patterns come early, because they let data grow."""
     folder = os.path.commonpath([os.path.dirname(path) for path in wanted])
     names = [os.path.basename(path) for path in wanted]
@@ -166,7 +170,7 @@ def _patterns(listing: Listing, wanted: list[str]) -> Iterator[str]:
     yield wanted[0]
 
 
-def _dtype_hint(file: File, options: ReadOptions) -> str:
+def _dtype_hint(file: FileRange, options: ReadOptions) -> str:
     """Return the option that bare ids need. They are uint32 if every second 16 bits are small."""
     indexed = os.path.exists(f"{os.path.splitext(file.path)[0]}.idx")
     start = first_bytes(file.path, 4096)

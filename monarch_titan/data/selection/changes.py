@@ -7,27 +7,27 @@ import os
 from collections import defaultdict
 from dataclasses import dataclass, replace
 
-from monarch_titan.data.content import bom_encoding
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
-from monarch_titan.data.files import File, first_bytes
+from monarch_titan.data.file_ranges import FileRange, first_bytes
 from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.formats.rows import first_row, is_chat
-from monarch_titan.data.positions import Division
+from monarch_titan.data.positions import SourceDivision
 from monarch_titan.data.selection.ambiguity import refusal
-from monarch_titan.data.selection.listing import Listing, Reason, list_files, without_compression
-from monarch_titan.data.selection.manifest import Entry, ListedSource, probe
+from monarch_titan.data.selection.listing import FileListing, IgnoreReason, list_files, without_compression
+from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry, probe
 from monarch_titan.data.selection.search import absolute
+from monarch_titan.data.text_content import bom_encoding
 
 LAST_LINE = 2**20
 """Bytes up to which the last line of JSON Lines is tested for being unfinished."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Listed:
+class SourceAtStart:
     """A source at one start of a run."""
 
     source: ListedSource
-    listing: Listing
+    listing: FileListing
     """Its ``ignored`` are all files that ``source`` lacks."""
     added: int = 0
     """Entries that an earlier start did not have."""
@@ -35,7 +35,7 @@ class Listed:
     """Files of one document whose text has changed."""
 
 
-def list_new(path: str | None, listing: Listing, options: ReadOptions) -> Listed:
+def list_new(path: str | None, listing: FileListing, options: ReadOptions) -> SourceAtStart:
     """List a source that the run has not read yet. Raises ConfigError if it has no data or is ambiguous."""
     if (error := refusal(path, listing, options)) is not None:
         raise error
@@ -45,22 +45,22 @@ def list_new(path: str | None, listing: Listing, options: ReadOptions) -> Listed
         chats=True,
         skips_incomplete=options.skips_incomplete,
         reads_separator=options.reads_separator,
-        division=Division(),
+        division=SourceDivision(),
     )
-    return Listed(source=source, listing=listing)
+    return SourceAtStart(source=source, listing=listing)
 
 
-def _finished(files: list[File], listing: Listing) -> list[File]:
+def _finished(files: list[FileRange], listing: FileListing) -> list[FileRange]:
     """Return the files without last lines that are still being written. A later start reads those whole."""
     for file in files:
         if rest := _unfinished_bytes(file):
-            listing.ignored[file.path] = Reason.UNFINISHED, rest
-    rests = {path: size for path, (reason, size) in listing.ignored.items() if reason is Reason.UNFINISHED}
-    shortened = (File(path, size - rests.get(path, 0), kind, start) for path, size, kind, start in files)
+            listing.ignored[file.path] = IgnoreReason.UNFINISHED, rest
+    rests = {path: size for path, (reason, size) in listing.ignored.items() if reason is IgnoreReason.UNFINISHED}
+    shortened = (FileRange(path, size - rests.get(path, 0), kind, start) for path, size, kind, start in files)
     return [file for file in shortened if file.size]
 
 
-def _unfinished_bytes(file: File) -> int:
+def _unfinished_bytes(file: FileRange) -> int:
     if file.format != "jsonl" or file.compressed or is_json_array(file):
         return 0
     with open(file.path, "rb", buffering=0) as opened:
@@ -78,33 +78,33 @@ def _unfinished_bytes(file: File) -> int:
     return 0
 
 
-def listed_source(path: str | None, listing: Listing, files: list[File], options: ReadOptions) -> ListedSource:
+def listed_source(path: str | None, listing: FileListing, files: list[FileRange], options: ReadOptions) -> ListedSource:
     """Return the manifest's entry for a source with these files."""
     root = listing.found.root
-    entries = [Entry.of(file, os.path.relpath(file.path, root)) for file in files]
+    entries = [ManifestEntry.of(file, os.path.relpath(file.path, root)) for file in files]
     named = path and absolute(path)
     return ListedSource(path=named, root=root, dtype=options.dtype, entries=entries, counts=[len(entries)])
 
 
-def holds(listing: Listing, source: ListedSource) -> bool:
+def holds(listing: FileListing, source: ListedSource) -> bool:
     """Return whether the first file of a source is among some files, under any name."""
     return bool(source.entries) and any(
         _is_same(path, source.entries[0]) for path in _sized(listing, source.entries[0])
     )
 
 
-def _sized(listing: Listing, entry: Entry) -> list[str]:
+def _sized(listing: FileListing, entry: ManifestEntry) -> list[str]:
     return [file.path for file in listing.files if file.size == entry.end or file.path.endswith(f"/{entry.name}")]
 
 
-def _is_same(path: str, entry: Entry) -> bool:
+def _is_same(path: str, entry: ManifestEntry) -> bool:
     """Return whether a file begins with the bytes of an entry."""
     status = os.stat(path)
     untouched = (status.st_size, status.st_mtime_ns) == (entry.end, entry.modified)
     return untouched or (status.st_size >= entry.end and probe(path, entry.end) == entry.probe)
 
 
-def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> Listed:
+def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> SourceAtStart:
     """List a source again, and append what is new. Raises ConfigError if a file of it is gone or has changed."""
     old_files = before.files()
     if old_files[0].format == "tokens" and before.dtype not in (None, options.dtype):
@@ -115,25 +115,25 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     # A JSON array was once ignored in a folder, so it may be new to a run whose tokenizer cannot render chats.
     known = {*paths.values()}
     arrays = [file for file in listing.files if file.path not in known and is_json_array(file)]
-    first = File(paths[before.entries[0].name], *old_files[0][1:])
+    first = FileRange(paths[before.entries[0].name], *old_files[0][1:])
     if arrays and not is_chat(first_row(first, options)):
-        listing.ignore(Reason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
+        listing.ignore(IgnoreReason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
     new = _finished([*_appended(entries, listing, options), *_new_files(before, known, listing)], listing)
     if before.indexed:
-        listing.ignored |= {file.path: (Reason.EARLIER, file.size) for file in new}
+        listing.ignored |= {file.path: (IgnoreReason.EARLIER, file.size) for file in new}
         new = []
-    entries += [Entry.of(file, listing.found.name(file.path)) for file in new]
+    entries += [ManifestEntry.of(file, listing.found.name(file.path)) for file in new]
     counts = [*before.counts, len(entries)] if new else before.counts
     named = path and absolute(path)
     sizes = {n: entry.size for n, entry in enumerate(before.entries) if entry.name in edited} | dict(before.first_sizes)
     source = replace(
         before, path=named, root=listing.found.root, entries=entries, counts=counts, first_sizes=sorted(sizes.items())
     )
-    return Listed(source=source, listing=listing, added=len(new), edited=len(edited))
+    return SourceAtStart(source=source, listing=listing, added=len(new), edited=len(edited))
 
 
 def _locate(
-    before: ListedSource, path: str | None, listing: Listing, options: ReadOptions
+    before: ListedSource, path: str | None, listing: FileListing, options: ReadOptions
 ) -> tuple[dict[str, str], set[str]]:
     """Return name -> present path for the files of a source, and the names of the edited ones."""
     root = listing.found.root
@@ -170,34 +170,38 @@ def _locate(
     return paths, edited
 
 
-def _is_edited_text(entry: Entry, path: str) -> bool:
+def _is_edited_text(entry: ManifestEntry, path: str) -> bool:
     """Return whether a file was and is one document, so that no other position depends on its content."""
     sizes = entry.size, os.path.getsize(path)
-    return not entry.start and all(File(path, size, entry.format).is_whole_text for size in sizes)
+    return not entry.start and all(FileRange(path, size, entry.format).is_whole_text for size in sizes)
 
 
-def _as_found(entry: Entry, path: str, listing: Listing, *, edited: bool) -> Entry:
+def _as_found(entry: ManifestEntry, path: str, listing: FileListing, *, edited: bool) -> ManifestEntry:
     name = os.path.relpath(path, listing.found.root)
     listing.ignored.pop(path, None)
-    return Entry.of(File(path, os.path.getsize(path), entry.format), name) if edited else Entry(name, *entry[1:])
+    return (
+        ManifestEntry.of(FileRange(path, os.path.getsize(path), entry.format), name)
+        if edited
+        else ManifestEntry(name, *entry[1:])
+    )
 
 
-def _appended(entries: list[Entry], listing: Listing, options: ReadOptions) -> list[File]:
+def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadOptions) -> list[FileRange]:
     """Return the bytes that were appended to plain text and JSON Lines. Those of other files are ignored."""
     files = []
     for entry in {entry.name: entry for entry in entries}.values():
         path = os.path.join(listing.found.root, entry.name)
         if size := os.path.getsize(path) - entry.end:
-            file = File(path, size, entry.format, entry.end)
+            file = FileRange(path, size, entry.format, entry.end)
             wide = (bom_encoding(first_bytes(path, 4)) or options.encoding).lower().startswith(("utf-16", "utf-32"))
             if file.format in ("text", "jsonl") and not (file.compressed or wide):
                 files.append(file)
             else:
-                listing.ignored[path] = Reason.APPENDED, size
+                listing.ignored[path] = IgnoreReason.APPENDED, size
     return files
 
 
-def _new_files(before: ListedSource, known: set[str], listing: Listing) -> list[File]:
+def _new_files(before: ListedSource, known: set[str], listing: FileListing) -> list[FileRange]:
     """Return the new files that are of the same kind as the known ones.
 
     Other new files are ignored: they never stop a run from resuming.
@@ -208,17 +212,17 @@ def _new_files(before: ListedSource, known: set[str], listing: Listing) -> list[
     listing.files = [file for file in listing.files if file.path not in known]
     left_out = set(before.left_out or ())
     stems = set(map(without_compression, known))
-    listing.ignore(Reason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
-    listing.ignore(Reason.COPY, lambda file: without_compression(file.path) in stems)
+    listing.ignore(IgnoreReason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
+    listing.ignore(IgnoreReason.COPY, lambda file: without_compression(file.path) in stems)
     sizes = {size for size, _ in identities}
     listing.ignore(
-        Reason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in identities
+        IgnoreReason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in identities
     )
     splits = {listing.splits.get(path, "train") for path in known}
     splits = {"train"} if "train" in splits else splits
-    listing.ignore(Reason.SPLIT, lambda file: listing.splits.get(file.path, "train") not in splits)
+    listing.ignore(IgnoreReason.SPLIT, lambda file: listing.splits.get(file.path, "train") not in splits)
     tokens = before.files()[0].has_tokens
-    listing.ignore(Reason.TEXT if tokens else Reason.TOKENS, lambda file: file.has_tokens != tokens)
+    listing.ignore(IgnoreReason.TEXT if tokens else IgnoreReason.TOKENS, lambda file: file.has_tokens != tokens)
     if listing.is_dataset and all(entry.format != "text" for entry in before.entries):
-        listing.ignore(Reason.METADATA, lambda file: file.format == "text")
+        listing.ignore(IgnoreReason.METADATA, lambda file: file.format == "text")
     return listing.files

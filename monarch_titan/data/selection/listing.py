@@ -17,10 +17,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.files import File, Format, first_bytes, format_of, is_json_lines, suffixes
+from monarch_titan.data.file_ranges import FileRange, Format, first_bytes, format_of, is_json_lines, suffixes
 from monarch_titan.data.formats.json_array import JsonArray, is_json_array
 from monarch_titan.data.formats.rows import have_same_first_row
-from monarch_titan.data.selection.search import Found, search
+from monarch_titan.data.selection.search import FoundFiles, search
 from monarch_titan.data.selection.splits import find_splits, is_script
 from monarch_titan.errors import ConfigError
 
@@ -54,7 +54,7 @@ CONVERTED: dict[str, Format] = {
 """A JSON array beside a file of its name with such an ending is a copy, if they begin alike."""
 
 
-class Reason(enum.StrEnum):
+class IgnoreReason(enum.StrEnum):
     """Why a file is ignored."""
 
     EMPTY = "empty"
@@ -78,82 +78,89 @@ class Reason(enum.StrEnum):
 
 
 @dataclass(kw_only=True, slots=True)
-class Listing:
+class FileListing:
     """The files under a path."""
 
-    found: Found
-    files: list[File] = field(default_factory=list)
-    ignored: dict[str, tuple[Reason, int]] = field(default_factory=dict)
+    found: FoundFiles
+    files: list[FileRange] = field(default_factory=list)
+    ignored: dict[str, tuple[IgnoreReason, int]] = field(default_factory=dict)
     """Path -> reason and bytes. Those of an LFS pointer are the bytes that it stands for."""
     splits: dict[str, str] = field(default_factory=dict)
     """Path -> ``train``, ``validation`` or ``test``, for files of a known format whose names say so."""
     is_dataset: bool = False
     """Whether it has documents in rows or tokens, and a card or splits. Its other text is then not data."""
 
-    def ignore(self, reason: Reason, which: Callable[[File], object]) -> None:
+    def ignore(self, reason: IgnoreReason, which: Callable[[FileRange], object]) -> None:
         """Move some of the files to the ignored ones."""
         self.ignored |= {file.path: (reason, file.size) for file in self.files if which(file)}
         self.files = [file for file in self.files if file.path not in self.ignored]
 
 
-def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = None) -> Listing:
+def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = None) -> FileListing:
     """Return the files under a path. Raises ConfigError if it matches nothing, and OSError.
 
     Args:
         tokens: whether to read the token files or the text, if there are both. By default the text, unless
             ``options.dtype`` is set. Token files beside text were probably made from it.
     """
-    listing = Listing(found=search(path, options))
+    listing = FileListing(found=search(path, options))
     for each in listing.found.paths:
         _add(listing, each, options)
     if listing.found.kind in ("file", "standard library"):
         return listing
     _ignore_duplicates(listing)
     listing.splits = find_splits(listing.found, listing.files)
-    has_card = any(reason is Reason.CARD for reason, _ in listing.ignored.values())
+    has_card = any(reason is IgnoreReason.CARD for reason, _ in listing.ignored.values())
     listing.is_dataset = any(file.format != "text" for file in listing.files) and (has_card or bool(listing.splits))
     others = [file for file in listing.files if tokens is not False or not file.has_tokens]
     if any(file.has_tokens or (listing.is_dataset and file.format != "text") for file in others):
-        listing.ignore(Reason.SCRIPT, is_script)
+        listing.ignore(IgnoreReason.SCRIPT, is_script)
     if len({file.has_tokens for file in listing.files}) == 2:
         wanted = bool(options.dtype) if tokens is None else tokens
-        listing.ignore(Reason.TEXT if wanted else Reason.TOKENS, lambda file: file.has_tokens != wanted)
+        listing.ignore(IgnoreReason.TEXT if wanted else IgnoreReason.TOKENS, lambda file: file.has_tokens != wanted)
     return listing
 
 
-def _add(listing: Listing, path: str, options: ReadOptions) -> None:
+def _add(listing: FileListing, path: str, options: ReadOptions) -> None:
     size = os.path.getsize(path)
     chosen = listing.found.kind in ("file", "standard library")
-    reason = (None if chosen else _reason_by_name(os.path.basename(path))) if size else Reason.EMPTY
+    reason = (None if chosen else _reason_by_name(os.path.basename(path))) if size else IgnoreReason.EMPTY
     if reason is None and 100 < size < 200 and (pointer := LFS_POINTER.fullmatch(first_bytes(path, size))):
-        reason = Reason.LFS
+        reason = IgnoreReason.LFS
         size = int(pointer[1])
     if reason is None and suffixes(path) == (".json", "") and not chosen:
-        reason = _reason_for_json(File(path, size, "jsonl"), options)
+        reason = _reason_for_json(FileRange(path, size, "jsonl"), options)
     if reason is None and (kind := format_of(path)) is not None:
-        listing.files.append(File(path, size, kind))
+        listing.files.append(FileRange(path, size, kind))
         return
     media = (mimetypes.guess_type(path)[0] or "").startswith(("image/", "audio/", "video/", "font/"))
-    listing.ignored[path] = reason or (Reason.MEDIA if media else Reason.UNKNOWN), size
+    listing.ignored[path] = reason or (IgnoreReason.MEDIA if media else IgnoreReason.UNKNOWN), size
 
 
-def _reason_for_json(file: File, options: ReadOptions) -> Reason | None:
+def _reason_for_json(file: FileRange, options: ReadOptions) -> IgnoreReason | None:
     """Return why a ``.json`` file in a folder is no data, or None if it has rows in its lines or in an array."""
     if not is_json_array(file):
-        return None if is_json_lines(file.path, options.text_field) else Reason.NOT_LINES
+        return None if is_json_lines(file.path, options.text_field) else IgnoreReason.NOT_LINES
     for ending, kind in CONVERTED.items():
         other = os.path.splitext(file.path)[0] + ending
-        if os.path.isfile(other) and have_same_first_row([file, File(other, os.path.getsize(other), kind)], options):
-            return Reason.COPY
+        if os.path.isfile(other) and have_same_first_row(
+            [file, FileRange(other, os.path.getsize(other), kind)], options
+        ):
+            return IgnoreReason.COPY
     try:
         JsonArray(file, options).check()
     except ConfigError:  # an index of files, for example
-        return Reason.NOT_LINES
+        return IgnoreReason.NOT_LINES
     return None
 
 
-def _reason_by_name(name: str) -> Reason | None:
-    rules = (CARD, Reason.CARD), (METADATA, Reason.METADATA), (CACHE, Reason.CACHE), (NOT_IDS, Reason.NOT_IDS)
+def _reason_by_name(name: str) -> IgnoreReason | None:
+    rules = (
+        (CARD, IgnoreReason.CARD),
+        (METADATA, IgnoreReason.METADATA),
+        (CACHE, IgnoreReason.CACHE),
+        (NOT_IDS, IgnoreReason.NOT_IDS),
+    )
     return next((reason for rule, reason in rules if rule.fullmatch(name)), None)
 
 
@@ -162,7 +169,7 @@ def without_compression(path: str) -> str:
     return os.path.splitext(path)[0] if suffixes(path)[1] else path
 
 
-def _ignore_duplicates(listing: Listing) -> None:
+def _ignore_duplicates(listing: FileListing) -> None:
     """Keep one of the links to a file, and one of its compressed forms. Plain files come first."""
     found = listing.found
     seen = set()
@@ -177,8 +184,8 @@ def _ignore_duplicates(listing: Listing) -> None:
         if names & seen:
             duplicates.add(file.path)
         seen |= names
-    listing.ignore(Reason.COPY, lambda file: file.path in duplicates)
+    listing.ignore(IgnoreReason.COPY, lambda file: file.path in duplicates)
     targets = set(found.links.values())
     for path, (_, size) in listing.ignored.items():
         if path not in found.links and real(path) in targets:  # as the blobs in a cache of the Hugging Face Hub
-            listing.ignored[path] = Reason.COPY, size
+            listing.ignored[path] = IgnoreReason.COPY, size

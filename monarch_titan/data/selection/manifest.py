@@ -17,20 +17,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
-from monarch_titan.checkpoints.folder.files import DATA_MANIFESTS
-from monarch_titan.data.files import File, Format
-from monarch_titan.data.positions import Division
+from monarch_titan.checkpoints.folder.step_files import DATA_MANIFESTS
+from monarch_titan.data.file_ranges import FileRange, Format
+from monarch_titan.data.positions import SourceDivision
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 
 PROBE_BYTES = 2**12
 
 Layout: TypeAlias = list[list[int]]
-"""For each process that has read a source: the fields of its last ``Cursor``, and its count of samples."""
+"""For each process that has read a source: the fields of its last ``ReaderCursor``, and its count of samples."""
 
 
-class Entry(NamedTuple):
-    """A ``File`` in a manifest."""
+class ManifestEntry(NamedTuple):
+    """A ``FileRange`` in a manifest."""
 
     name: str
     """Its path below the root of its source."""
@@ -52,7 +52,7 @@ class Entry(NamedTuple):
         return self.end, self.probe
 
     @classmethod
-    def of(cls, file: File, name: str) -> Entry:
+    def of(cls, file: FileRange, name: str) -> ManifestEntry:
         checksum = probe(file.path, file.start + file.size)
         return cls(name, file.size, file.format, file.start, checksum, os.stat(file.path).st_mtime_ns)
 
@@ -76,7 +76,7 @@ class ListedSource:
     """Its index in the configuration, or None if it has been removed there."""
     root: str = ""
     dtype: str | None = None
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[ManifestEntry] = field(default_factory=list)
     counts: list[int] = field(default_factory=list)
     """The number of entries after each start that has added some."""
     left_out: list[str] | None = None
@@ -87,7 +87,7 @@ class ListedSource:
     """The fingerprint of a source that began without a manifest, and has had the weight 0 since."""
     layouts: list[Layout] = field(default_factory=list)
     """Without ``division``: what was read before each time that the run resharded. See ``stored.earlier_readers``."""
-    division: Division | None = None
+    division: SourceDivision | None = None
     """None in a source that was begun before version 0.8.0, which ``stored.numbered_documents`` reads."""
     first_sizes: list[tuple[int, int]] = field(default_factory=list)
     """The index of each edited entry, and its size when it was listed."""
@@ -102,8 +102,10 @@ class ListedSource:
     def reshardings(self) -> int:
         return len(self.layouts) + (self.division.reshardings if self.division else 0)
 
-    def files(self) -> list[File]:
-        return [File(os.path.join(self.root, each.name), each.size, each.format, each.start) for each in self.entries]
+    def files(self) -> list[FileRange]:
+        return [
+            FileRange(os.path.join(self.root, each.name), each.size, each.format, each.start) for each in self.entries
+        ]
 
 
 def write_manifest(run: Path, sources: list[ListedSource]) -> Path:
@@ -130,8 +132,8 @@ def read_manifest(path: str) -> list[ListedSource]:
 
 def _source_of(table: dict[str, Any]) -> ListedSource:
     parts: dict[str, Any] = {
-        "entries": [Entry(*row) for row in table["entries"]],
-        "division": table.get("division") and Division.of(table["division"]),
+        "entries": [ManifestEntry(*row) for row in table["entries"]],
+        "division": table.get("division") and SourceDivision.of(table["division"]),
         "first_sizes": list(map(tuple, table.get("first_sizes", ()))),
     }
     return ListedSource(**table | parts)

@@ -14,14 +14,14 @@ from typing import Literal
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.files import FORMATS, standard_library, suffixes
+from monarch_titan.data.file_ranges import FORMATS, standard_library, suffixes
 
 CACHES = frozenset({"cache", "gptdataset_indices", "index-cache", "index_cache"})
 """Lower-case names of the folders in which data loaders keep indices."""
 
 
 @dataclass(kw_only=True, slots=True)
-class Found:
+class FoundFiles:
     """The files of any format under a path."""
 
     kind: Literal["file", "folder", "pattern", "standard library"]
@@ -45,13 +45,13 @@ def absolute(path: str) -> str:
     return str(Path(path).expanduser().absolute())
 
 
-def search(path: str | None, options: ReadOptions) -> Found:
+def search(path: str | None, options: ReadOptions) -> FoundFiles:
     """Return the files that a file name, a folder, a pattern or a Megatron prefix stands for.
 
     None selects the standard library. Raises ConfigError if the path matches nothing, and OSError.
     """
     if path is None:
-        return Found(kind="standard library", root=sysconfig.get_path("stdlib"), paths=list(standard_library()))
+        return FoundFiles(kind="standard library", root=sysconfig.get_path("stdlib"), paths=list(standard_library()))
     if not path.strip():
         raise options.error("name a file or a folder (without it, the standard library is read)", repr(path))
     named = absolute(path)
@@ -62,16 +62,16 @@ def search(path: str | None, options: ReadOptions) -> Found:
     if is_prefix and not is_data and os.path.isfile(f"{prefix}.bin"):
         named = f"{prefix}.bin"
     if os.path.isfile(named):
-        return Found(kind="file", root=os.path.dirname(named), paths=[named])
+        return FoundFiles(kind="file", root=os.path.dirname(named), paths=[named])
     if os.path.isdir(named):
-        return _Search(Found(kind="folder", root=named), options.run_folder).of([named])
+        return _Search(FoundFiles(kind="folder", root=named), options.run_folder).of([named])
     pattern = Path(path).expanduser()
     literal = itertools.takewhile(lambda part: not glob.has_magic(part), pattern.parts)
     root = Path(*literal)
     matches = glob.glob(str(pattern.relative_to(root)), root_dir=root, recursive=True) if root != pattern else []
     if not matches:
         raise options.error("name a file or a folder that exists", repr(path))
-    found = Found(kind="pattern", root=absolute(str(root)))
+    found = FoundFiles(kind="pattern", root=absolute(str(root)))
     return _Search(found, options.run_folder).of(sorted(os.path.join(found.root, each) for each in matches))
 
 
@@ -83,13 +83,13 @@ def is_run_folder(folder: str, own: str | None) -> bool:
 
 
 class _Search:
-    def __init__(self, found: Found, run_folder: str | None) -> None:
+    def __init__(self, found: FoundFiles, run_folder: str | None) -> None:
         self._found = found
         self._run_folder = run_folder
         self._real_root = os.path.realpath(found.root)
         self._is_skipped = functools.cache(self._decide)
 
-    def of(self, matches: list[str]) -> Found:
+    def of(self, matches: list[str]) -> FoundFiles:
         paths = (self._below(match.rstrip("/") or "/") for match in matches)
         self._found.paths = list(dict.fromkeys(itertools.chain.from_iterable(paths)))
         return self._found

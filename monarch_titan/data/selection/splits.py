@@ -6,8 +6,8 @@ import itertools
 import re
 from typing import NamedTuple
 
-from monarch_titan.data.files import File, suffixes
-from monarch_titan.data.selection.search import Found
+from monarch_titan.data.file_ranges import FileRange, suffixes
+from monarch_titan.data.selection.search import FoundFiles
 
 SPLITS = {
     **dict.fromkeys(("train", "training"), "train"),
@@ -32,11 +32,11 @@ class _Named(NamedTuple):
     in_folder: bool
 
 
-def is_script(file: File) -> bool:
+def is_script(file: FileRange) -> bool:
     return suffixes(file.path)[0] in (".md", ".py")
 
 
-def find_splits(found: Found, files: list[File]) -> dict[str, str]:
+def find_splits(found: FoundFiles, files: list[FileRange]) -> dict[str, str]:
     """Return path -> ``train``, ``validation`` or ``test``, for the files whose paths say so."""
     mentions = {file: _mentions(found.name(file.path), script=is_script(file)) for file in files}
     training = [each for each in itertools.chain(*mentions.values()) if each.split == "train"]

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
 from monarch_titan.launch.agents.host_network import HostNetwork
-from monarch_titan.launch.agents.host_table import HostTable, Slot
+from monarch_titan.launch.agents.host_table import HostSlot, HostTable
 from monarch_titan.launch.agents.job_queue import JobQueue
-from monarch_titan.launch.agents.lending import Lending
+from monarch_titan.launch.agents.lending import HostLender
 from monarch_titan.launch.agents.moves import until_move
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import first_result
@@ -26,7 +26,7 @@ class LentHosts:
     environment: dict[str, str] = {}  # noqa: RUF012 (the agents set the environment)
 
     def __init__(
-        self, slots: list[Slot], table: HostTable, queue: JobQueue, lending: Lending, network: HostNetwork
+        self, slots: list[HostSlot], table: HostTable, queue: JobQueue, lending: HostLender, network: HostNetwork
     ) -> None:
         self._slots = slots
         self._table = table

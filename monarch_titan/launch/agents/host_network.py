@@ -6,17 +6,17 @@ import asyncio
 import itertools
 from collections.abc import Callable, Iterable
 
-from monarch_titan.launch.agents.ready_host import Host
+from monarch_titan.launch.agents.ready_host import ReadyHost
 from monarch_titan.launch.network.data_network import DataNetwork
 from monarch_titan.launch.network.links import LinkTest, hosts_to_exclude, ring_is_broken
-from monarch_titan.launch.network.probe import Probe
+from monarch_titan.launch.network.probe import ProbeAddress
 from monarch_titan.runtime.timeouts import LINK_WATCH_SECONDS
 
 CHOICE_INTERVALS = 30
 """Intervals of the watch after which the choice is repeated, so that a repaired network is used again."""
 
 
-def probes(hosts: Iterable[Host]) -> dict[Probe, str]:
+def probes(hosts: Iterable[ReadyHost]) -> dict[ProbeAddress, str]:
     """Return the probe servers of hosts, with the hosts' names."""
     return {host.probe: host.name for host in hosts}
 
@@ -31,7 +31,10 @@ class HostNetwork:
     """
 
     def __init__(
-        self, option: str | None, by_owner: Callable[[], list[list[Host]]], exclude: Callable[[list[str], str], None]
+        self,
+        option: str | None,
+        by_owner: Callable[[], list[list[ReadyHost]]],
+        exclude: Callable[[list[str], str], None],
     ) -> None:
         self.option = option
         self.by_owner = by_owner
@@ -39,7 +42,7 @@ class HostNetwork:
         self.choice = DataNetwork()
 
     @property
-    def hosts(self) -> list[Host]:
+    def hosts(self) -> list[ReadyHost]:
         """All hosts that are ready."""
         return [host for hosts in self.by_owner() for host in hosts]
 
@@ -68,7 +71,7 @@ class HostNetwork:
                     ((index, text),) = faulty.items()
                     self._reject(list(hosts)[index], f"link test: {text}")
 
-    async def diagnose(self, members: list[Host], cause: str) -> tuple[str, bool]:
+    async def diagnose(self, members: list[ReadyHost], cause: str) -> tuple[str, bool]:
         """Test the links of a replica that failed before it trained, in a way that a bad link can explain.
 
         Returns the cause with the result, and whether a host was excluded.
@@ -85,7 +88,7 @@ class HostNetwork:
             self._exclude([probes(members)[host] for host in faulty], f"link test: {result}")
         return f"{cause}; link test: {result}", bool(faulty)
 
-    def _reject(self, faulty: Probe, reason: str) -> None:
+    def _reject(self, faulty: ProbeAddress, reason: str) -> None:
         for host in self.hosts:
             if host.probe == faulty and not host.rejected.done():
                 self._exclude([host.name], reason)

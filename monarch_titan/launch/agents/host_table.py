@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, field
 
 from monarch_titan.control.events import Event, HostsChanged, HostsLeftOut
-from monarch_titan.control.strikes import Strikes
+from monarch_titan.control.strikes import HostStrikes
 from monarch_titan.launch.agents.agent_connection import AgentConnection
-from monarch_titan.launch.agents.ready_host import Host
+from monarch_titan.launch.agents.ready_host import ReadyHost
 from monarch_titan.launch.contracts import job_owner
 from monarch_titan.runtime.tasks import ConditionSignal
 from monarch_titan.runtime.timeouts import (
@@ -37,7 +37,7 @@ class SubmittedJob:
     name: str
     number: str
     size: int = 1
-    slots: dict[int, Slot] = field(default_factory=dict)
+    slots: dict[int, HostSlot] = field(default_factory=dict)
     """By the host's index in the job."""
     dismissed: set[int] = field(default_factory=set)
     """The indices of the hosts that were released before the others."""
@@ -59,7 +59,7 @@ class SubmittedJob:
 
 
 @dataclass(eq=False, kw_only=True, slots=True)
-class Slot:
+class HostSlot:
     """One host of a job, through all connections of its agent. Several slots can be on one machine."""
 
     name: str
@@ -72,7 +72,7 @@ class Slot:
     is_lent: bool = False
     connection: AgentConnection | None = None
     """The agent's newest connection, until that or its session ends."""
-    host: Host | None = None
+    host: ReadyHost | None = None
     """The ready host. None until it has passed its check, and after its session has ended."""
     awaited_until: float = math.inf
     """Without a connection: the time at which the slot is removed."""
@@ -89,11 +89,11 @@ class Slot:
 
 
 @dataclass(slots=True)
-class Health:
+class MachineHealth:
     """What the run knows about a machine. It outlasts the machine's jobs."""
 
     failures: int = 0
-    strikes: Strikes = field(default_factory=Strikes)
+    strikes: HostStrikes = field(default_factory=HostStrikes)
     reason: str = ""
     """The reason why new jobs exclude it."""
     excluded_at: float = -math.inf
@@ -120,7 +120,7 @@ class Health:
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class HostRow:
     """The fields of ``HostsChanged``."""
 
     state: str
@@ -146,15 +146,17 @@ class HostTable:
         """Notified when the limit of a job becomes known."""
         self.jobs: dict[str, SubmittedJob] = {}
         self.joined = SubmittedJob(JOINED, "", size=0, started=0.0)
-        self.health: defaultdict[str, Health] = defaultdict(Health, {name: Health() for name in own})
+        self.health: defaultdict[str, MachineHealth] = defaultdict(
+            MachineHealth, {name: MachineHealth() for name in own}
+        )
         self.has_passed = False
         """Whether any host has passed its check."""
-        self._published: dict[str, Row] = {}
+        self._published: dict[str, HostRow] = {}
 
-    def slots(self) -> list[Slot]:
+    def slots(self) -> list[HostSlot]:
         return [slot for job in (*self.jobs.values(), self.joined) for slot in job.slots.values()]
 
-    def ready_by_owner(self) -> list[list[Host]]:
+    def ready_by_owner(self) -> list[list[ReadyHost]]:
         """Return the healthy hosts that have a session, with one list for each owner."""
         hosts = defaultdict(list)
         for slot in self.slots():
@@ -164,14 +166,14 @@ class HostTable:
 
     # Agents ----------------------------------------------------------------------------------------------------------
 
-    def connect(self, job: SubmittedJob, index: int | None, name: str, connection: AgentConnection) -> Slot:
+    def connect(self, job: SubmittedJob, index: int | None, name: str, connection: AgentConnection) -> HostSlot:
         """Record an agent that begins its check. One without an index gets its earlier slot, or a new one."""
         if index is None:
             earlier = (each.index for each in job.slots.values() if each.name == name and each.connection is None)
             index = next(earlier, max([*job.slots, *job.dismissed], default=-1) + 1)
         slot = job.slots.get(index)
         if slot is None or slot.name != name:
-            slot = job.slots[index] = Slot(name=name, job=job, index=index, owner=job_owner(job.name))
+            slot = job.slots[index] = HostSlot(name=name, job=job, index=index, owner=job_owner(job.name))
         slot.connection = connection
         slot.host = None
         slot.awaited_until = math.inf
@@ -180,7 +182,7 @@ class HostTable:
         self.changes.notify()
         return slot
 
-    def note_ready(self, slot: Slot, host: Host) -> None:
+    def note_ready(self, slot: HostSlot, host: ReadyHost) -> None:
         """Record that a host has passed its check, which ends its exclusion."""
         slot.host = host
         self.has_passed = True
@@ -190,7 +192,7 @@ class HostTable:
             self.health[slot.name].reason = ""
         self.changes.notify()
 
-    def disconnect(self, slot: Slot, connection: AgentConnection, cause: str) -> bool:
+    def disconnect(self, slot: HostSlot, connection: AgentConnection, cause: str) -> bool:
         """Record the end of a connection. Returns False if the slot has none or a newer one by now."""
         if slot.connection is not connection:
             return False
@@ -198,7 +200,7 @@ class HostTable:
         slot.lost = cause
         return True
 
-    def note_lost(self, slot: Slot, cause: str) -> None:
+    def note_lost(self, slot: HostSlot, cause: str) -> None:
         """Count a lost connection as a failure of the machine."""
         if not slot.bad:
             self.health[slot.name].failures += 1
@@ -215,19 +217,19 @@ class HostTable:
             self.health[name].down = reason
             self.changes.notify()
 
-    def reset(self, slot: Slot) -> None:
+    def reset(self, slot: HostSlot) -> None:
         """End a host's session. Its agent then kills its processes, reconnects and repeats its check."""
         if (host := slot.host) is not None:
             self._await_agent(slot)
             host.connection.close()
 
-    def _await_agent(self, slot: Slot) -> None:
+    def _await_agent(self, slot: HostSlot) -> None:
         slot.connection = None
         slot.host = None
         slot.awaited_until = now() + RECONNECT_SECONDS
         self.changes.notify()
 
-    def dismiss(self, slot: Slot) -> None:
+    def dismiss(self, slot: HostSlot) -> None:
         """Tell a host's agent to exit, and remove its slot."""
         if (line := slot.connection if slot.host is None else slot.host.connection) is not None:
             line.send(release=True)
@@ -240,7 +242,7 @@ class HostTable:
 
     # Bad hosts -------------------------------------------------------------------------------------------------------
 
-    def note_fault(self, slot: Slot, reason: str) -> None:
+    def note_fault(self, slot: HostSlot, reason: str) -> None:
         """Exclude a host that has failed its check, until it passes one."""
         slot.bad = reason
         self.health[slot.name].note_failed_check(reason)
@@ -317,17 +319,17 @@ class HostTable:
         for row, names in changed.items():
             self._log(HostsChanged(hosts=names, **asdict(row)))
 
-    def _row(self, name: str, slots: list[Slot], *, is_excluded: bool) -> Row:
+    def _row(self, name: str, slots: list[HostSlot], *, is_excluded: bool) -> HostRow:
         health = self.health[name]
         paid = len(slots) or int(name in self._own)
         for slot in slots:
             if slot.is_lent and not (slot.bad or slot.lost):
-                return Row("lent", slot.owner, "", health.failures, paid)
+                return HostRow("lent", slot.owner, "", health.failures, paid)
         if is_excluded:
-            return Row("bad", "", health.reason, health.failures, paid)
+            return HostRow("bad", "", health.reason, health.failures, paid)
         if not paid:
-            return Row("released", "", health.down, health.failures, paid)
+            return HostRow("released", "", health.down, health.failures, paid)
         if health.down:
-            return Row("down", "", health.down, health.failures, paid)
+            return HostRow("down", "", health.down, health.failures, paid)
         is_checking = any(slot.host is None for slot in slots)
-        return Row("checking" if is_checking else "free", "", "", health.failures, paid)
+        return HostRow("checking" if is_checking else "free", "", "", health.failures, paid)

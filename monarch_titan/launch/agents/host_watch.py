@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 from monarch_titan.control.events import ControllerCutOff, ControllerReconnected, Event
 from monarch_titan.launch.agents.agent_connection import AgentConnection
-from monarch_titan.launch.agents.leases import Lease, wait_until_over
-from monarch_titan.launch.agents.session import Session
+from monarch_titan.launch.agents.leases import SessionLease, wait_until_over
+from monarch_titan.launch.agents.session import ReliableSession
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import (
     HEARTBEAT_SECONDS,
@@ -73,7 +73,7 @@ class HostWatch:
             self._cut_off_since = None
 
 
-class HostSession(Session):
+class HostSession(ReliableSession):
     """The controller's end of a session. It ends when the host is lost.
 
     Args:
@@ -81,7 +81,7 @@ class HostSession(Session):
     """
 
     def __init__(
-        self, connection: AgentConnection, hosts: HostWatch, *, name: str, lease: Lease, worker: tuple[str, int]
+        self, connection: AgentConnection, hosts: HostWatch, *, name: str, lease: SessionLease, worker: tuple[str, int]
     ) -> None:
         super().__init__(connection)
         self._hosts = hosts

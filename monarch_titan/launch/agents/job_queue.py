@@ -100,7 +100,7 @@ class HostsUnfit(LaunchError):
 
 
 @dataclass(eq=False, slots=True)
-class Order:
+class JobOrder:
     """The need for one more job. Jobs are submitted until one has started."""
 
     owner: str
@@ -145,7 +145,7 @@ class JobQueue:
         self.submitting: set[str] = set()
         """Names of the jobs whose submission is not answered yet. Their hosts may connect already."""
         self.waits: deque[float] = deque(maxlen=RECENT_WAITS)
-        self._orders: list[Order] = []
+        self._orders: list[JobOrder] = []
         self._errors: list[tuple[str, Exception]] = []
         self._reasons: dict[str, set[str]] = {}
         """Owner -> the reasons for its present wait that were logged."""
@@ -155,13 +155,13 @@ class JobQueue:
         self._keeps_jobs = False
 
     @property
-    def orders(self) -> list[Order]:
+    def orders(self) -> list[JobOrder]:
         return [order for order in self._orders if not order.is_filled]
 
     def order(self, owner: str, hosts: int, *, reports_errors: bool) -> int:
         """Ask for at least this many hosts, and return their number."""
         size = min(hosts, self._largest) if self.mixes_jobs else self._largest
-        orders = [Order(owner, size, reports_errors) for _ in range(0, hosts, size)]
+        orders = [JobOrder(owner, size, reports_errors) for _ in range(0, hosts, size)]
         for order in orders:
             self._begin(order, self._fill(order))
         return size * len(orders)
@@ -176,15 +176,15 @@ class JobQueue:
                 self._note_wait(order.owner, number, str(error))
 
         job = self._table.jobs[name] = SubmittedJob(name, number, self._largest)
-        order = Order(job_owner(name), job.size, reports_errors=False)
+        order = JobOrder(job_owner(name), job.size, reports_errors=False)
         self._begin(order, wait())
 
-    def _begin(self, order: Order, work: Coroutine[Any, Any, None]) -> None:
+    def _begin(self, order: JobOrder, work: Coroutine[Any, Any, None]) -> None:
         self._orders.append(order)
         order.task = self._in_background(work)
         order.task.add_done_callback(lambda _: self.withdraw(order))
 
-    def withdraw(self, order: Order) -> None:
+    def withdraw(self, order: JobOrder) -> None:
         """End an order, and cancel its jobs that have not started."""
         if order in self._orders:
             self._orders.remove(order)
@@ -211,7 +211,7 @@ class JobQueue:
 
     # Filling an order ------------------------------------------------------------------------------------------------
 
-    async def _fill(self, order: Order) -> None:
+    async def _fill(self, order: JobOrder) -> None:
         waits = itertools.chain([0.0], growing_waits(RESUBMIT_SECONDS))
         for attempt in itertools.count():
             try:
@@ -237,7 +237,7 @@ class JobQueue:
         turn = NODE_RETRY_SECONDS if isinstance(self._scheduler, OneAllocation) else MAX_RETRY_SECONDS
         return max(RETRY_SECONDS, turn * len(self._orders) / max(1, out))
 
-    async def _avoid_bad_hosts(self, order: Order) -> None:
+    async def _avoid_bad_hosts(self, order: JobOrder) -> None:
         """Get a job without bad hosts or, if the scheduler has no others, with as few as possible."""
         table = self._table
         for exclude in filter(None, dict.fromkeys(map(tuple, (table.excluded(), table.excluded(suspects=False))))):
@@ -249,7 +249,7 @@ class JobQueue:
                 continue
         return await self._request(order, ())
 
-    async def _retest(self, order: Order) -> None:
+    async def _retest(self, order: JobOrder) -> None:
         """While the first job keeps its place in the queue, try a second one on hosts that may be repaired."""
         await asyncio.sleep(REPLACEMENT_SECONDS)
         while True:
@@ -261,11 +261,11 @@ class JobQueue:
                 if set(self._table.excluded(REPLACEMENT_SECONDS, suspects=False)) <= set(exclude):
                     await asyncio.sleep(REPLACEMENT_SECONDS)
 
-    async def _request(self, order: Order, exclude: Sequence[str]) -> None:
+    async def _request(self, order: JobOrder, exclude: Sequence[str]) -> None:
         known = self._table.excluded(suspects=False)
         await self._wait_for_hosts(order, await self._submit(order, exclude), known)
 
-    async def _submit(self, order: Order, exclude: Sequence[str]) -> SubmittedJob:
+    async def _submit(self, order: JobOrder, exclude: Sequence[str]) -> SubmittedJob:
         """Submit a job, and retry for as long as the scheduler's refusal is temporary."""
         waits = growing_waits(RETRY_SECONDS)
         while True:
@@ -281,7 +281,7 @@ class JobQueue:
                 self._note_wait(order.owner, "", str(refusal))
             await asyncio.sleep(next(waits))
 
-    async def _submit_once(self, order: Order, exclude: Sequence[str]) -> SubmittedJob:
+    async def _submit_once(self, order: JobOrder, exclude: Sequence[str]) -> SubmittedJob:
         # A submission that fails may still start hosts. Their job's name is then unknown, so they are released.
         name = f"{order.owner}-{secrets.token_hex(3)}"
         command = agent_command(self._folder, name)
@@ -297,7 +297,7 @@ class JobQueue:
         return job
 
     async def _wait_for_hosts(
-        self, order: Order, job: SubmittedJob, known_faults: Sequence[str] = (), *, is_adopted: bool = False
+        self, order: JobOrder, job: SubmittedJob, known_faults: Sequence[str] = (), *, is_adopted: bool = False
     ) -> None:
         """Wait until all hosts of a job have been checked, and let the table lend them. Cancels a job that fails."""
         changes = self._table.changes

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from monarch_titan.launch.agents.ownership import is_copy
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.runtime.tasks import run_in_thread, suspend_running_loop
 from monarch_titan.runtime.timeouts import LEASE_RENEWAL_SECONDS, LEASE_SECONDS
 
@@ -35,7 +35,7 @@ class LeaseState(Enum):
     ENDING = ".ending"
 
 
-class Lease:
+class SessionLease:
     """The lease of one session between a host and the controller. Calls may block on the file system."""
 
     def __init__(self, folder: Path, session: str) -> None:
@@ -43,7 +43,7 @@ class Lease:
         self._created = False
 
     @classmethod
-    def all(cls, folder: Path) -> list[Lease]:
+    def all(cls, folder: Path) -> list[SessionLease]:
         """Return the leases in a run's folder; none if they were copied from another run."""
         if is_copy(folder):
             return []
@@ -107,9 +107,9 @@ def _stamp(*, busy: bool) -> bytes:
     return f"{'busy' if busy else 'idle'} {secrets.token_hex(4)}\n".encode()
 
 
-async def wait_until_over(leases: list[Lease], *, or_idle: bool = False) -> None:
+async def wait_until_over(leases: list[SessionLease], *, or_idle: bool = False) -> None:
     """Return when each lease is gone or no longer renewed or, with ``or_idle``, its host has nothing left to save."""
-    seen: dict[Lease, tuple[bytes, float]] = {}
+    seen: dict[SessionLease, tuple[bytes, float]] = {}
     while True:
         contents = await run_in_thread(lambda: [lease.read() for lease in leases])
         active = False
@@ -127,7 +127,7 @@ async def wait_until_over(leases: list[Lease], *, or_idle: bool = False) -> None
 
 def end_previous_run(folder: Path) -> None:
     """Ask the hosts of a previous controller to save and stop, and wait for them. Requires the folder's lock."""
-    if not (leases := Lease.all(folder)):
+    if not (leases := SessionLease.all(folder)):
         return
     for lease in leases:
         lease.request_end()

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from monarch_titan.launch.agents.host_table import HostTable, Slot, SubmittedJob, now
-from monarch_titan.launch.agents.job_queue import JobQueue, Order
+from monarch_titan.launch.agents.host_table import HostSlot, HostTable, SubmittedJob, now
+from monarch_titan.launch.agents.job_queue import JobOrder, JobQueue
 from monarch_titan.runtime.tasks import cancel
 from monarch_titan.runtime.timeouts import COPY_HOLD_SECONDS, GATHER_SECONDS, NEXT_REQUEST_SECONDS, SETTLE_SECONDS
 
@@ -20,15 +20,15 @@ OLD = 0.9
 
 
 @dataclass(eq=False, slots=True)
-class Request:
+class HostRequest:
     """A replica or spare that waits for hosts."""
 
     name: str
     since: float = field(default_factory=now)
-    result: asyncio.Future[list[Slot]] = field(default_factory=asyncio.Future)
+    result: asyncio.Future[list[HostSlot]] = field(default_factory=asyncio.Future)
 
 
-class Lending:
+class HostLender:
     """Matches requests with free hosts after each change of the table.
 
     Args:
@@ -43,7 +43,7 @@ class Lending:
         self._own_extra = extra
         self.lacking = 0
         """The hosts that each replica has fewer than it should. The run asks for them as for extra hosts."""
-        self._requests: list[Request] = []
+        self._requests: list[HostRequest] = []
         self._expected: dict[str, float] = {}
         """Replica or spare -> the time until which free hosts are kept for its next request."""
         self.moving: list[str] = []
@@ -54,11 +54,11 @@ class Lending:
         """Number of replicas that must keep training while another replica moves."""
         self._keeping: asyncio.Task[None] | None = None
 
-    async def lend(self, name: str) -> list[Slot]:
+    async def lend(self, name: str) -> list[HostSlot]:
         """Wait for the hosts of a replica. Raises the error of a failed job, unless ``JobQueue.is_patient()``."""
         self._keeping = self._keeping or asyncio.create_task(self._keep())
         self._expected.pop(name, None)
-        self._requests.append(request := Request(name))
+        self._requests.append(request := HostRequest(name))
         self._table.changes.notify()
         try:
             await asyncio.wait([request.result, self._keeping], return_when=asyncio.FIRST_COMPLETED)
@@ -73,7 +73,7 @@ class Lending:
             self._requests.remove(request)
             self._table.changes.notify()
 
-    def take_back(self, slots: list[Slot]) -> None:
+    def take_back(self, slots: list[HostSlot]) -> None:
         for slot in slots:
             slot.is_lent = False
             self._table.reset(slot)
@@ -83,7 +83,7 @@ class Lending:
         """Keep free hosts for a replica or spare that is about to ask for them."""
         self._expected[name] = now() + NEXT_REQUEST_SECONDS
 
-    def hand_over(self, slots: list[Slot], name: str) -> None:
+    def hand_over(self, slots: list[HostSlot], name: str) -> None:
         """Make the hosts of a spare those of a replica."""
         self.expect(slots[0].owner)
         self._expected.pop(name, None)
@@ -116,12 +116,12 @@ class Lending:
         gathered = (request.since + GATHER_SECONDS for request in self._requests)
         yield from (each for each in (*jobs, *gathered, *self._expected.values()) if each > time)
 
-    def _waiting(self) -> list[Request]:
+    def _waiting(self) -> list[HostRequest]:
         """Return the open requests: replicas before spares, and the oldest first."""
         requests = (request for request in self._requests if not request.result.done())
         return sorted(requests, key=lambda request: request.name.startswith("spare"))
 
-    def _free(self) -> list[Slot]:
+    def _free(self) -> list[HostSlot]:
         return [slot for slot in self._table.slots() if slot.is_free]
 
     def _report_errors(self) -> None:
@@ -154,14 +154,14 @@ class Lending:
             if all(slot.host is not None for slot in chosen):
                 request.result.set_result(_lent_to(request.name, chosen))
 
-    def _best(self, name: str, free: list[Slot]) -> list[Slot]:
+    def _best(self, name: str, free: list[HostSlot]) -> list[HostSlot]:
         """Prefer the replica's last hosts, which have its copies, then few jobs, and then few failures."""
         last = [slot for slot in free if slot.owner == name and slot.position is not None][: self._size]
         missing = self._size - len(last)
         counts = Counter(slot.job for slot in free)
         order = {job: number for number, job in enumerate(counts)}
 
-        def rank(slot: Slot) -> tuple[float, ...]:
+        def rank(slot: HostSlot) -> tuple[float, ...]:
             job = slot.job
             failures = self._table.health[slot.name].failures if self._queue.mixes_jobs else 0
             return -min(counts[job], missing), slot.owner != name, -job.deadline, failures, order[job], slot.index
@@ -273,12 +273,12 @@ def _free_in(job: SubmittedJob) -> int:
     return sum(slot.is_free for slot in job.slots.values())
 
 
-def _least_promising_first(orders: list[Order], needy: set[str]) -> list[Order]:
+def _least_promising_first(orders: list[JobOrder], needy: set[str]) -> list[JobOrder]:
     newest_first = reversed(orders)
     return sorted(newest_first, key=lambda order: order.owner in needy)
 
 
-def _lent_to(name: str, slots: list[Slot]) -> list[Slot]:
+def _lent_to(name: str, slots: list[HostSlot]) -> list[HostSlot]:
     """Mark hosts as lent, and return them in the order of the ranks. A replica's last hosts keep their places."""
     kept = {slot.position: slot for slot in slots if slot.owner == name and slot.position is not None}
     others = (slot for slot in slots if slot not in kept.values())

@@ -7,8 +7,8 @@ import math
 import statistics
 from collections.abc import Sequence
 
-from monarch_titan.launch.agents.host_table import HostTable, Slot, SubmittedJob, now
-from monarch_titan.launch.agents.lending import OLD, Lending
+from monarch_titan.launch.agents.host_table import HostSlot, HostTable, SubmittedJob, now
+from monarch_titan.launch.agents.lending import OLD, HostLender
 from monarch_titan.runtime.timeouts import LAST_MOVE_SECONDS, MOVE_SECONDS
 
 WAIT_FACTOR = 6
@@ -16,7 +16,7 @@ WAIT_FACTOR = 6
 job's time is over."""
 
 
-async def until_move(slots: list[Slot], table: HostTable, lending: Lending, waits: Sequence[float]) -> float:
+async def until_move(slots: list[HostSlot], table: HostTable, lending: HostLender, waits: Sequence[float]) -> float:
     """Wait until other hosts are ready, or the replica must leave without them. Returns the seconds left.
 
     The replica is then in ``lending.moving``. ``waits`` are the seconds that recent jobs have queued for.

@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 
 OWNER = "hosts/owner.json"
 """The folder's path as its controller has resolved it, and as the hosts get it. This is a separate file, because
@@ -31,7 +31,7 @@ def is_copy(folder: Path) -> bool:
         original = next(filter(None, found), None)  # a container may have only one of the two paths
     except (ValueError, TypeError):
         return False
-    except shared_files.Unreadable as error:
+    except shared_files.UnreadablePath as error:
         if error.errno != errno.EACCES:
             raise
         return error.filename != str(folder / OWNER)  # a colleague's folder is not this one

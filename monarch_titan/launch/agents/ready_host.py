@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.checkpoints.bucket.mover import TransferResult
-from monarch_titan.launch.agents.session import Session
-from monarch_titan.launch.network.probe import Probe
+from monarch_titan.launch.agents.session import ReliableSession
+from monarch_titan.launch.network.probe import ProbeAddress
 from monarch_titan.runtime.timeouts import (
     EXIT_CODE_SECONDS,
     GPU_CHECK_SECONDS,
@@ -19,13 +19,13 @@ from monarch_titan.runtime.timeouts import (
 
 
 @dataclass(eq=False, kw_only=True, slots=True)
-class Host:
+class ReadyHost:
     """A host whose agent is connected and ready."""
 
     name: str
     """The scheduler's name for the host."""
     hostname: str
-    connection: Session
+    connection: ReliableSession
     devices: list[str]
     """Names of its GPUs; empty if they were not checked."""
     address: str
@@ -33,7 +33,7 @@ class Host:
     """Port of its Monarch worker."""
     start: list[str]
     """Command that starts a process on the host."""
-    probe: Probe
+    probe: ProbeAddress
     rdma_fault: str = ""
     """Description of its RDMA cards that cannot be opened."""
     fallbacks: dict[str, str] = field(default_factory=dict)
@@ -67,7 +67,7 @@ class Host:
             self.checked.set_result(checked)
 
     async def move(self, share: Path) -> TransferResult:
-        """Let the agent upload or download a share of a checkpoint; implements ``transfers.Mover``."""
+        """Let the agent upload or download a share of a checkpoint; implements ``transfers.TransferHost``."""
         moved = self.moves[str(share)] = asyncio.get_running_loop().create_future()
         self.connection.send(move=str(share))
         await asyncio.wait([moved, self.lost], return_when=asyncio.FIRST_COMPLETED)

@@ -18,7 +18,7 @@ from monarch_titan.launch.agents.agent_connection import (
     ConnectionLost,
     ControllerEndpoint,
 )
-from monarch_titan.launch.agents.leases import Lease, LeaseState
+from monarch_titan.launch.agents.leases import LeaseState, SessionLease
 from monarch_titan.runtime.tasks import first_result, run_in_thread
 from monarch_titan.runtime.timeouts import (
     HEARTBEAT_SECONDS,
@@ -36,7 +36,7 @@ def monarch_timeouts(timeout: float) -> dict[str, str]:
     return upstream.monarch_run_timeouts(cut=timeout + RETRANSMIT_SECONDS, save=ORPHAN_SAVE_SECONDS)
 
 
-class Session(abc.ABC):
+class ReliableSession(abc.ABC):
     """One end of a session. Delivers each message once and in order."""
 
     def __init__(self, connection: AgentConnection) -> None:
@@ -96,7 +96,7 @@ class Session(abc.ABC):
         """Wait until the other end has to be given up, and return the reason."""
 
 
-class AgentSession(Session):
+class AgentSession(ReliableSession):
     """The agent's end. It outlasts a cut network, and ends with a checkpoint if the controller does not return.
 
     Args:
@@ -111,7 +111,7 @@ class AgentSession(Session):
         endpoint: ControllerEndpoint,
         *,
         name: str,
-        lease: Lease,
+        lease: SessionLease,
         timeout: float,
         save: Callable[[str], Awaitable[None]],
     ) -> None:

@@ -11,8 +11,8 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from monarch_titan.launch.network.interfaces import Interface, initial_interface
-from monarch_titan.launch.network.probe import Probe, gigabits
+from monarch_titan.launch.network.interfaces import InterfaceAddress, initial_interface
+from monarch_titan.launch.network.probe import ProbeAddress, gigabits
 
 logger = logging.getLogger(__name__)
 
@@ -21,17 +21,17 @@ SIMILAR = 0.5
 networks it is limited by the CPU. Among those, the speed that the driver reports decides."""
 
 
-class Network(NamedTuple):
+class SharedNetwork(NamedTuple):
     """A network that connects the reference host with at least one other host."""
 
     name: str
     """Name of the reference host's interface."""
-    members: dict[Probe, Interface]
+    members: dict[ProbeAddress, InterfaceAddress]
     rate: float
     """Throughput between two of its hosts, in bits per second."""
 
 
-def fastest(networks: list[Network]) -> Network:
+def fastest(networks: list[SharedNetwork]) -> SharedNetwork:
     """Return the fastest network, and the first of equally fast ones."""
     best = max(network.rate for network in networks)
     similar = [network for network in networks if network.rate >= SIMILAR * best]
@@ -43,17 +43,17 @@ class DataNetwork:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._settled: set[Probe] = set()
-        self._rates: dict[Probe, float] = {}
+        self._settled: set[ProbeAddress] = set()
+        self._rates: dict[ProbeAddress, float] = {}
         """Throughput from each address of a reference host. It is measured once, because training disturbs it."""
         self.obstacle = ""
         """The reason why a faster network is not used, if there is one."""
-        self.unreached: set[Probe] = set()
+        self.unreached: set[ProbeAddress] = set()
         """The hosts that this faster network does not reach."""
         self.summary = ""
         """The chosen interfaces, and the reason."""
 
-    async def choose(self, current: Callable[[], Mapping[Probe, str]], *, again: bool = False) -> None:
+    async def choose(self, current: Callable[[], Mapping[ProbeAddress, str]], *, again: bool = False) -> None:
         """Select the interface of each host that answers.
 
         Args:
@@ -66,7 +66,7 @@ class DataNetwork:
                 return
             answers = await asyncio.gather(*(host.ask("interfaces") for host in hosts))
             interfaces = {
-                host: [Interface(*each) for each in answer]
+                host: [InterfaceAddress(*each) for each in answer]
                 for host, answer in zip(hosts, answers, strict=True)
                 if answer
             }
@@ -79,8 +79,8 @@ class DataNetwork:
                 logger.warning("data network: %s", self.summary)
 
     async def _decide(
-        self, interfaces: dict[Probe, list[Interface]], names: Mapping[Probe, str]
-    ) -> tuple[dict[Probe, Interface], str]:
+        self, interfaces: dict[ProbeAddress, list[InterfaceAddress]], names: Mapping[ProbeAddress, str]
+    ) -> tuple[dict[ProbeAddress, InterfaceAddress], str]:
         self.obstacle = ""
         self.unreached = set()
         control = {host: initial_interface(own, None, host.address) for host, own in interfaces.items()}
@@ -103,7 +103,7 @@ class DataNetwork:
         reason = f"the fastest that reaches all hosts ({rates})"
         return control | chosen.members, f"{reason}; {self.obstacle}" if self.obstacle else reason
 
-    async def _networks(self, interfaces: dict[Probe, list[Interface]]) -> list[Network]:
+    async def _networks(self, interfaces: dict[ProbeAddress, list[InterfaceAddress]]) -> list[SharedNetwork]:
         """Return the networks of the host with the most interfaces, starting with that of the controller."""
         first, second, *_ = sorted(interfaces, key=lambda host: -len(interfaces[host]))
         candidates = sorted(interfaces[first], key=lambda each: each.address != first.address)
@@ -115,8 +115,11 @@ class DataNetwork:
         return networks
 
     async def _networks_of(
-        self, reference: Probe, candidates: list[Interface], interfaces: dict[Probe, list[Interface]]
-    ) -> list[Network]:
+        self,
+        reference: ProbeAddress,
+        candidates: list[InterfaceAddress],
+        interfaces: dict[ProbeAddress, list[InterfaceAddress]],
+    ) -> list[SharedNetwork]:
         others = [host for host in interfaces if host != reference]
         routes = await asyncio.gather(*(_routes(host, interfaces[host], reference, candidates) for host in others))
         networks = []
@@ -124,10 +127,10 @@ class DataNetwork:
             members = {host: own[candidate] for host, own in zip(others, routes, strict=True) if candidate in own}
             if members:
                 rate = await self._rate(reference.at(candidate.address), next(iter(members)))
-                networks.append(Network(candidate.name, {reference: candidate, **members}, rate))
+                networks.append(SharedNetwork(candidate.name, {reference: candidate, **members}, rate))
         return networks
 
-    async def _rate(self, source: Probe, host: Probe) -> float:
+    async def _rate(self, source: ProbeAddress, host: ProbeAddress) -> float:
         if not self._rates.get(source):
             links = await host.links([source], timed=True)
             self._rates[source] = links[0].rate if links else 0.0
@@ -135,8 +138,8 @@ class DataNetwork:
 
 
 async def _routes(
-    host: Probe, own: list[Interface], reference: Probe, candidates: list[Interface]
-) -> dict[Interface, Interface]:
+    host: ProbeAddress, own: list[InterfaceAddress], reference: ProbeAddress, candidates: list[InterfaceAddress]
+) -> dict[InterfaceAddress, InterfaceAddress]:
     """Map interfaces of the reference host to those of another host, where each can connect to the other."""
     by_address = {each.address: each for each in own}
     outward = await host.links([reference.at(each.address) for each in candidates]) or []

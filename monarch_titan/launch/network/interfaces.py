@@ -11,7 +11,7 @@ from typing import NamedTuple
 import psutil
 
 
-class Interface(NamedTuple):
+class InterfaceAddress(NamedTuple):
     """One address of a network interface."""
 
     name: str
@@ -23,7 +23,7 @@ class Interface(NamedTuple):
 class NoInterface(Exception):
     """This host has no interface that ``monarch.network`` allows. The message lists those that it has."""
 
-    def __init__(self, network: str, interfaces: list[Interface]) -> None:
+    def __init__(self, network: str, interfaces: list[InterfaceAddress]) -> None:
         self.fault = f"monarch.network must match an interface that is up, got {network!r}"
         """The part of the message that is the same on all hosts if the option is wrong."""
         listed = ", ".join(f"{each.name} ({each.address})" for each in interfaces)
@@ -41,11 +41,11 @@ def is_network(text: str) -> bool:
     return True
 
 
-def local_interfaces(control_address: str) -> list[Interface]:
+def local_interfaces(control_address: str) -> list[InterfaceAddress]:
     """Return the interfaces that are up and have the kind of address with which this host reaches the controller."""
     down = {name for name, status in psutil.net_if_stats().items() if not status.isup}
     return [
-        Interface(name, entry.address, _megabits(name))
+        InterfaceAddress(name, entry.address, _megabits(name))
         for name, entries in psutil.net_if_addrs().items()
         for entry in entries
         if entry.family in (socket.AF_INET, socket.AF_INET6)
@@ -66,10 +66,12 @@ def _megabits(name: str) -> int:
         return 0
 
 
-def initial_interface(interfaces: list[Interface], network: str | None, control_address: str) -> Interface:
+def initial_interface(
+    interfaces: list[InterfaceAddress], network: str | None, control_address: str
+) -> InterfaceAddress:
     """Return the interface that ``monarch.network`` names, else the one to the controller. Raises NoInterface."""
     if network is None:
-        unlisted = Interface("", control_address, 0)
+        unlisted = InterfaceAddress("", control_address, 0)
         return next((each for each in interfaces if each.address == control_address), unlisted)
     subnet = ipaddress.ip_network(network, strict=False) if "/" in network else ()
     matching = [each for each in interfaces if each.name == network or ipaddress.ip_address(each.address) in subnet]

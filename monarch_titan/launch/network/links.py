@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from monarch_titan.launch.network.probe import Link, Probe, gigabits
+from monarch_titan.launch.network.probe import MeasuredLink, ProbeAddress, gigabits
 
 Pair = tuple[int, int]
 """Indices of two hosts, the smaller one first."""
@@ -48,17 +48,17 @@ class LinkReport:
     """The measurements of a link test, and their evaluation."""
 
     names: list[str]
-    links: dict[Pair, Link] = field(default_factory=dict)
+    links: dict[Pair, MeasuredLink] = field(default_factory=dict)
     """The worse direction of each link."""
     silent: set[int] = field(default_factory=set)
     """Hosts whose agent did not answer. Their links are left out."""
 
-    def median(self) -> Link | None:
+    def median(self) -> MeasuredLink | None:
         """Return the median of the hosts' medians; None if no link works.
 
         A plain median of the links would not do: among three hosts, one bad host spoils two of the three links.
         """
-        by_host: dict[int, list[Link]] = {}
+        by_host: dict[int, list[MeasuredLink]] = {}
         for pair, link in self.links.items():
             for host in () if link.error else pair:
                 by_host.setdefault(host, []).append(link)
@@ -66,7 +66,7 @@ class LinkReport:
 
     def suspects(self) -> dict[Pair, str]:
         """Describe each link that is broken or far worse than the median."""
-        median = self.median() or Link()
+        median = self.median() or MeasuredLink()
         found = {}
         for pair, link in sorted(self.links.items()):
             if link.error:
@@ -98,15 +98,15 @@ class LinkReport:
         return f"{self.names[pair[0]]} - {self.names[pair[1]]}"
 
 
-def _median(links: list[Link]) -> Link:
+def _median(links: list[MeasuredLink]) -> MeasuredLink:
     latency = statistics.median_low(link.latency for link in links)
-    return Link(latency=latency, rate=statistics.median_high(link.rate for link in links))
+    return MeasuredLink(latency=latency, rate=statistics.median_high(link.rate for link in links))
 
 
 class LinkTest:
     """One test of the links between hosts, which are given with their names."""
 
-    def __init__(self, hosts: Mapping[Probe, str]) -> None:
+    def __init__(self, hosts: Mapping[ProbeAddress, str]) -> None:
         self._hosts = list(hosts)
         self._report = LinkReport(list(hosts.values()))
         self._addresses: list[str] = []
@@ -151,7 +151,7 @@ class LinkTest:
         """Measure links in both directions: in turn if ``timed``, because data would delay the acknowledgements."""
         forward = list(pairs)
         backward = [(second, first) for first, second in forward]
-        results: dict[tuple[int, int], Link] = {}
+        results: dict[tuple[int, int], MeasuredLink] = {}
         for directions in (forward, backward) if timed else (forward + backward,):
             peers: dict[int, list[int]] = {}
             for host, peer in directions:
@@ -163,13 +163,13 @@ class LinkTest:
             if pair in results and reverse in results:
                 one = results[pair]
                 other = results[reverse]
-                earlier = self._report.links.get(pair, Link())
+                earlier = self._report.links.get(pair, MeasuredLink())
                 # Other traffic only makes a link look worse, so the best measurement counts.
                 latency = min(one.latency, other.latency, earlier.latency or math.inf)
                 rate = max(min(one.rate, other.rate), earlier.rate)
-                self._report.links[pair] = Link(error=one.error or other.error, latency=latency, rate=rate)
+                self._report.links[pair] = MeasuredLink(error=one.error or other.error, latency=latency, rate=rate)
 
-    async def _ask(self, host: int, peers: list[int], *, timed: bool) -> dict[tuple[int, int], Link]:
+    async def _ask(self, host: int, peers: list[int], *, timed: bool) -> dict[tuple[int, int], MeasuredLink]:
         targets = [self._hosts[peer].at(self._addresses[peer]) for peer in peers]
         if (links := await self._hosts[host].links(targets, timed=timed)) is None:
             self._report.silent.add(host)
@@ -177,7 +177,7 @@ class LinkTest:
         return {(host, peer): link for peer, link in zip(peers, links, strict=True)}
 
 
-async def ring_is_broken(hosts: list[Probe]) -> bool:
+async def ring_is_broken(hosts: list[ProbeAddress]) -> bool:
     """Return whether a host cannot reach its neighbour over a data network other than the controller's network."""
     addresses = await asyncio.gather(*(host.ask("data address") for host in hosts))
     ring = [(host, host.at(address)) for host, address in zip(hosts, addresses, strict=True) if address]
@@ -187,7 +187,9 @@ async def ring_is_broken(hosts: list[Probe]) -> bool:
     return any(links[0].error for links in answers if links)
 
 
-async def hosts_to_exclude(members: Mapping[Probe, str], run: Mapping[Probe, str]) -> tuple[list[Probe], str]:
+async def hosts_to_exclude(
+    members: Mapping[ProbeAddress, str], run: Mapping[ProbeAddress, str]
+) -> tuple[list[ProbeAddress], str]:
     """Test the links of a replica that failed to form its group. Return the hosts at fault, and the result in words.
 
     Args:

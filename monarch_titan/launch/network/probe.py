@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from monarch_titan.errors import message_of
 from monarch_titan.runtime.tasks import run_in_thread, start
 from monarch_titan.runtime.timeouts import LINK_ANSWER_SECONDS, LINK_SECONDS
-from monarch_titan.snapshots.connection import Connection
+from monarch_titan.snapshots.connection import MessageConnection
 
 STREAMS = 4
 """Parallel TCP connections of a throughput measurement."""
@@ -31,7 +31,7 @@ GREETING_BYTES = 2**16
 """Data that a link must carry to count as working. A link with mismatched MTUs carries only small packets."""
 
 
-class Link(NamedTuple):
+class MeasuredLink(NamedTuple):
     """The link from a peer to the measuring host."""
 
     error: str = ""
@@ -43,16 +43,16 @@ class Link(NamedTuple):
     """Throughput, in bits per second; 0 if it was not measured."""
 
 
-class Probe(NamedTuple):
+class ProbeAddress(NamedTuple):
     """A host's probe server at one of its addresses."""
 
     address: str
     port: int
     key: str
 
-    def at(self, address: str) -> Probe:
+    def at(self, address: str) -> ProbeAddress:
         """Return the same server at another address of its host."""
-        return Probe(address, self.port, self.key)
+        return ProbeAddress(address, self.port, self.key)
 
     @contextlib.contextmanager
     def connect(self, request: str, timeout: float, **arguments: Any) -> Generator[tuple[socket.socket, Any]]:
@@ -60,7 +60,7 @@ class Probe(NamedTuple):
         with socket.create_connection((self.address, self.port), LINK_SECONDS) as stream:
             stream.settimeout(timeout)
             try:
-                connection = Connection(stream, self.key, serves=False)
+                connection = MessageConnection(stream, self.key, serves=False)
                 connection.send(verb=request, **arguments)
                 answer = connection.receive()["answer"]
             except ConnectionError:
@@ -77,13 +77,13 @@ class Probe(NamedTuple):
 
         return await run_in_thread(call)
 
-    async def links(self, peers: list[Probe], *, timed: bool = False) -> list[Link] | None:
+    async def links(self, peers: list[ProbeAddress], *, timed: bool = False) -> list[MeasuredLink] | None:
         """Return the links from peers to this server's host, or None if the server does not answer."""
         answer = await self.ask("links", LINK_ANSWER_SECONDS, peers=peers, timed=timed)
-        return None if answer is None else [Link(*link) for link in answer]
+        return None if answer is None else [MeasuredLink(*link) for link in answer]
 
 
-def measure(peer: Probe, *, timed: bool) -> Link:
+def measure(peer: ProbeAddress, *, timed: bool) -> MeasuredLink:
     """Test the link from a peer to this host. With ``timed``, also measure its throughput."""
     try:
         with peer.connect("echo", LINK_SECONDS) as (connection, _):
@@ -92,9 +92,9 @@ def measure(peer: Probe, *, timed: bool) -> Link:
             while len(trips) < (MAX_PINGS if sum(trips) < PING_SECONDS else MIN_PINGS):
                 trips.append(_round_trip(connection))
         streams = [start(lambda: _download(peer)) for _ in range(STREAMS if timed else 0)]
-        return Link(local_address=address, latency=min(trips), rate=sum(stream.result() for stream in streams))
+        return MeasuredLink(local_address=address, latency=min(trips), rate=sum(stream.result() for stream in streams))
     except OSError as error:
-        return Link(error=error.strerror or message_of(error))
+        return MeasuredLink(error=error.strerror or message_of(error))
 
 
 def _round_trip(connection: socket.socket) -> float:
@@ -105,7 +105,7 @@ def _round_trip(connection: socket.socket) -> float:
     return time.perf_counter() - began
 
 
-def _download(peer: Probe) -> float:
+def _download(peer: ProbeAddress) -> float:
     """Return the bits per second of one connection."""
     buffer = bytearray(BLOCK_BYTES)
     with peer.connect("stream", LINK_SECONDS) as (connection, _):

@@ -27,7 +27,7 @@ from monarch_titan import upstream
 from monarch_titan.errors import one_line
 from monarch_titan.launch.contracts import job_log
 from monarch_titan.runtime import stop_signals
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.runtime.import_path import imported
 
 RUNNING = "running"
@@ -41,7 +41,7 @@ LONGEST_TEMPORARY_PATH = 40
 """``ProcessJob`` makes sockets below the temporary folder, and the path of a socket has at most 107 bytes."""
 
 
-class End(NamedTuple):
+class KeeperExit(NamedTuple):
     """The reason of a job's end, and the keeper's exit code."""
 
     reason: str
@@ -56,7 +56,7 @@ MONARCH_TITAN_HOST=$MONARCH_RANK_hosts exec "$@" >>"$0" 2>&1
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class JobRecord:
     """The files through which any controller of the run can follow and kill a job."""
 
     folder: Path
@@ -105,9 +105,9 @@ def environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name in timeouts or not name.startswith("HYPERACTOR_")}
 
 
-def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> int:
+def keep(record: JobRecord, factory: str, hosts: int, command: Sequence[str]) -> int:
     """Run a command on the hosts of a new job until it ends, a host fails or it is cancelled. Return the exit code."""
-    ends: queue.SimpleQueue[End] = queue.SimpleQueue()
+    ends: queue.SimpleQueue[KeeperExit] = queue.SimpleQueue()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # a job may wait for its hosts while it is created
     for number in stop_signals.NOTICES:
         signal.signal(number, lambda *_: None)  # the run needs the job to save
@@ -116,7 +116,7 @@ def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> in
     import monarch.actor
 
     def end_on_fault(failure: object) -> None:
-        ends.put(End(f"a host has failed: {' '.join(str(failure).split())}"))
+        ends.put(KeeperExit(f"a host has failed: {' '.join(str(failure).split())}"))
 
     monarch.actor.unhandled_fault_hook = end_on_fault
     with contextlib.ExitStack() as stack:
@@ -126,7 +126,7 @@ def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> in
             stack.callback(_kill, job)
             job.apply()
             upstream.listen_privately()  # not earlier, because a job may choose the transport
-            signal.signal(signal.SIGTERM, lambda *_: ends.put(End(CANCELLED)))
+            signal.signal(signal.SIGTERM, lambda *_: ends.put(KeeperExit(CANCELLED)))
             write_atomically(record.job_file, job.dumps().hex(), mode=0o600)
         except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001 (the user's code)
             traceback.print_exc()
@@ -156,16 +156,16 @@ def _kill(job: Any) -> None:
         traceback.print_exc()
 
 
-def _removed(record: Record) -> End:
+def _removed(record: JobRecord) -> KeeperExit:
     """Return once a later controller has killed the job and removed its record."""
     while True:
         time.sleep(POLL_SECONDS)
         with contextlib.suppress(OSError):  # the file system may be away
             if not record.job_file.exists():
-                return End(CANCELLED)
+                return KeeperExit(CANCELLED)
 
 
-def _run(job: Any, record: Record, hosts: int, command: Sequence[str]) -> End:
+def _run(job: Any, record: JobRecord, hosts: int, command: Sequence[str]) -> KeeperExit:
     """Run a command on all hosts of a job, and return why it has ended."""
     from monarch.job import exec_command
 
@@ -174,16 +174,20 @@ def _run(job: Any, record: Record, hosts: int, command: Sequence[str]) -> End:
         upstream.guard_client()  # a job with a transport of its own starts Monarch only now
         if mesh is None or mesh.size() != hosts:
             rule = f"make a mesh named {mesh_name(record.name)} with {hosts} hosts"
-            return End(f"monarch.job.factory must {rule}, got {'none' if mesh is None else mesh.size()}", REFUSED)
+            return KeeperExit(
+                f"monarch.job.factory must {rule}, got {'none' if mesh is None else mesh.size()}", REFUSED
+            )
         record.stage_file.write_text(RUNNING, encoding="utf-8")
         logged = ["bash", "-c", AGENT_SCRIPT, str(record.folder / job_log(record.name)), *command]
-        return End(f"the host agent has ended with exit code {exec_command(mesh.flatten('hosts'), logged).get()}")
+        return KeeperExit(
+            f"the host agent has ended with exit code {exec_command(mesh.flatten('hosts'), logged).get()}"
+        )
     except BaseException as error:  # noqa: BLE001 (each kind of job has its own, and Rust's panics are no Exception)
         traceback.print_exc()
-        return End(one_line(error))
+        return KeeperExit(one_line(error))
 
 
-def kill(record: Record) -> int:
+def kill(record: JobRecord) -> int:
     """Kill the job of another keeper."""
     from monarch.job import job_loads
 
@@ -193,7 +197,7 @@ def kill(record: Record) -> int:
 
 
 def main(folder: str, name: str, factory: str = "", hosts: str = "", *command: str) -> None:
-    record = Record(Path(folder), name)
+    record = JobRecord(Path(folder), name)
     if len(tempfile.gettempdir()) > LONGEST_TEMPORARY_PATH:
         tempfile.tempdir = "/tmp"
     upstream.make_setenv_safe()

@@ -68,7 +68,7 @@ RUN_VARIABLE = "MONARCH_TITAN_KUBERNETES_RUN"
 """The controller's environment variable with the value of ``RUN_LABEL``."""
 
 
-class Kubernetes:
+class KubernetesScheduler:
     """Creates Jobs through the Kubernetes API.
 
     Args:

@@ -13,7 +13,7 @@ from pathlib import Path
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.contracts import JobEnded, job_log, output_of
 from monarch_titan.launch.schedulers import job_keeper
-from monarch_titan.launch.schedulers.job_keeper import Record
+from monarch_titan.launch.schedulers.job_keeper import JobRecord
 from monarch_titan.options.schedulers import Job as Options
 from monarch_titan.runtime.timeouts import COMMAND_SECONDS
 
@@ -50,7 +50,7 @@ class MonarchJobs:
         return [self._options.python or command[0], *command[1:]]
 
     async def pending_reason(self, job: str) -> str:
-        record = Record(self._folder, job)
+        record = JobRecord(self._folder, job)
         keeper = self._keepers.get(job)
         if record.is_kept() if keeper is None else keeper.returncode is None:
             return "" if record.stage() == job_keeper.RUNNING else "Monarch's job has no hosts yet"
@@ -69,7 +69,9 @@ class MonarchJobs:
                 await asyncio.wait_for(keeper.wait(), COMMAND_SECONDS)
             except TimeoutError:
                 keeper.kill()
-        if (record := Record(self._folder, job)).job_file.exists():  # its keeper has died, or is another controller's
+        if (
+            record := JobRecord(self._folder, job)
+        ).job_file.exists():  # its keeper has died, or is another controller's
             await output_of(*KEEPER, str(self._folder), job, environment=job_keeper.environment())
         record.remove()
 

@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import HostUnreachable, JobEnded, job_log
-from monarch_titan.runtime.files import read_tail
+from monarch_titan.runtime.file_io import read_tail
 from monarch_titan.runtime.secret_values import fully_redacted
 from monarch_titan.runtime.timeouts import SSH_RECONNECT_SECONDS
 

@@ -15,7 +15,7 @@ from monarch_titan.control.contracts import LaunchError
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
 from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE, RUN_VARIABLE
-from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.launch.schedulers.slurm import SlurmScheduler
 from monarch_titan.launch.schedulers.slurm_commands import NO_ANSWER, device_counts, environment, run
 from monarch_titan.options import schedulers
 from monarch_titan.runtime.tasks import suspend_running_loop
@@ -85,7 +85,7 @@ async def seconds_left() -> float | None:
     job = os.environ.get("SLURM_JOB_ID")
     while job:
         try:
-            return await Slurm(schedulers.Slurm(), Path(os.devnull)).seconds_left(job)
+            return await SlurmScheduler(schedulers.Slurm(), Path(os.devnull)).seconds_left(job)
         except CommandFailed:
             await asyncio.sleep(COMMAND_SECONDS)
         except JobEnded:

@@ -18,7 +18,7 @@ from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity, 
 from monarch_titan.launch.schedulers.kubernetes import PERMANENT_REASONS, name_and_avoid_nodes
 from monarch_titan.launch.schedulers.yaml_file import read_mapping, without_empty
 from monarch_titan.options.schedulers import SkyPilot as Options
-from monarch_titan.runtime.files import COLOURS
+from monarch_titan.runtime.file_io import COLOURS
 from monarch_titan.runtime.tasks import run_in_thread, start
 
 GRACE_SECONDS = 300
@@ -33,7 +33,7 @@ END_POD = "kill -KILL $(ps -o ppid= -p $(pgrep -d, -xf 'sleep infinity'))"
 """Kills the shell that would keep the pod and its GPUs for the whole grace time. It must not be process 1."""
 
 
-class SkyPilot:
+class SkyPilotScheduler:
     """Launches SkyPilot clusters, which are shut down with their replica.
 
     Args:
@@ -158,7 +158,7 @@ def check_task(options: Options) -> None:
     """Let SkyPilot parse the task, which needs no server. Raises ConfigError."""
     import sky
 
-    task = SkyPilot(options, "").task("check", 1, ["python"])
+    task = SkyPilotScheduler(options, "").task("check", 1, ["python"])
     try:
         sky.Task.from_yaml_config(task)
     except ValueError as error:  # including its InvalidSkyPilotConfigError
@@ -168,7 +168,7 @@ def check_task(options: Options) -> None:
 
 def specifies(options: Options, *fields: str) -> bool:
     """Return whether the options or the user's task set one of these resource fields, in every alternative."""
-    resources = SkyPilot(options, "").task("", 1, [])["resources"]
+    resources = SkyPilotScheduler(options, "").task("", 1, [])["resources"]
     alternatives = resources.get("any_of") or resources.get("ordered") or [{}]
     return all(any(map((resources | alternative).get, fields)) for alternative in alternatives)
 

@@ -82,7 +82,7 @@ class _Listing:
     error: str | None = None
 
 
-class Slurm:
+class SlurmScheduler:
     """Submits jobs with ``sbatch``. A job's id is its number, or ``NUMBER;CLUSTER`` on another cluster.
 
     Args:
@@ -259,7 +259,7 @@ class Slurm:
 
 
 def whole_node_gpus(options: Options) -> int | None:
-    """Return ``Slurm.gpus_per_node`` for a note, or None if SLURM does not answer soon."""
+    """Return ``SlurmScheduler.gpus_per_node`` for a note, or None if SLURM does not answer soon."""
     with contextlib.suppress(CommandFailed, LaunchError, TimeoutError), suspend_running_loop():
-        return asyncio.run(asyncio.wait_for(Slurm(options, Path(os.devnull)).gpus_per_node(), NOTE_SECONDS))
+        return asyncio.run(asyncio.wait_for(SlurmScheduler(options, Path(os.devnull)).gpus_per_node(), NOTE_SECONDS))
     return None

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from monarch_titan.launch.contracts import output_of
 from monarch_titan.options.schedulers import Slurm as Options
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 
 CONNECTION_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT")
 

@@ -19,7 +19,7 @@ REFUSALS = re.compile("Host key verification failed|Permission denied \\(|Name o
 """Errors of ssh that waiting does not resolve."""
 
 
-class Ssh(NamedHosts):
+class SshScheduler(NamedHosts):
     """The hosts of ``monarch.ssh.names``. Without any, all jobs have an empty id, and wait for hosts to join."""
 
     requests_gpus = False

@@ -6,13 +6,13 @@ import math
 
 import torch
 
-from monarch_titan.quorum.outliers.meter import Drift, StepLoss
-from monarch_titan.rank.data_position import CommittedBatches, Position
+from monarch_titan.quorum.outliers.meter import StepLoss, WeightDrift
+from monarch_titan.rank.data_position import CommittedBatches, DataPosition
 from monarch_titan.rank.global_request import GlobalRequest
-from monarch_titan.rank.parts import Part
+from monarch_titan.rank.state_parts import StatePart
 
 
-class Guard:
+class BaseGuard:
     """The guard of ``monarch.recovery.outliers = "off"``, which measures nothing and lets every window pass.
 
     All ranks of a replica call each method together. A ``drift`` is None where gradients are averaged.
@@ -30,7 +30,7 @@ class Guard:
     def __init__(self, consumed: CommittedBatches) -> None:
         self._consumed = consumed
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[StatePart]:
         """Return its parts of the state."""
         return []
 
@@ -39,11 +39,11 @@ class Guard:
 
     # Before a save, where the baseline is the only reference ----------------------------------------------------------
 
-    def objection(self, drift: Drift | None, shard: int) -> str:
+    def objection(self, drift: WeightDrift | None, shard: int) -> str:
         """Return the statistics that keep the state from being saved, as text. It is empty for a healthy state."""
         return ""
 
-    def drop_if_wrong(self, drift: Drift, shard: int) -> bool:
+    def drop_if_wrong(self, drift: WeightDrift, shard: int) -> bool:
         """Before a save that cannot wait, return whether the caller has to go back to the global parameters."""
         return False
 
@@ -53,7 +53,9 @@ class Guard:
 
     # An attempt at an outer step, in the order of the calls ----------------------------------------------------------
 
-    def write(self, section: torch.Tensor, drift: Drift | None, position: Position, *, contributes: bool) -> None:
+    def write(
+        self, section: torch.Tensor, drift: WeightDrift | None, position: DataPosition, *, contributes: bool
+    ) -> None:
         """Write our row into ``section``: float32 zeros of shape (size,)."""
 
     def check(self, section: torch.Tensor) -> None:
@@ -72,6 +74,6 @@ class Guard:
         """Whether this replica is left out of this outer step, and its batches count as read."""
         return False
 
-    def commit(self, counts: torch.Tensor, position: Position) -> GlobalRequest:
+    def commit(self, counts: torch.Tensor, position: DataPosition) -> GlobalRequest:
         """Take a committed outer step into the data positions, and return its merged request."""
         return self._consumed.read(counts)

@@ -6,7 +6,7 @@ import math
 import statistics
 from collections.abc import Mapping
 
-from monarch_titan.quorum.outliers.rule import Excess, Window
+from monarch_titan.quorum.outliers.rule import Excess, WindowStatistics
 
 FACTOR = 5.0
 MIN_WINDOWS = 3
@@ -22,7 +22,7 @@ class LastingDifference:
         self._windows = 0
         self._usual = 0.0
 
-    def note(self, trained: Mapping[int, Window]) -> Excess:
+    def note(self, trained: Mapping[int, WindowStatistics]) -> Excess:
         """Note the windows of an outer step. Returns the statistic and its limit once for each lasting difference."""
         norms = {replica: norm for replica, each in trained.items() if (norm := each.stats.median_gradient_norm)}
         if not norms:

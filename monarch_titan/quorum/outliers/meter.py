@@ -1,7 +1,7 @@
 """Measures the statistics of a replica's window.
 
-An inner step reads its gradients once more, and leaves a few numbers on the device. ``Meter.stats`` reads the weights
-and the inner optimizer once, sums one small table over the replica's ranks, and waits for the device.
+An inner step reads its gradients once more, and leaves a few numbers on the device. ``WindowMeter.stats`` reads the
+weights and the inner optimizer once, sums one small table over the replica's ranks, and waits for the device.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class StepLoss(NamedTuple):
     """The replica's tokens in the loss."""
 
 
-class Drift(NamedTuple):
+class WeightDrift(NamedTuple):
     """The weights of a replica that trains apart from its peers."""
 
     distance: Callable[[], torch.Tensor]
@@ -53,7 +53,7 @@ class Drift(NamedTuple):
     """Whether a user's code has edited a local weight."""
 
 
-class Meter:
+class WindowMeter:
     """Measures one rank's steps since the last outer step. All ranks of the replica call each method together.
 
     Args:
@@ -85,7 +85,7 @@ class Meter:
         """Drop the oldest steps, by default all."""
         del self._steps[:steps]
 
-    def stats(self, drift: Drift | None) -> WindowStats:
+    def stats(self, drift: WeightDrift | None) -> WindowStats:
         """Return the statistics of the replica, which are the same on all its ranks."""
         state = [
             drift.distance() if drift else None,

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from monarch_titan.quorum.outliers.rows import Role, Row
-from monarch_titan.quorum.outliers.rule import OVERFLOW, USER_CHANGE, Excess, Verdict
-from monarch_titan.quorum.outliers.suspects import Suspects
+from monarch_titan.quorum.outliers.rows import MemberRole, MemberRow
+from monarch_titan.quorum.outliers.rule import OVERFLOW, USER_CHANGE, Excess, OutlierVerdict
+from monarch_titan.quorum.outliers.suspects import SuspectShards
 
 SHARED_STATS = {"largest_weight", "optimizer_norm"}
 """The statistics that are equal in all healthy replicas, if these average their gradients."""
@@ -20,7 +20,7 @@ TRIES = 3
 """Tries after which "damage" from the same batches, each time in a row, counts as normal for the user's optimizer."""
 
 
-class Response(NamedTuple):
+class OutlierResponse(NamedTuple):
     """The action on a verdict. An outlier's update is applied unless it is left out or the window is dropped."""
 
     left_out: Collection[int] = ()
@@ -28,14 +28,19 @@ class Response(NamedTuple):
     drops_window: bool = False
 
 
-def skip_data(verdict: Verdict) -> Response:
+def skip_data(verdict: OutlierVerdict) -> OutlierResponse:
     """Return the response of ``"skip"``, which trains no outlier."""
-    return Response(drops_window=True) if verdict.is_spike else Response(left_out=set(verdict.outliers))
+    return OutlierResponse(drops_window=True) if verdict.is_spike else OutlierResponse(left_out=set(verdict.outliers))
 
 
 def keep_data(
-    verdict: Verdict, rows: Mapping[int, Row], damage: Mapping[int, Excess], suspects: Suspects, *, shares_state: bool
-) -> Response:
+    verdict: OutlierVerdict,
+    rows: Mapping[int, MemberRow],
+    damage: Mapping[int, Excess],
+    suspects: SuspectShards,
+    *,
+    shares_state: bool,
+) -> OutlierResponse:
     """Return the response of ``"leave_out"``.
 
     It accepts a spike that all members see, or that a peer has reproduced on the same batches.
@@ -44,7 +49,7 @@ def keep_data(
         damage: outlier -> those of its statistics that training cannot produce.
         shares_state: whether the members' weights and optimizers must stay equal.
     """
-    trained = {replica for replica, row in rows.items() if row.role is Role.TRAINED}
+    trained = {replica for replica, row in rows.items() if row.role is MemberRole.TRAINED}
     outliers = trained & verdict.outliers.keys()
     all_are_damaged = all(damage.get(replica) for replica in trained)
 
@@ -62,11 +67,11 @@ def keep_data(
 
     wrong = set(filter(is_wrong, outliers))
     if wrong and wrong == trained:
-        return Response(drops_window=True)
+        return OutlierResponse(drops_window=True)
     # A member that has just healed shows the statistics of its source.
     accepted = {name for replica in outliers - wrong for name in verdict.outliers[replica]}
     healed_from_outlier = {replica for replica in damage.keys() - trained if damage[replica].keys() - accepted}
-    return Response(left_out=wrong | healed_from_outlier)
+    return OutlierResponse(left_out=wrong | healed_from_outlier)
 
 
 def _ruins_training(damage: Excess) -> bool:

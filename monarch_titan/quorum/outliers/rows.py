@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 
-from monarch_titan.quorum.outliers.rule import LIMITS, Window, WindowStats
+from monarch_titan.quorum.outliers.rule import LIMITS, WindowStatistics, WindowStats
 
 COLUMNS = 5 + len(LIMITS) + len(WindowStats())
 
 
-class Role(IntEnum):
+class MemberRole(IntEnum):
     """A member's role in an attempt. An absent replica's row has 0."""
 
     TRAINED = 1
@@ -21,11 +21,11 @@ class Role(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
-    role: Role
+class MemberRow:
+    role: MemberRole
     batches: int
     """Batches of each rank in the window."""
-    window: Window
+    window: WindowStatistics
     is_last: bool = False
     """Whether the run has no later window, in which a peer could train these batches."""
     was_damaged: bool = False
@@ -38,8 +38,8 @@ class Row:
         return [*head, *(dict(self.exceeded).get(name, 0.0) for name in LIMITS), *self.window.stats]
 
     @classmethod
-    def decode(cls, columns: list[float]) -> Row:
+    def decode(cls, columns: list[float]) -> MemberRow:
         role, batches, shard, is_last, was_damaged, *numbers = columns
         exceeded = tuple((name, value) for name, value in zip(LIMITS, numbers, strict=False) if value)
-        window = Window(int(shard), WindowStats(*numbers[len(LIMITS) :]))
-        return cls(Role(int(role)), int(batches), window, bool(is_last), bool(was_damaged), exceeded)
+        window = WindowStatistics(int(shard), WindowStats(*numbers[len(LIMITS) :]))
+        return cls(MemberRole(int(role)), int(batches), window, bool(is_last), bool(was_damaged), exceeded)

@@ -73,7 +73,7 @@ class WindowStats(NamedTuple):
     """1 if a user's code has edited the weights."""
 
 
-class Window(NamedTuple):
+class WindowStatistics(NamedTuple):
     """A member's window, as the rule needs it."""
 
     shard: int
@@ -81,7 +81,7 @@ class Window(NamedTuple):
 
 
 @dataclass(slots=True)
-class Baseline:
+class HealthyBaseline:
     """The highest statistics of the committed windows in the current period and in the one before."""
 
     periods: list[WindowStats] = field(default_factory=list)
@@ -95,7 +95,7 @@ class Baseline:
     The optimizer applied those gradients after its state was measured, so they show in the next ``optimizer_norm``.
     """
 
-    def add(self, windows: Iterable[Window], steps: int, shortest_period: int) -> None:
+    def add(self, windows: Iterable[WindowStatistics], steps: int, shortest_period: int) -> None:
         """Remember the windows of an outer step, which has ``steps`` inner steps."""
         if self.steps >= self.period_ends:
             self.periods = [*self.periods[-1:], WindowStats()]
@@ -111,13 +111,13 @@ class Baseline:
         """Return the highest value of a statistic, or 0 if the baseline is empty."""
         return max((getattr(period, name) for period in self.periods), default=0.0)
 
-    def note_losses(self, windows: Iterable[Window]) -> None:
+    def note_losses(self, windows: Iterable[WindowStatistics]) -> None:
         """Remember the difficulty of the shards."""
         self.losses |= {shard: stats.loss for shard, stats in windows if stats.loss}
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class OutlierVerdict:
     """The members whose windows are wrong."""
 
     outliers: dict[int, Excess]
@@ -126,8 +126,12 @@ class Verdict:
 
 
 def judge(
-    trained: Mapping[int, Window], others: Mapping[int, Window], baseline: Baseline, *, has_user_code: bool
-) -> Verdict:
+    trained: Mapping[int, WindowStatistics],
+    others: Mapping[int, WindowStatistics],
+    baseline: HealthyBaseline,
+    *,
+    has_user_code: bool,
+) -> OutlierVerdict:
     """Return the verdict on an outer step.
 
     Args:
@@ -135,7 +139,7 @@ def judge(
         others: the same for the rest. They may have copied a wrong state, and are no evidence for a right one.
     """
     if not trained:
-        return Verdict({})
+        return OutlierVerdict({})
     # Only the lowest two of each statistic can be a reference. Without this, the work would grow with members squared.
     lowest = {replica for name in LIMITS for replica in _lowest_two(trained, name)}
     if has_user_code:
@@ -153,30 +157,32 @@ def judge(
         if alone[replica] and "largest_update" in strict and not window.stats.is_edited:
             alone[replica].setdefault("largest_update", strict["largest_update"])
     if all(alone[replica] or beside_peers[replica] for replica in trained):
-        return Verdict({replica: beside_peers[replica] | each for replica, each in alone.items()}, is_spike=True)
-    return Verdict({replica: each for replica, each in beside_peers.items() if each})
+        return OutlierVerdict({replica: beside_peers[replica] | each for replica, each in alone.items()}, is_spike=True)
+    return OutlierVerdict({replica: each for replica, each in beside_peers.items() if each})
 
 
-def _lowest_two(windows: Mapping[int, Window], name: str) -> list[int]:
+def _lowest_two(windows: Mapping[int, WindowStatistics], name: str) -> list[int]:
     known = sorted((value, replica) for replica, each in windows.items() if (value := getattr(each.stats, name)))
     return [replica for _, replica in known[:2]]
 
 
-def _possible_witnesses(windows: Mapping[int, Window]) -> set[int]:
+def _possible_witnesses(windows: Mapping[int, WindowStatistics]) -> set[int]:
     """Return the lowest two replicas in each statistic of the weights, for each number of steps. See ``limits``."""
-    by_steps: dict[float, dict[int, Window]] = {}
+    by_steps: dict[float, dict[int, WindowStatistics]] = {}
     for replica, window in windows.items():
         by_steps.setdefault(window.stats.whole_steps, {})[replica] = window
     return {replica for group in by_steps.values() for name in WEIGHT_STATS for replica in _lowest_two(group, name)}
 
 
-def excess(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_user_code: bool) -> Excess:
+def excess(
+    window: WindowStatistics, baseline: HealthyBaseline, peers: list[WindowStats], *, has_user_code: bool
+) -> Excess:
     """Return the statistics of a window that exceed their limits."""
     found = limits(window, baseline, peers, has_user_code=has_user_code).items()
     return {name: (value, limit) for name, limit in found if (value := getattr(window.stats, name)) > limit}
 
 
-def damage(found: Excess, own: WindowStats, baseline: Baseline) -> Excess:
+def damage(found: Excess, own: WindowStats, baseline: HealthyBaseline) -> Excess:
     """Return those of a window's excessive statistics that training cannot produce, whatever its data is.
 
     Any loss and any gradient can be real. The optimizer's state then follows from the gradients, which may
@@ -195,7 +201,9 @@ def damage(found: Excess, own: WindowStats, baseline: Baseline) -> Excess:
     return {name: (value, limit) for name, (value, limit) in found.items() if value > possible[name]}
 
 
-def limits(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_user_code: bool) -> dict[str, float]:
+def limits(
+    window: WindowStatistics, baseline: HealthyBaseline, peers: list[WindowStats], *, has_user_code: bool
+) -> dict[str, float]:
     """Return the limit of each statistic that has a reference. Without one, ``largest_update`` gets a loose limit."""
     shard, own = window
     found = {}

@@ -6,11 +6,11 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from monarch_titan.quorum.outliers.rule import Baseline, Window
+from monarch_titan.quorum.outliers.rule import HealthyBaseline, WindowStatistics
 
 
 @dataclass(slots=True)
-class Spikes:
+class SpikeHistory:
     """The last step with healthy weights, now and before each spike whose loss has not returned.
 
     A loss shows an update one step late, and may rise for a while below the limit. So a spike's cause may lie before
@@ -23,7 +23,7 @@ class Spikes:
     open: dict[int, float] = field(default_factory=dict)
     """``healthy_step`` -> ``healthy_loss`` for each spike whose loss has not returned."""
 
-    def note_windows(self, windows: Collection[Window], baseline: Baseline, began_after: int) -> None:
+    def note_windows(self, windows: Collection[WindowStatistics], baseline: HealthyBaseline, began_after: int) -> None:
         """Note the trained windows of an outer step, before they enter the baseline."""
         if not windows:
             return

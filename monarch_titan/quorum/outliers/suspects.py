@@ -11,8 +11,8 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-from monarch_titan.quorum.outliers.rows import Role, Row
-from monarch_titan.quorum.outliers.rule import Baseline, Window, limits
+from monarch_titan.quorum.outliers.rows import MemberRole, MemberRow
+from monarch_titan.quorum.outliers.rule import HealthyBaseline, WindowStatistics, limits
 from monarch_titan.rank.data_position import CommittedBatches
 
 BEYOND_SPIKES = 1e4
@@ -20,7 +20,7 @@ BEYOND_SPIKES = 1e4
 
 
 @dataclass(frozen=True, slots=True)
-class Suspect:
+class SuspectWindow:
     """A window that was left out."""
 
     reader: int
@@ -33,9 +33,9 @@ class Suspect:
     tries: int = 1
     """Times that these batches were left out, each time with another reader than before."""
 
-    def beside(self, peer: Window) -> Suspect:
+    def beside(self, peer: WindowStatistics) -> SuspectWindow:
         """Keep the statistics that also exceed their limits if the only reference is a peer on the same batches."""
-        allowed = limits(peer, Baseline(losses={peer.shard: 0.0}), [peer.stats], has_user_code=False)
+        allowed = limits(peer, HealthyBaseline(losses={peer.shard: 0.0}), [peer.stats], has_user_code=False)
         ratios = {name: value / allowed.get(name, math.inf) for name, value in self.exceeded}
         return replace(
             self,
@@ -43,7 +43,7 @@ class Suspect:
             was_damaged=self.was_damaged or any(ratio > BEYOND_SPIKES for ratio in ratios.values()),
         )
 
-    def cause(self, rows: Mapping[int, Row]) -> str:
+    def cause(self, rows: Mapping[int, MemberRow]) -> str:
         """Return ``BatchesCleared.cause``, given the rows of the outer step that has trained the batches.
 
         A real spike rarely recurs from other weights. So a high loss or gradient counts against the hosts only if their
@@ -51,22 +51,22 @@ class Suspect:
         """
         if not self.exceeded:
             return "data"
-        is_outlier_again = self.reader in rows and rows[self.reader].role is Role.LEFT_OUT
+        is_outlier_again = self.reader in rows and rows[self.reader].role is MemberRole.LEFT_OUT
         return "hosts" if self.was_damaged or is_outlier_again else "unknown"
 
 
 @dataclass(slots=True)
-class Suspects:
+class SuspectShards:
     """The shards whose next batches are in doubt."""
 
-    readers: dict[int, Suspect] = field(default_factory=dict)
+    readers: dict[int, SuspectWindow] = field(default_factory=dict)
     """Shard -> its window that was left out."""
     streaks: dict[int, int] = field(default_factory=dict)
     """Shard -> its windows that were skipped in a row."""
     undone: int = 0
     """Times that all replicas have undone their next batches."""
 
-    def note_left_out(self, shard: int, suspect: Suspect) -> None:
+    def note_left_out(self, shard: int, suspect: SuspectWindow) -> None:
         if (earlier := self.readers.get(shard)) is not None:
             tries = earlier.tries if earlier.reader == suspect.reader else earlier.tries + 1
             suspect = replace(suspect, tries=tries)
@@ -75,7 +75,7 @@ class Suspects:
     def note_skipped(self, shard: int) -> None:
         self.streaks[shard] = self.streaks.get(shard, 0) + 1
 
-    def note_trained(self, window: Window, end: int) -> Suspect | None:
+    def note_trained(self, window: WindowStatistics, end: int) -> SuspectWindow | None:
         """Note a window up to the batch count ``end``. Returns the suspect whose batches it completes, if any."""
         were_skipped = self.streaks.pop(window.shard, 0)
         if window.shard not in self.readers:

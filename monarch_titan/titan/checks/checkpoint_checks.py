@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from monarch_titan.checkpoints.folder import users_files
-from monarch_titan.checkpoints.folder.files import EOS_OF_MODEL, PACKAGE_VERSION
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import EOS_OF_MODEL, PACKAGE_VERSION
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup, require, with_source
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.stored.config import config_text, read_config
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.configuration.names import oldest_release_for, option_name
@@ -98,7 +98,7 @@ def _from_beginning() -> str:
 def _to_json(value: Any) -> Any:
     """Convert a value to JSON types. As in ``config.toml``, empty entries are omitted and "null" means None."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        names = [each.name for each in dataclasses.fields(value) if each.type not in ("Origins", "StartFacts")]
+        names = [each.name for each in dataclasses.fields(value) if each.type not in ("OptionOrigins", "StartFacts")]
         value = {name: getattr(value, name, None) for name in names}
     if isinstance(value, Mapping):
         items = {str(name): _to_json(item) for name, item in value.items()}

@@ -11,8 +11,9 @@ from typing import Any
 import torch
 
 from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.checkpoints.folder.files import read_options
+from monarch_titan.checkpoints.folder.step_files import read_options
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.installation.stock import is_stock
 from monarch_titan.options.given import is_within, lookup
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
@@ -21,14 +22,13 @@ from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import TrainerConfig, blocks_of
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import read_json
-from monarch_titan.titan.hf.safetensors_folder import DOWN, SINGLE, Stored, indexed_names, stored_tensors
+from monarch_titan.titan.hf.safetensors_folder import DOWN, SINGLE, StoredTensor, indexed_names, stored_tensors
 from monarch_titan.titan.installed import model_to_train
 from monarch_titan.titan.model.trained_model import adapter_scales, own_parts
 from monarch_titan.titan.model_record import RECORD, changed_fields, model_record
-from monarch_titan.titan.saving.checkpoint_reader import Reader, has_installed_layout, written_by
+from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, has_installed_layout, written_by
 from monarch_titan.titan.saving.stored_weights import have_equal_values, optimized_weights, trained_weights
 from monarch_titan.titan.user_code.inspection import InspectionFailed, has_own_setup, inspecting
-from monarch_titan.upstream.stock import is_stock
 
 FLOATS = ("F16", "BF16", "F32", "F64")
 
@@ -67,7 +67,7 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
         option = "torchtitan.model"
     try:
         _check_files(option, Path(folder), in_hf=in_hf)
-        (view.published_reader(folder) if in_hf else Reader(folder)).read_metadata()
+        (view.published_reader(folder) if in_hf else CheckpointReader(folder)).read_metadata()
     except ConfigError:
         raise
     except Exception as error:  # a truncated file can raise any type of error
@@ -89,7 +89,7 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
 
 def check_resumed(config: TrainerConfig, step: Path) -> None:
     """Raise ConfigError if the checkpoint to resume from holds a different model, or needs a newer torch."""
-    Reader(step).read_metadata()
+    CheckpointReader(step).read_metadata()
     options = read_options(step)
     now = recorded(config)
     previous = options.get("torchtitan")
@@ -247,7 +247,7 @@ def left_out(config: TrainerConfig, folder: str, model_parts: Sequence[torch.nn.
     return [name for name in unused if name not in own]
 
 
-def _merged(model: torch.nn.Module, reader: Reader, folder: Path, *, is_resumed: bool) -> Iterator[str]:
+def _merged(model: torch.nn.Module, reader: CheckpointReader, folder: Path, *, is_resumed: bool) -> Iterator[str]:
     """Describe the stored weights that differ although the model ties them, so that one would replace the other."""
     names_of: dict[int, list[str]] = defaultdict(list)
     for name, parameter in model.named_parameters(remove_duplicate=False):
@@ -268,7 +268,7 @@ def _merged(model: torch.nn.Module, reader: Reader, folder: Path, *, is_resumed:
 
 def _misread(folder: Path, expected: Mapping[str, Any], *, quantized: bool) -> Iterator[str]:
     """Describe the stored tensors that loading would drop, take from the wrong file, or take for plain numbers."""
-    stored: dict[str, Stored] = {}
+    stored: dict[str, StoredTensor] = {}
     prediction_layers = _prediction_layers(folder)
     for tensor in stored_tensors(folder):
         if (first := stored.setdefault(tensor.name, tensor)) is not tensor and not tensor.sharded:
@@ -286,7 +286,9 @@ def _misread(folder: Path, expected: Mapping[str, Any], *, quantized: bool) -> I
                 yield f"{name} is {tensor.dtype} and not one of {', '.join(FLOATS)}"
 
 
-def _is_harmless(tensor: Stored, stored: Mapping[str, Stored], prediction_layers: range, *, quantized: bool) -> bool:
+def _is_harmless(
+    tensor: StoredTensor, stored: Mapping[str, StoredTensor], prediction_layers: range, *, quantized: bool
+) -> bool:
     """Return whether the model can do without a stored tensor.
 
     That holds for RoPE's frequencies, a quantization scale, an output layer that equals the embedding, and the tensors

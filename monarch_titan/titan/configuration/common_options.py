@@ -11,7 +11,7 @@ from torchtitan.distributed.fsdp import get_fsdp_reshard_after_forward_policy
 
 from monarch_titan.titan import moves
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER, LOCAL_TEXT
-from monarch_titan.titan.contract import Dataset, TitanOptions
+from monarch_titan.titan.contract import DataloaderOptions, TitanOptions
 
 
 def option(path: str) -> Any:
@@ -24,10 +24,10 @@ def derived(read: Callable[[Any], Any]) -> Any:
     return property(lambda self: read(self.config))
 
 
-def dataset_of(section: str, loader: Any, name: object, path: Any, *, infinite: bool) -> Dataset:
+def dataset_of(section: str, loader: Any, name: object, path: Any, *, infinite: bool) -> DataloaderOptions:
     """Describe a dataloader's configuration. Another class may use the names of the options for other types."""
     name = name if isinstance(name, str) else ""
-    return Dataset(
+    return DataloaderOptions(
         section=section,
         name=name,
         path=path if isinstance(path, str | os.PathLike) else None,  # type: ignore[arg-type]

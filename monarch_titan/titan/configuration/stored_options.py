@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from monarch_titan.checkpoints.folder.run_folder import CHECKPOINTS
+from monarch_titan.installation.titan_releases import RELEASES
 from monarch_titan.options.given import lookup
 from monarch_titan.titan.configuration.names import IGNORED, name_in_0_4
-from monarch_titan.upstream.titan_releases import RELEASES
 
 
 def overrides_to_resume(stored: dict[str, Any], *, saved: int, steps: int) -> list[str]:

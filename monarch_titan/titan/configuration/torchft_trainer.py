@@ -10,9 +10,9 @@ import sys
 from typing import Any
 
 from monarch_titan.errors import ConfigError
+from monarch_titan.installation.stock import has_released_name, is_as_released
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
 from monarch_titan.titan.compat import owner
-from monarch_titan.upstream.stock import has_released_name, is_as_released
 
 PACKAGE = "torchtitan.experiments.torchft"
 

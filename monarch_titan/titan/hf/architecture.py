@@ -53,7 +53,7 @@ FULL = "full_attention"
 SLIDING = "sliding_attention"
 
 
-class Fields:
+class ConfigFields:
     """An object of ``config.json``. Every method raises ConfigError with the field and its value."""
 
     def __init__(self, values: Mapping[str, Any], prefix: str = "") -> None:
@@ -83,13 +83,13 @@ class Fields:
         self.require(value in allowed, name, f"be {' or '.join(map(json.dumps, allowed))} for TorchTitan's model")
         return value
 
-    def table(self, name: str, default: Mapping[str, Any] | None = None) -> Fields:
+    def table(self, name: str, default: Mapping[str, Any] | None = None) -> ConfigFields:
         values = self.get(name, default or {})
         self.require(isinstance(values, Mapping), name, "be an object")
-        return Fields(values, f"{name}.")
+        return ConfigFields(values, f"{name}.")
 
 
-class Heads(TypedDict):
+class AttentionHeads(TypedDict):
     """The sizes of grouped-query attention, as arguments of TorchTitan's functions."""
 
     n_heads: int
@@ -97,7 +97,7 @@ class Heads(TypedDict):
     head_dim: int
 
 
-class Architecture(Fields):
+class PublishedArchitecture(ConfigFields):
     """The ``config.json`` in a folder. Methods that return a dict use the names of TorchTitan's arguments."""
 
     def __init__(self, folder: Path) -> None:
@@ -118,7 +118,7 @@ class Architecture(Fields):
         self.windows = self._windows()
         """The sliding window of each layer, or None for full attention."""
 
-    def heads(self) -> Heads:
+    def heads(self) -> AttentionHeads:
         """Return the sizes of grouped-query attention."""
         heads = self.size("num_attention_heads")
         groups = self.size("num_key_value_heads", heads if self.kind == "llama" else None)
@@ -182,7 +182,7 @@ class Architecture(Fields):
             table.choice("weight_block_size", [128, 128])
         return bool(table.values)
 
-    def _rope(self) -> tuple[Fields, str]:
+    def _rope(self) -> tuple[ConfigFields, str]:
         """Return RoPE's table, which ``transformers`` 5 renamed, and the kind of scaling."""
         name = "rope_scaling" if self.get("rope_scaling") else "rope_parameters"
         rope = self.table(name, GPT_OSS_ROPE if self.kind == "gpt_oss" else None)

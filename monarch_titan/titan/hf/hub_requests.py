@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.titan.hf.hub import http_error
 
 LISTING = re.compile(r"/api/datasets/[^/]+(/[^/]+)?(/(revision|tree|paths-info)/.*)?|/info|/api/agent-harnesses")

@@ -15,7 +15,7 @@ from torchtitan.models.common.param_init import skip_param_init
 from monarch_titan.titan import moves
 from monarch_titan.titan.compat import FlavorParts
 from monarch_titan.titan.configuration.rope import rope_arguments
-from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.architecture import PublishedArchitecture
 from monarch_titan.titan.hf.transformers_config import SWIGLU_LIMIT, moe_of, swiglu_of
 
 LATENT_EPS = 1e-6
@@ -23,7 +23,7 @@ LATENT_EPS = 1e-6
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Builder:
+class ModelBuilder:
     """The functions of one of TorchTitan's modules, and their arguments that differ between its versions."""
 
     parts: FlavorParts
@@ -38,7 +38,7 @@ class Builder:
     """Arguments for DeepSeek's layers."""
 
 
-def resized(template: Any, file: Architecture, builder: Builder) -> Any:
+def resized(template: Any, file: PublishedArchitecture, builder: ModelBuilder) -> Any:
     """Return a model with the shape in ``file``. ``template`` is any flavor of the same module. Raises ConfigError."""
     rope = type(template.layers[0].attention.rope)(**rope_arguments(**file.rope()), **builder.length)
     shared = {"dim": file.dim, "rope": rope, "attn_backend": builder.attn_backend} | builder.layer
@@ -65,7 +65,7 @@ def resized(template: Any, file: Architecture, builder: Builder) -> Any:
     )
 
 
-def _llama(file: Architecture, builder: Builder, shared: dict[str, Any]) -> list[Any]:
+def _llama(file: PublishedArchitecture, builder: ModelBuilder, shared: dict[str, Any]) -> list[Any]:
     heads = file.heads()
     width = file.size("intermediate_size")
     layers = builder.parts.llama_layers(n_layers=file.layers, n_heads=heads["n_heads"], hidden_dim=width, **shared)
@@ -82,12 +82,12 @@ def _llama(file: Architecture, builder: Builder, shared: dict[str, Any]) -> list
     return layers
 
 
-def _qwen(file: Architecture, builder: Builder, shared: dict[str, Any]) -> list[Any]:
+def _qwen(file: PublishedArchitecture, builder: ModelBuilder, shared: dict[str, Any]) -> list[Any]:
     width = file.size("intermediate_size")
     return builder.parts.qwen_layers(n_layers=file.layers, hidden_dim=width, **file.heads(), **shared)
 
 
-def _qwen_moe(file: Architecture, builder: Builder, shared: dict[str, Any]) -> list[Any]:
+def _qwen_moe(file: PublishedArchitecture, builder: ModelBuilder, shared: dict[str, Any]) -> list[Any]:
     experts, active = file.experts()
     layers = builder.parts.qwen_moe_layers(
         n_layers=file.layers,
@@ -108,7 +108,7 @@ def _qwen_moe(file: Architecture, builder: Builder, shared: dict[str, Any]) -> l
     return layers
 
 
-def _deepseek(file: Architecture, builder: Builder, shared: dict[str, Any]) -> list[Any]:
+def _deepseek(file: PublishedArchitecture, builder: ModelBuilder, shared: dict[str, Any]) -> list[Any]:
     experts, active = file.experts()
     heads = file.size("num_attention_heads")
     dense = file.size("first_k_dense_replace", least=0)
@@ -141,7 +141,7 @@ def _deepseek(file: Architecture, builder: Builder, shared: dict[str, Any]) -> l
     return layers
 
 
-def _gpt_oss(file: Architecture, builder: Builder, shared: dict[str, Any]) -> list[Any]:
+def _gpt_oss(file: PublishedArchitecture, builder: ModelBuilder, shared: dict[str, Any]) -> list[Any]:
     experts, active = file.experts()
     layers = builder.parts.gpt_oss_layers(
         n_layers=file.layers,

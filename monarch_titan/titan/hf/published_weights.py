@@ -11,7 +11,7 @@ from monarch_titan.options.given import require
 from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.hf import hub
-from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.architecture import PublishedArchitecture
 from monarch_titan.titan.hf.transformers_config import moe_of
 
 SHARED_FOLDER = "published_model"
@@ -23,7 +23,7 @@ def check_published(options: TitanOptions) -> None:
     base = options.config.torchtitan
     if not base.model:
         return
-    file = Architecture(hub.model_folder(base))
+    file = PublishedArchitecture(hub.model_folder(base))
     rule = f"be at most {file.context}, the max_position_embeddings of {base.model}"
     require(options.seq_len <= file.context, option_name("training.seq_len"), rule, options.seq_len)
     if not base.train_from_scratch:
@@ -69,7 +69,7 @@ def use_published_weights(options: TitanOptions, folder: Path | None = None) -> 
     is_gone = folder == hub.stand_in(options.config.torchtitan.model)  # then the weights come from the run's checkpoint
     loading.initial_load_path = options.config.torchtitan.model if is_gone else str(folder)
     loading.initial_load_in_hf = loading.initial_load_model_only = True
-    loading.initial_load_in_hf_quantized = Architecture(folder).is_quantized()
+    loading.initial_load_in_hf_quantized = PublishedArchitecture(folder).is_quantized()
 
 
 def _needs_weights(options: TitanOptions) -> bool:

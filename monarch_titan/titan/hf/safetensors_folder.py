@@ -34,7 +34,7 @@ SAMPLED_BYTES = 256
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Stored:
+class StoredTensor:
     """A tensor in a file."""
 
     name: str
@@ -68,7 +68,7 @@ def weight_files(folder: Path) -> list[Path]:
     return [folder / name for name in names] or sorted(folder.glob("*.safetensors"))
 
 
-def stored_tensors(folder: Path) -> Iterator[Stored]:
+def stored_tensors(folder: Path) -> Iterator[StoredTensor]:
     """Yield the tensors of ``weight_files``. Only the headers are read."""
     for path in weight_files(folder):
         with path.open("rb") as file:
@@ -78,7 +78,7 @@ def stored_tensors(folder: Path) -> Iterator[Stored]:
         for name, entry in header.items():
             start, end = entry["data_offsets"]
             place = {"path": path, "start": 8 + length + start, "size": end - start}
-            yield Stored(name=name, dtype=entry["dtype"], sharded=sharded, **place)
+            yield StoredTensor(name=name, dtype=entry["dtype"], sharded=sharded, **place)
 
 
 def digest(folder: Path) -> str | None:

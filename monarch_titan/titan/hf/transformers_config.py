@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from monarch_titan.installation.stock import is_experiment
 from monarch_titan.titan import moves
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.configuration.rope import scaling_of
 from monarch_titan.titan.hf.architecture import FIXED, FULL, SLIDING
 from monarch_titan.titan.hf.backend import describe_backend, is_backend
-from monarch_titan.upstream.stock import is_experiment
 
 logger = logging.getLogger(__name__)
 

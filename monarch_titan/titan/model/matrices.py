@@ -29,7 +29,7 @@ def is_matrix(name: str, parameter: torch.Tensor) -> bool:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Fused:
+class FusedLayout:
     """The layout of a weight that holds several matrices. They take turns in its memory, with a few rows each."""
 
     rows: tuple[int, ...]
@@ -48,11 +48,11 @@ class Fused:
         return [(turns * rows, self.columns) for rows in self.rows]
 
 
-def block_matrices(model_parts: Iterable[torch.nn.Module]) -> dict[str, Fused | None]:
+def block_matrices(model_parts: Iterable[torch.nn.Module]) -> dict[str, FusedLayout | None]:
     """Map the canonical name of each parameter that ``is_matrix`` to its layout, if it is fused."""
     from torchtitan.components.checkpointer.utils import canonical_fqn
 
-    found: dict[str, Fused | None] = {}
+    found: dict[str, FusedLayout | None] = {}
     for model in model_parts:
         qkv = fused_qkv([model])
         matrices = ((canonical_fqn(name), each) for name, each in model.named_parameters() if is_matrix(name, each))
@@ -60,7 +60,7 @@ def block_matrices(model_parts: Iterable[torch.nn.Module]) -> dict[str, Fused | 
     return found
 
 
-def fused_qkv(model_parts: Iterable[torch.nn.Module]) -> dict[str, Fused]:
+def fused_qkv(model_parts: Iterable[torch.nn.Module]) -> dict[str, FusedLayout]:
     """Map the canonical name of each fused weight of query, key and value to its layout."""
     from torchtitan.components.checkpointer.utils import canonical_fqn
 
@@ -72,23 +72,23 @@ def fused_qkv(model_parts: Iterable[torch.nn.Module]) -> dict[str, Fused]:
     }
 
 
-def _heads_of(module: Any) -> Fused:
+def _heads_of(module: Any) -> FusedLayout:
     rows = module.heads_per_kv * module.head_dim, module.head_dim, module.head_dim
-    return Fused(rows=rows, columns=module.wqkv.weight.size(-1))
+    return FusedLayout(rows=rows, columns=module.wqkv.weight.size(-1))
 
 
-def _fused_gate(name: str, parameter: torch.Tensor) -> Fused | None:
+def _fused_gate(name: str, parameter: torch.Tensor) -> FusedLayout | None:
     """Return the layout of a gate and an up projection in one weight.
 
     The ``w13.weight`` of TorchTitan 0.4 needs none. It is (2, hidden, dim), which is a stack of two matrices.
     """
     rows, columns = parameter.shape[-2:]
     if name.endswith(".w13") and rows == 2:  # TorchTitan 0.3's fused_swiglu has (hidden, 2, dim)
-        return Fused(rows=(1, 1), columns=columns, row_dim=-3)
+        return FusedLayout(rows=(1, 1), columns=columns, row_dim=-3)
     if name.endswith(".mlp1_weight_EGD"):  # in the gpt-oss of TorchTitan 0.3, the rows alternate
-        return Fused(rows=(1, 1), columns=columns)
+        return FusedLayout(rows=(1, 1), columns=columns)
     if name.endswith(".gate_up_proj.weight"):  # the Phi-3 and GLM of transformers have the gate's rows first
-        return Fused(rows=(rows // 2, rows - rows // 2), columns=columns)
+        return FusedLayout(rows=(rows // 2, rows - rows // 2), columns=columns)
     return None
 
 

@@ -27,7 +27,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from monarch_titan.titan.contract import Costs
+from monarch_titan.titan.contract import TokenCosts
 from monarch_titan.titan.model.matrices import muon_flops
 from monarch_titan.titan.model.model_parts import RankModel, axis_size, sharded_dim
 from monarch_titan.titan.user_code.inspection import InspectionFailed
@@ -46,7 +46,7 @@ DISPATCH_ACCESSES = 4.0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Block:
+class BlockActivations:
     """Elements per token that a transformer block saves with no, selective (0.3) and full checkpointing."""
 
     everything: float
@@ -54,7 +54,7 @@ class Block:
     input: float
 
 
-def block(layer: nn.Module, *, sequence_parallel: bool) -> Block:
+def block(layer: nn.Module, *, sequence_parallel: bool) -> BlockActivations:
     """Count the saved elements per token of a sharded transformer block."""
     linears = norms = attention = experts = delivered = swiglu = 0.0
     tp = tp_degree(layer)
@@ -76,7 +76,7 @@ def block(layer: nn.Module, *, sequence_parallel: bool) -> Block:
     residual = hidden / sequence
     everything = 2 * residual + norms + linears + attention + swiglu + experts
     selected = residual + sum(map(output_size, _in_call_order(layer)[::2])) + attention + delivered
-    return Block(everything=everything, selected=min(selected, everything), input=residual)
+    return BlockActivations(everything=everything, selected=min(selected, everything), input=residual)
 
 
 def _in_call_order(layer: nn.Module) -> list[nn.Linear]:
@@ -214,10 +214,10 @@ def loss_bytes(rank_model: RankModel, loss: Any, tokens: int) -> int:
 # Totals ---------------------------------------------------------------------------------------------------------------
 
 
-def costs(model: Any) -> Costs:
+def costs(model: Any) -> TokenCosts:
     """Return the cost per token of an unsharded model, which may be on the meta device."""
     layers = _blocks(model)
-    total = Costs(
+    total = TokenCosts(
         layers=len(layers),
         hidden=model.lm_head.in_features,
         matrices=0.0,
@@ -243,7 +243,7 @@ def costs(model: Any) -> Costs:
     return total
 
 
-def _with_experts(total: Costs, moe: Any) -> Costs:
+def _with_experts(total: TokenCosts, moe: Any) -> TokenCosts:
     experts = moe.router.num_experts
     top_k = moe.router.top_k
     held = sum(weight.numel() for weight in _expert_weights(moe))

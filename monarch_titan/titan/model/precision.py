@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
+from monarch_titan.installation.stock import users_methods
 from monarch_titan.runtime.assignments import replaced
-from monarch_titan.upstream.stock import users_methods
 
 ROUTING_BIAS = r"\.expert_bias_E$"
 """The pattern of the routers' bias buffer, which keeps float32 even if the model cannot be built to list buffers."""
@@ -27,7 +27,7 @@ NEVER_FLOAT16 = {"GptOssModel": [r"norm\.weight$"]}
 """The same for ``_keep_in_fp32_modules``."""
 
 
-class Precision:
+class ExportPrecision:
     """Casts the tensors of a model, by their names in its checkpoints.
 
     Args:
@@ -68,7 +68,7 @@ def _patterns(model: torch.nn.Module, by_class: dict[str, list[str]], attribute:
 
 
 def keep_precision(checkpointer: Any) -> None:
-    """Apply ``Precision`` to the final model that TorchTitan's checkpointer writes, which casts every float.
+    """Apply ``ExportPrecision`` to the final model that TorchTitan's checkpointer writes, which casts every float.
 
     A user's ``_save_last_step`` stays as it is, because it may save other values than the model's.
     """
@@ -82,7 +82,7 @@ def _save_last_step(checkpointer: Any, save: Callable[[int], None], curr_step: i
         save(curr_step)
         return
     model = checkpointer.states["model"]
-    precision = Precision(checkpointer.export_dtype, getattr(model, "model", ()))
+    precision = ExportPrecision(checkpointer.export_dtype, getattr(model, "model", ()))
     exempt = {
         name: precision.cast(name, each) for name, each in model.state_dict().items() if precision.is_exempt(name)
     }

@@ -9,10 +9,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Literal
 
-from monarch_titan.checkpoints.folder.files import read_options, write_options
+from monarch_titan.checkpoints.folder.step_files import read_options, write_options
 from monarch_titan.options.given import lookup
 from monarch_titan.titan import moves
-from monarch_titan.titan.contract import Routers, TitanOptions, blocks_of
+from monarch_titan.titan.contract import RouterConfigs, TitanOptions, blocks_of
 from monarch_titan.titan.hf.hugging_face import read_json
 from monarch_titan.titan.hf.transformers_config import class_name, has_sigmoid, moe_of
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
@@ -38,7 +38,7 @@ def has_known_routers(model: Any) -> bool:
     return bool(experts_of(model))
 
 
-def with_routers(options: TitanOptions, routers: Routers) -> Any:
+def with_routers(options: TitanOptions, routers: RouterConfigs) -> Any:
     """Return the configuration of the model, or a duplicate with the routers of ``transformers``."""
     if _chosen(options) != "transformers" or not has_known_routers(options.model):
         return options.model

@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torchtitan.config import Configurable
 
+from monarch_titan.installation.stock import has_released_name, is_stock_module
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
-from monarch_titan.upstream.stock import has_released_name, is_stock_module
 
 
 def modules_of(model: Any) -> Iterator[tuple[str, Any, type]]:

@@ -15,8 +15,9 @@ from typing import Any
 import torch
 
 from monarch_titan.checkpoints.bucket.objects import check_url
-from monarch_titan.checkpoints.folder.files import MODELS
+from monarch_titan.checkpoints.folder.step_files import MODELS
 from monarch_titan.errors import ConfigError, message_of, reason_of
+from monarch_titan.installation.stock import is_stock
 from monarch_titan.options.given import at_least, lookup, positive, require
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.configuration.names import option_name
@@ -24,7 +25,6 @@ from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
 from monarch_titan.titan.hf.transformers_config import class_name
 from monarch_titan.titan.user_code.inspection import builds_stock, inspecting
-from monarch_titan.upstream.stock import is_stock
 
 FLOAT8_BLOCK = 128
 """Elements per FP8 scale."""

@@ -12,7 +12,7 @@ import torch
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
+from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, load_alone
 
 ANY = "any"
 """Stands for the only average of a checkpoint."""
@@ -26,7 +26,7 @@ KEYS = (
 TIED = ("tok_embeddings.weight", "lm_head.weight")
 
 
-class AverageReader(Reader):
+class AverageReader(CheckpointReader):
     """A weight without an average, such as a frozen one or a buffer, stays as it is.
 
     Args:

@@ -12,17 +12,17 @@ import torch
 from torch.distributed.checkpoint import FileSystemReader, LoadPlanner, StorageReader, load
 from torch.distributed.checkpoint.metadata import Metadata
 
-from monarch_titan.checkpoints.folder.files import read_options
+from monarch_titan.checkpoints.folder.step_files import read_options
 from monarch_titan.errors import ConfigError
+from monarch_titan.installation.titan_releases import BY_MINOR
 from monarch_titan.runtime import shared_files
 from monarch_titan.titan import moves
-from monarch_titan.upstream.titan_releases import BY_MINOR
 
 VERSION = "torchtitan_version"
 """The key, recorded with the options, of TorchTitan's minor version. Checkpoints of 0.3 do not have it."""
 
 
-class Reader(FileSystemReader):
+class CheckpointReader(FileSystemReader):
     """A reader that caches the metadata, which takes longer to read than a tensor if there are many ranks."""
 
     _cached_metadata: Metadata | None = None

@@ -20,8 +20,8 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 
 from monarch_titan import upstream
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import write_atomically
-from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
+from monarch_titan.runtime.file_io import write_atomically
+from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, load_alone
 
 METADATA = ".metadata"
 
@@ -34,7 +34,7 @@ class StepEntries:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._reader = Reader(folder)
+        self._reader = CheckpointReader(folder)
 
     @property
     def _metadata(self) -> Metadata:

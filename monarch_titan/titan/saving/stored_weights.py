@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch.distributed.checkpoint import CheckpointException, Metadata, TensorStorageMetadata
 
-from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
+from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, load_alone
 
 WEIGHT = re.compile(r"\.([^.]*(weight|bias)[^.]*|sinks|w[123](_[A-Z]+)?)$")
 """Matches the names of TorchTitan's parameters and routing biases, but not those of its caches and counters."""
@@ -37,7 +37,7 @@ def trained_weights(metadata: Metadata) -> list[str]:
     ]
 
 
-def have_equal_values(reader: Reader, names: Sequence[str]) -> bool:
+def have_equal_values(reader: CheckpointReader, names: Sequence[str]) -> bool:
     """Read some stored tensors of one shape, and return whether they are equal. Raises CheckpointException."""
     first, *others = _read(reader, names)
     return all(torch.equal(first, other) for other in others)
@@ -46,12 +46,12 @@ def have_equal_values(reader: Reader, names: Sequence[str]) -> bool:
 def is_trained(folder: str) -> bool:
     """Return whether a folder's last norm has moved from its initial ones, unlike that of a seed checkpoint."""
     try:
-        return not _read(Reader(folder), ["norm.weight"])[0].eq(1).all()
+        return not _read(CheckpointReader(folder), ["norm.weight"])[0].eq(1).all()
     except (Exception, CheckpointException):  # noqa: BLE001 (another kind of model, or damage that is reported later)
         return False
 
 
-def _read(reader: Reader, names: Sequence[str]) -> list[torch.Tensor]:
+def _read(reader: CheckpointReader, names: Sequence[str]) -> list[torch.Tensor]:
     entries = reader.read_metadata().state_dict_metadata
     tensors = {}
     for name in names:

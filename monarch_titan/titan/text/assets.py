@@ -7,8 +7,8 @@ import os
 from pathlib import Path
 
 from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, copy_assets, saved_assets
-from monarch_titan.checkpoints.folder.files import CONFIG
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import CONFIG
 from monarch_titan.data.documents import CHAT_TEMPLATE
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.stored.config import read_config

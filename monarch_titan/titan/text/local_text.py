@@ -10,22 +10,22 @@ from collections.abc import Mapping
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.files import DATA_LAYOUT, FINGERPRINTS
 from monarch_titan.checkpoints.folder.reader_keys import named_part, readers_in
+from monarch_titan.checkpoints.folder.step_files import DATA_LAYOUT, FINGERPRINTS
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.reading.dealers import Dealer, Pieces
+from monarch_titan.data.reading.dealers import DocumentDealer, PieceDealer
 from monarch_titan.data.reading.packing import Tokenizer
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.manifest import ListedSource, read_manifest
-from monarch_titan.data.sources import Configured, configured
+from monarch_titan.data.sources import ConfiguredSource, configured
 from monarch_titan.errors import ConfigError
+from monarch_titan.installation.stock import is_running
 from monarch_titan.stored.indexed_corpus import IndexedCorpus
 from monarch_titan.stored.numbered_documents import NumberedDocuments
 from monarch_titan.stored.text_dataset import UpgradingTextDataset
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.hf.hugging_face import special_ids
-from monarch_titan.upstream.stock import is_running
 
 # These keys are recorded with a checkpoint's options.
 MANIFEST = "data_manifest"
@@ -38,7 +38,7 @@ SPECIAL_INPUTS = "special_inputs"
 """The key of the special tokens that the model reads in its data."""
 
 
-def sources_of(config: Any, section: str = "dataloader", **options: Any) -> list[Configured]:
+def sources_of(config: Any, section: str = "dataloader", **options: Any) -> list[ConfiguredSource]:
     """Return the sources in a dataloader's configuration, with further ``ReadOptions``. Raises ConfigError."""
     own = {name: getattr(config, name) for name in ("encoding", "dtype", "text_field")}
     defaults = ReadOptions(option=f"{section}.dataset_path", **own, **options)
@@ -87,7 +87,7 @@ def open_texts(
     return texts
 
 
-def _open(config: Any, tokenizer: Any, seq_len: int) -> list[tuple[Dealer | None, float]]:
+def _open(config: Any, tokenizer: Any, seq_len: int) -> list[tuple[DocumentDealer | None, float]]:
     """Return the documents and the weight of each source, in the order of the positions."""
     size = tokenizer.get_vocab_size() if hasattr(tokenizer, "get_vocab_size") else None
     sources = sources_of(config, vocab_size=size, eos_id=getattr(tokenizer, "eos_id", None))
@@ -97,7 +97,7 @@ def _open(config: Any, tokenizer: Any, seq_len: int) -> list[tuple[Dealer | None
     return [(_dealer(source, listed, seq_len), source.weight) if source else (None, 0.0) for source, listed in pairs]
 
 
-def _dealer(source: Configured, listed: ListedSource | None, seq_len: int) -> Dealer | None:
+def _dealer(source: ConfiguredSource, listed: ListedSource | None, seq_len: int) -> DocumentDealer | None:
     if not source.weight:
         return None
     if listed is not None and listed.indexed:
@@ -105,7 +105,7 @@ def _dealer(source: Configured, listed: ListedSource | None, seq_len: int) -> De
     corpus = Corpus.of(source.path, source.options, listed)
     if listed is not None and listed.division is None:
         return NumberedDocuments(corpus, listed.layouts)
-    return Pieces(corpus, seq_len, None if listed is None else listed.division)
+    return PieceDealer(corpus, seq_len, None if listed is None else listed.division)
 
 
 def reopened(state: dict[str, Any], texts: LocalTextDataset) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from monarch_titan.titan.user_code.tree import Keys
 SHOWN_NAMES = 5
 
 
-class Value(NamedTuple):
+class ConfigValue(NamedTuple):
     """A node of a configuration, on its way between processes."""
 
     fingerprint: str
@@ -29,12 +29,12 @@ class Value(NamedTuple):
     """False for an object that is compared by its pickle. Equal tensors or sets have different pickles."""
 
     @classmethod
-    def of(cls, node: object) -> Value:
+    def of(cls, node: object) -> ConfigValue:
         is_comparable = isinstance(node, (*tree.PLAIN, FunctionType)) or tree.children(node) is not None
         return cls(tree.whole_fingerprint(node), tree.pickled(node), is_comparable)
 
 
-Values = dict[Keys, Value]
+Values = dict[Keys, ConfigValue]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -69,7 +69,7 @@ class RankValues:
             rank, send = self._waiting.pop()
             send({path: value for path, value in self._first[rank].items() if not self._is_drawn(path, value)})
 
-    def _is_drawn(self, path: Keys, value: Value) -> bool:
+    def _is_drawn(self, path: Keys, value: ConfigValue) -> bool:
         return value.is_comparable and any(path[:length] in self._drawn for length in range(len(path) + 1))
 
 

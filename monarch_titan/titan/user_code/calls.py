@@ -16,12 +16,12 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.installation.stock import OWN_PACKAGE, is_stock, is_stock_module, package_of
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.runtime import entry_point
 from monarch_titan.titan import compat
 from monarch_titan.titan.user_code import live_folder, tree
 from monarch_titan.titan.user_code.patches import LIBRARIES, is_installed, users_attributes
-from monarch_titan.upstream.stock import OWN_PACKAGE, is_stock, is_stock_module, package_of
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ KEPT_CALLS = 32
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Call:
+class FunctionCall:
     """A call of a configuration function that any process can make."""
 
     module: str
@@ -61,11 +61,11 @@ class Call:
         with self.context():
             return function(**self.arguments)
 
-    def equals(self, other: Call) -> bool:
+    def equals(self, other: FunctionCall) -> bool:
         return repr(self) == repr(other)  # partial functions compare by identity
 
 
-class Reference(NamedTuple):
+class ResultReference(NamedTuple):
     """The place of an object in a function's result."""
 
     path: tree.Keys
@@ -75,15 +75,15 @@ class Reference(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Result:
+class CallResult:
     """The outcome of a call, before any option was applied to it."""
 
-    call: Call
+    call: FunctionCall
     config: Any
     sizes: dict[str, str]
-    variables: Variables
+    variables: ReadVariables
     fingerprints: dict[tree.Keys, str]
-    objects: list[tuple[Reference, Any]]
+    objects: list[tuple[ResultReference, Any]]
 
 
 def objects_of(node: Any) -> dict[str, Any]:
@@ -108,19 +108,19 @@ def objects_of(node: Any) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Variables:
+class ReadVariables:
     """The environment variables that a user's code has looked up."""
 
     values: dict[str, str | None] = field(default_factory=dict)
     answers: dict[str, str] = field(default_factory=dict)
     """What it has got for those of ``RANKS`` and ``SIZES``, which is its own default if one is unset."""
 
-    def copy(self) -> Variables:
-        return Variables(dict(self.values), dict(self.answers))
+    def copy(self) -> ReadVariables:
+        return ReadVariables(dict(self.values), dict(self.answers))
 
 
 @contextlib.contextmanager
-def reading_variables(module: str, read: Variables, defaults: dict[str, str | None]) -> Generator[None]:
+def reading_variables(module: str, read: ReadVariables, defaults: dict[str, str | None]) -> Generator[None]:
     """Collect in ``read`` the variables that a module's project looks up. Only that project sees ``defaults``."""
 
     def look_up(name: str, value: str | None, reader: str, own_default: object) -> str | None:
@@ -139,7 +139,7 @@ def reading_variables(module: str, read: Variables, defaults: dict[str, str | No
 class UserModule:
     """The record of one module with configuration functions in this process."""
 
-    entry_point: ClassVar[Call | None] = None
+    entry_point: ClassVar[FunctionCall | None] = None
     """The call that TorchTitan's entry point has made. Its result may name another function in ``[torchtitan]``."""
 
     run_folder: ClassVar[Path | None] = None
@@ -150,10 +150,10 @@ class UserModule:
         self.imported = ""
         """The full name of the imported module, if it is a user's."""
         self.sizes: dict[str, str] = {}
-        self.variables = Variables()
+        self.variables = ReadVariables()
         self.assigned: dict[tuple[str, str], Any] = {}
         """Module and attribute -> the value that an import or a call has given it. Each rank gets its own that way."""
-        self._results: collections.deque[Result] = collections.deque(maxlen=KEPT_CALLS)
+        self._results: collections.deque[CallResult] = collections.deque(maxlen=KEPT_CALLS)
 
     def expect_replica(self, hosts: int | None, procs_per_host: int | None) -> None:
         """Set the sizes that later imports and calls see. If both are unknown, the code keeps its own defaults."""
@@ -183,7 +183,7 @@ class UserModule:
     def _note_changes(self, before: dict[tuple[str, str], Any]) -> None:
         self.assigned |= {key: value for key, value in users_attributes().items() if before.get(key, ...) is not value}
 
-    def call(self, call: Call) -> Any:
+    def call(self, call: FunctionCall) -> Any:
         """Make and record a call. A function that works only once, as with a registration, keeps its first result."""
         try:
             config = self.run(call)
@@ -195,14 +195,14 @@ class UserModule:
         self.record(call, config, {path: tree.fingerprint(node) for path, node in tree.walk(config)})
         return config
 
-    def record(self, call: Call, config: Any, fingerprints: dict[tree.Keys, str]) -> None:
+    def record(self, call: FunctionCall, config: Any, fingerprints: dict[tree.Keys, str]) -> None:
         objects = [
-            (Reference(path, role, tree.fingerprint(each)), each)
+            (ResultReference(path, role, tree.fingerprint(each)), each)
             for path, node in tree.walk(config)
             for role, each in objects_of(node).items()
         ]
         self._results.appendleft(
-            Result(
+            CallResult(
                 call=call,
                 config=config,
                 sizes=self.sizes,
@@ -212,7 +212,7 @@ class UserModule:
             )
         )
 
-    def results(self, function: str) -> list[Result]:
+    def results(self, function: str) -> list[CallResult]:
         """Return the results of a function, the newest first."""
         return [each for each in self._results if each.call.function == function]
 
@@ -245,7 +245,7 @@ def from_entry_point(config: Any, module: str, function: str) -> Generator[None]
     """Record the call with which TorchTitan's entry point made ``config``, so that a run in the block can repeat it."""
     for name in (f"{module}.config_registry", module):
         if can_be_repeated(name) and hasattr(sys.modules.get(name), function):
-            call = Call(module=name, function=function)
+            call = FunctionCall(module=name, function=function)
             user_module(name).record(call, config, {})
             user_module(name).call(call)  # for the values without TorchTitan's flags
             UserModule.entry_point = call
@@ -256,14 +256,14 @@ def from_entry_point(config: Any, module: str, function: str) -> Generator[None]
         UserModule.entry_point = None
 
 
-def results_for(config: Any) -> list[Result]:
+def results_for(config: Any) -> list[CallResult]:
     """Return the recorded results of a configuration's function."""
     if (call := UserModule.entry_point) is not None:
         return user_module(call.module).results(call.function)
     return user_module(config.torchtitan.module).results(config.torchtitan.config)
 
 
-def origin_of(config: Any) -> Result | None:
+def origin_of(config: Any) -> CallResult | None:
     """Return the result that a configuration was made from: the most similar one."""
     if not (results := results_for(config)):
         return None

@@ -8,9 +8,9 @@ from collections.abc import Generator
 from typing import Any
 
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.installation.stock import is_stock, is_stock_module
 from monarch_titan.runtime.import_path import imported
 from monarch_titan.titan.compat import owner
-from monarch_titan.upstream.stock import is_stock, is_stock_module
 
 
 class InspectionFailed(ConfigError):

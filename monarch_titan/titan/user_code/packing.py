@@ -17,22 +17,29 @@ from typing import Any
 import cloudpickle
 
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.installation.stock import is_stock, is_stock_module
 from monarch_titan.runtime import entry_point
 from monarch_titan.runtime.import_path import path_of
 from monarch_titan.titan.user_code import tree
-from monarch_titan.titan.user_code.calls import Call, Reference, Variables, origin_of, results_for, user_module
+from monarch_titan.titan.user_code.calls import (
+    FunctionCall,
+    ReadVariables,
+    ResultReference,
+    origin_of,
+    results_for,
+    user_module,
+)
 from monarch_titan.titan.user_code.patches import (
     LAYERS,
     LIBRARIES,
     PROGRAM,
-    Patch,
+    ModulePatch,
     find_patches,
     is_installed,
     modules_in,
 )
 from monarch_titan.titan.user_code.program_changes import further_changes
 from monarch_titan.titan.user_code.settings import torch_settings
-from monarch_titan.upstream.stock import is_stock, is_stock_module
 
 UNSENT = (
     "your program's change to {} cannot be sent to the ranks: make it in the module or the function that [torchtitan] "
@@ -41,7 +48,7 @@ UNSENT = (
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Program:
+class ProgramState:
     """The controller's process as a user's code has found and changed it."""
 
     arguments: list[str]
@@ -50,7 +57,7 @@ class Program:
     """Its entries of ``sys.path``."""
     is_users: bool
     """False for a command of this package. Then all changes come from code that the ranks run too."""
-    patches: list[Patch]
+    patches: list[ModulePatch]
     unfinished: set[str]
     """The modules that are still running. Importing them would start the program again."""
     importable: list[str]
@@ -58,7 +65,7 @@ class Program:
     settings: dict[str, object]
 
     @classmethod
-    def running(cls, config: Any) -> Program:
+    def running(cls, config: Any) -> ProgramState:
         is_users = not entry_point.ends_with_its_run
         frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code.co_name == "<module>"]
         unfinished = {*PROGRAM, *(str(frame.f_globals.get("__name__")) for frame in frames)}
@@ -82,14 +89,14 @@ class Program:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Packed:
+class PackedConfig:
     """A configuration on its way to a rank. Unpickling this class imports none of the user's modules."""
 
-    program: Program
+    program: ProgramState
     module: str
     """The user's module, or ""."""
-    call: Call | None
-    variables: Variables
+    call: FunctionCall | None
+    variables: ReadVariables
     """Those that the module has read in the controller."""
     config: bytes
     """Two pickles that share their objects: the configuration, then patch -> value for those that have a pickle.
@@ -97,14 +104,14 @@ class Packed:
     They have an index into ``references`` in place of each object that the function has made, and a name in place of
     each function or class that a patch has replaced.
     """
-    references: list[Reference]
+    references: list[ResultReference]
     copies: bytes
     """Pickled: index -> the controller's object, if it can be pickled."""
     unchanged: bytes
     """Pickled and compressed: the fingerprints of the function's values that no option has replaced."""
 
 
-def pack(config: Any, program: Program) -> bytes:
+def pack(config: Any, program: ProgramState) -> bytes:
     """Return the argument of ``unpack``."""
     origin = origin_of(config)
     module = user_module(config.torchtitan.module)
@@ -115,7 +122,7 @@ def pack(config: Any, program: Program) -> bytes:
         pickler.dump(config)
         pickler.dump({each: value for each, value in values.items() if not _pickling_error(value, objects, values)})
     used = [pickler.objects[identity] for identity in pickler.indices]
-    packed = Packed(
+    packed = PackedConfig(
         program=program,
         module=origin.call.module if origin else module.imported,
         call=origin.call if origin else None,
@@ -140,7 +147,7 @@ def require_packable(config: Any) -> None:
                 raise ConfigError.must(tree.option_of(path), rule, path_of(node), cause=error)
 
 
-def require_packable_patches(config: Any, program: Program) -> None:
+def require_packable_patches(config: Any, program: ProgramState) -> None:
     """Raise ConfigError for such a patch. Whether a rank makes one of another module shows only there."""
     objects = _made_by_function(config)
     with _by_value(program.unfinished):
@@ -162,7 +169,9 @@ def _by_value(modules: Iterable[str]) -> Generator[None]:
         yield
 
 
-def _pickling_error(node: Any, objects: dict[int, tuple[Reference, Any]], patches: Iterable[Patch] = ()) -> str:
+def _pickling_error(
+    node: Any, objects: dict[int, tuple[ResultReference, Any]], patches: Iterable[ModulePatch] = ()
+) -> str:
     try:
         _Pickler(objects, patches).dump(node)
     except Exception as error:  # noqa: BLE001 (each class has its own error)
@@ -170,19 +179,19 @@ def _pickling_error(node: Any, objects: dict[int, tuple[Reference, Any]], patche
     return ""
 
 
-def _made_by_function(config: Any) -> dict[int, tuple[Reference, Any]]:
+def _made_by_function(config: Any) -> dict[int, tuple[ResultReference, Any]]:
     """Return the objects of the function's results by their ids, without those that a program has changed since."""
     objects = {}
     for result in results_for(config):
         for reference, each in result.objects:
-            now = Reference(reference.path, reference.role, tree.fingerprint(each))
+            now = ResultReference(reference.path, reference.role, tree.fingerprint(each))
             if now == reference or isinstance(each, FunctionType):  # the rank compares the closure
                 objects[id(each)] = (now, each)
     return objects
 
 
 class _Pickler(cloudpickle.Pickler):
-    def __init__(self, objects: dict[int, tuple[Reference, Any]], patches: Iterable[Patch]) -> None:
+    def __init__(self, objects: dict[int, tuple[ResultReference, Any]], patches: Iterable[ModulePatch]) -> None:
         self.file = io.BytesIO()
         self.objects = objects
         self.indices: dict[int, int] = {}
@@ -212,6 +221,6 @@ class _Pickler(cloudpickle.Pickler):
         functools.update_wrapper(twin, obj).__dict__ = vars(obj)
         return super().reducer_override(twin)
 
-    def _patch_named_as(self, obj: Any) -> Patch | None:
+    def _patch_named_as(self, obj: Any) -> ModulePatch | None:
         is_code = issubclass(type(obj), FunctionType | type)
         return self._patched.get((obj.__module__, obj.__qualname__)) if is_code else None

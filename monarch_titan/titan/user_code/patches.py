@@ -9,8 +9,7 @@ import sys
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from monarch_titan.titan.user_code.rebinding import rebound
-from monarch_titan.upstream.stock import (
+from monarch_titan.installation.stock import (
     BASE_OF_LAYERS,
     file_of,
     has_released_name,
@@ -18,6 +17,7 @@ from monarch_titan.upstream.stock import (
     package_of,
     users_modules,
 )
+from monarch_titan.titan.user_code.rebinding import rebound
 
 LIBRARIES = ("torch", "torchtitan", "torchtitan_recipes")
 """The packages that are searched for patches."""
@@ -29,7 +29,7 @@ LAYERS = ("torch.nn", "torch.nn.functional")
 """A library's code in these modules was put there on purpose, as with a faster attention."""
 
 
-class Patch(NamedTuple):
+class ModulePatch(NamedTuple):
     """An attribute of a module that holds code from the module ``source``, or without one, any other new value."""
 
     module: str
@@ -76,10 +76,10 @@ def modules_in(*packages: str) -> list[str]:
     return [name for name in list(sys.modules) if name in packages or name.startswith(prefixes)]
 
 
-def find_patches(modules: Iterable[str]) -> set[Patch]:
+def find_patches(modules: Iterable[str]) -> set[ModulePatch]:
     """Return the user's code in the stock ones of these modules, their classes and their registries."""
     found = {
-        Patch(module, attribute, source)
+        ModulePatch(module, attribute, source)
         for module in filter(is_stock_module, modules)
         for attribute, value in _attributes(module)
         for source in users_modules(value)
@@ -97,7 +97,7 @@ def _may_replace(module: str, value: Any) -> bool:
     return (is_layer or package_of(module) != "torch") and (callable(value) or type(value) is staticmethod)
 
 
-def find_replacements(modules: Iterable[str], program: Collection[str]) -> set[Patch]:
+def find_replacements(modules: Iterable[str], program: Collection[str]) -> set[ModulePatch]:
     """Return the further changes of a program: to constants, to the user's modules, and with stock code.
 
     Args:
@@ -106,10 +106,10 @@ def find_replacements(modules: Iterable[str], program: Collection[str]) -> set[P
     found = set()
     for module in modules:
         attributes = list(_attributes(module))
-        found |= {Patch(module, attribute, "") for attribute in rebound(module, attributes)}
+        found |= {ModulePatch(module, attribute, "") for attribute in rebound(module, attributes)}
         if not is_stock_module(module):
             sources = ((attribute, source) for attribute, value in attributes for source in users_modules(value))
-            found |= {Patch(module, attribute, source) for attribute, source in sources if source in program}
+            found |= {ModulePatch(module, attribute, source) for attribute, source in sources if source in program}
     return found
 
 

@@ -10,13 +10,15 @@ from typing import Any
 import psutil
 
 from monarch_titan.titan.user_code.calls import user_module
-from monarch_titan.titan.user_code.patches import Patch, find_replacements
+from monarch_titan.titan.user_code.patches import ModulePatch, find_replacements
 from monarch_titan.titan.user_code.program_text import ProgramText
 from monarch_titan.titan.user_code.rebinding import CONSTANTS, has_imported, is_original
 from monarch_titan.titan.user_code.source_files import users_files
 
 
-def further_changes(config: Any, models: set[str], libraries: Collection[str], unfinished: set[str]) -> set[Patch]:
+def further_changes(
+    config: Any, models: set[str], libraries: Collection[str], unfinished: set[str]
+) -> set[ModulePatch]:
     """Return the changes to the user's modules and to libraries that the ranks would not make themselves.
 
     Args:
@@ -28,24 +30,26 @@ def further_changes(config: Any, models: set[str], libraries: Collection[str], u
     assigned = user_module(config.torchtitan.module).assigned
     began = psutil.Process().create_time()
 
-    def may_be_edit(patch: Patch) -> bool:
+    def may_be_edit(patch: ModulePatch) -> bool:
         """A notebook has imported ``SCALE = 1``, and the file now says 2. That looks like a patch to 1."""
         if patch.source or patch[:2] in assigned or type(patch.value()) not in CONSTANTS:
             return False
         is_newer = patch.module in files and _modified(files[patch.module]) > began
         return is_newer and not (text.has_text(patch.attribute.rpartition(".")[2]) or text.hands_over(*patch[:2]))
 
-    def is_by_function(patch: Patch) -> bool:
+    def is_by_function(patch: ModulePatch) -> bool:
         value = patch.value()  # a program may have changed a container in place since
         return not patch.source and assigned.get(patch[:2], ...) is value and not isinstance(value, dict | list)
 
     found = {patch for patch in find_replacements({*models, *files}, unfinished) if not may_be_edit(patch)}
     known = {patch[:2] for patch in found}
-    written = {Patch(*each, "") for each in {*text.assignments()} - known if each[0] in files or each[0] in libraries}
+    written = {
+        ModulePatch(*each, "") for each in {*text.assignments()} - known if each[0] in files or each[0] in libraries
+    }
     found |= {patch for patch in written if not is_original(patch.value(), patch.module, patch.attribute)}
     found = {patch for patch in found if not is_by_function(patch)}
     return found | {
-        Patch(module, patch.attribute, "")
+        ModulePatch(module, patch.attribute, "")
         for patch in found
         for module in files
         if module != patch.module and has_imported(module, patch.attribute, patch.value())

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from types import FunctionType, ModuleType
 from typing import Any
 
+from monarch_titan.installation.stock import is_stock_module
 from monarch_titan.titan.user_code.patches import is_installed
-from monarch_titan.upstream.stock import is_stock_module
 
 SETTING = {"setattr", "vars", "__dict__", "object", "multiple"}
 """The ways to set an attribute by a computed name. The last two follow ``mock.patch``."""

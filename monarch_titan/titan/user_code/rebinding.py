@@ -14,8 +14,8 @@ from operator import attrgetter
 from types import BuiltinFunctionType, FunctionType, NoneType
 from typing import Any
 
+from monarch_titan.installation.stock import OWN_PACKAGE, file_of, is_stock_module, package_of
 from monarch_titan.runtime.frozen_sources import read_source
-from monarch_titan.upstream.stock import OWN_PACKAGE, file_of, is_stock_module, package_of
 
 CONSTANTS = (NoneType, bool, int, float, str, tuple)
 

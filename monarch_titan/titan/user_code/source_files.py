@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.runtime.frozen_sources import Sources
+from monarch_titan.installation.stock import OWN_PACKAGE, file_of, is_stock, is_stock_module, package_of
+from monarch_titan.runtime.frozen_sources import FrozenSources
 from monarch_titan.titan.user_code import tree
 from monarch_titan.titan.user_code.patches import LIBRARIES, PROGRAM, is_installed
-from monarch_titan.upstream.stock import OWN_PACKAGE, file_of, is_stock, is_stock_module, package_of
 
 MOST_ENTRIES = 10_000
 """The files and folders that are looked at outside of packages. A working folder may also have millions with data."""
@@ -34,11 +34,11 @@ def users_files(config: Any) -> dict[str, str]:
     return {name: file_of(name) for name in list(sys.modules) if file_of(name).endswith(".py") and may_be_edited(name)}
 
 
-def freeze(config: Any) -> Sources:
+def freeze(config: Any) -> FrozenSources:
     """Read the user's files. A job without any code of the user has none."""
     imported = {name: os.path.realpath(file) for name, file in users_files(config).items()}
     if not imported and all(is_stock(node) for _, node in tree.walk(config)):
-        return Sources()
+        return FrozenSources()
     own = (name for name in imported if "." not in name and not (is_installed(name) and name in LIBRARIES))
     packages = [Path(imported[name]).parent for name in own if Path(imported[name]).stem == "__init__"]
     on_path = [Path(each).resolve() for each in map(str, sys.path) if "/lib/python" not in each]
@@ -46,7 +46,7 @@ def freeze(config: Any) -> Sources:
     for file in {*imported.values(), *_python_files([*packages, *on_path])}:
         with contextlib.suppress(OSError):
             files[file] = zlib.compress(Path(file).read_bytes(), 1)
-    return Sources(files, {name: file for name, file in imported.items() if file in files})
+    return FrozenSources(files, {name: file for name, file in imported.items() if file in files})
 
 
 def _python_files(roots: Iterable[Path]) -> Iterator[str]:

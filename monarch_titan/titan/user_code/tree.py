@@ -17,7 +17,7 @@ from typing import Any
 
 import cloudpickle
 
-from monarch_titan.upstream.stock import captured
+from monarch_titan.installation.stock import captured
 
 Keys = tuple[str | int, ...]
 """The path of a node."""

@@ -8,7 +8,7 @@ from typing import Any
 from torchtitan.config.manager import tyro
 
 from monarch_titan.options.given import lookup
-from monarch_titan.options.records import WATCHED, Origins, StartFacts
+from monarch_titan.options.records import WATCHED, OptionOrigins, StartFacts
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.assignments import assigned, watch
 
@@ -17,7 +17,7 @@ from monarch_titan.runtime.assignments import assigned, watch
 def keep_records_in_parser() -> None:
     """Wrap ``tyro.cli``, so that the sections which it builds still know the options that a program has assigned."""
     parse = tyro.cli
-    for record in (Origins, StartFacts):
+    for record in (OptionOrigins, StartFacts):
         tyro.conf.configure(tyro.conf.Suppress)(record)
 
     @functools.wraps(parse)

@@ -16,13 +16,7 @@ from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC,
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model.matrices import is_matrix
 from monarch_titan.titan.model.model_parts import RankModel, local
-from monarch_titan.titan.model.model_size import (
-    OPTIMIZER_STATES,
-    Block,
-    block,
-    loss_bytes,
-    peak_elements,
-)
+from monarch_titan.titan.model.model_size import OPTIMIZER_STATES, BlockActivations, block, loss_bytes, peak_elements
 from monarch_titan.titan.v3.titan_options import titan_options
 
 
@@ -56,7 +50,7 @@ def tokens_per_microbatch(config: TrainerConfig) -> int:
     return options.microbatch * options.seq_len // options.cp
 
 
-def _kept(counts: Block, checkpointing: Any) -> float:
+def _kept(counts: BlockActivations, checkpointing: Any) -> float:
     if isinstance(checkpointing, FullAC.Config):
         return counts.input
     if isinstance(checkpointing, SelectiveAC.Config):

@@ -11,17 +11,17 @@ from torchtitan.models.gpt_oss.state_dict_adapter import GptOssStateDictAdapter
 from monarch_titan.options.given import require
 from monarch_titan.options.sections import Base
 from monarch_titan.titan.compat import FlavorParts
-from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.architecture import PublishedArchitecture
 from monarch_titan.titan.hf.hugging_face import GptOssAdapter, find_experts
-from monarch_titan.titan.hf.published_model import Builder, resized
+from monarch_titan.titan.hf.published_model import ModelBuilder, resized
 
 
-def model_spec(template: Any, file: Architecture, base: Base) -> Any:
+def model_spec(template: Any, file: PublishedArchitecture, base: Base) -> Any:
     """Return the ``ModelSpec`` for a ``config.json``. ``template`` is that of any flavor of the same module."""
     backend = base.moe_comm_backend or "standard"
     valid = file.kind not in ("llama", "qwen3") or backend == "standard"
     require(valid, "torchtitan.moe_comm_backend", "be empty for a model without experts", backend)
-    builder = Builder(
+    builder = ModelBuilder(
         parts=FlavorParts(f"torchtitan.models.{file.module}"),
         attn_backend=base.attn_backend or "flex",
         length={"max_seq_len": file.context},

@@ -191,7 +191,7 @@ class Adapter(BaseAdapter):
         if self._micro_batches >= self.gradient_accumulation_steps:
             self._on_complete_gradients()
 
-    # Services for Rank -----------------------------------------------------------------------------------------------
+    # Services for RankAdapter ----------------------------------------------------------------------------------------
 
     def start_trackers(self) -> None:
         config = self.config

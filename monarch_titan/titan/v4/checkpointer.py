@@ -12,7 +12,7 @@ import torch.distributed.checkpoint as dcp
 from torchtitan.components.checkpointer import DATALOADER, MODEL, CheckpointManager
 from torchtitan.components.data import GrainDataLoader
 
-from monarch_titan.checkpoints.folder.files import read_options
+from monarch_titan.checkpoints.folder.step_files import read_options
 from monarch_titan.titan.saving.checkpoint_reader import written_by
 from monarch_titan.titan.v4.from_v3 import positions
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of

@@ -30,6 +30,7 @@ from torchtitan.observability.sdc_replayer import SDCReplayMismatch
 
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
+from monarch_titan.installation.stock import users_methods
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan import moves
 from monarch_titan.titan.base_adapter import (
@@ -58,7 +59,6 @@ from monarch_titan.titan.v4.model_to_train import model_to_train
 from monarch_titan.titan.v4.muon_config import use_muon
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v4.titan_options import titan_options
-from monarch_titan.upstream.stock import users_methods
 
 __all__ = ["Adapter", "Checkpointer", "Trainer", "canonical_fqn", "init_optim_state", "prepare"]
 
@@ -246,7 +246,7 @@ class Adapter(BaseAdapter):
         self.step = state_dict["step"]
         self.engine.load_state_dict(state_dict | {"step": self.engine.num_completed_steps})
 
-    # Services for Rank -----------------------------------------------------------------------------------------------
+    # Services for RankAdapter ----------------------------------------------------------------------------------------
 
     def train_state(self) -> Any:
         return self.registered_states().get(TRAIN_STATE, self if self.is_plain else self.trainer)

@@ -14,17 +14,17 @@ from dataclasses import dataclass
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.rank.progress import Progress
+from monarch_titan.rank.progress import ProgressTracker
 from monarch_titan.titan import bases
 
 
 @dataclass(frozen=True, slots=True)
-class Draws:
+class BatchDraws:
     """An iterator that calls a function for each batch. Unlike a generator, it outlives an exception."""
 
     draw: Callable[[], Any]
 
-    def __iter__(self) -> Draws:
+    def __iter__(self) -> BatchDraws:
         return self
 
     def __next__(self) -> Any:
@@ -56,7 +56,7 @@ class BatchFeed:
     def __init__(
         self,
         generate: Callable[..., Iterator[Any]],
-        progress: Progress,
+        progress: ProgressTracker,
         open_iterator: Callable[[Any, upstream.MakeIterator], Iterator[Any]],
         around_draw: Callable[[Callable[[], Any]], Any],
     ) -> None:
@@ -73,7 +73,7 @@ class BatchFeed:
         """Those of the newest iterator."""
         self._newest: Iterator[Any] = iter(())
         # A user's generator may ask for its iterator only at its first draw, when the step already holds ``own``.
-        self.own: Iterator[Any] = Draws(lambda: next(self._newest))
+        self.own: Iterator[Any] = BatchDraws(lambda: next(self._newest))
         """The batches of the trainer's dataloader, for a replica without peers."""
 
     def generator(self, dataloader: Any, *arguments: Any, **keywords: Any) -> Iterator[Any]:
@@ -100,7 +100,7 @@ class BatchFeed:
                 self.early.count += 1
                 return next(plain())
 
-            return Draws(draw)
+            return BatchDraws(draw)
 
         return upstream.iterating_with(dataloader, iterator)
 
@@ -109,7 +109,7 @@ class BatchFeed:
         self.early = None
         self._open_own, own = self._reader(dataloader)
         self._newest = own
-        return Draws(lambda: self._around_draw(lambda: next(self._source or own)))
+        return BatchDraws(lambda: self._around_draw(lambda: next(self._source or own)))
 
     def discard(self, count: int) -> None:
         """Draw batches that the trainer already has."""
@@ -140,7 +140,7 @@ class BatchFeed:
             with upstream.iterating_with(loader, open_iterator):
                 return next(batches(self._make))
 
-        return lambda: batches(self._make), Draws(draw)
+        return lambda: batches(self._make), BatchDraws(draw)
 
     def follow(self, source: Iterator[Any] | None) -> None:
         """Draw from ``source`` from now on, or else from the trainer's dataloader."""

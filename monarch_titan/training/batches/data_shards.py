@@ -15,14 +15,14 @@ import torch
 from monarch_titan import upstream
 from monarch_titan.control.events import BatchesSkipped, DataWarning, RowsLeftOut
 from monarch_titan.rank.context import ReplicaContext
-from monarch_titan.rank.data_position import Batches, Position
-from monarch_titan.rank.progress import Phase
+from monarch_titan.rank.data_position import DataPosition, ShardBatches
+from monarch_titan.rank.progress import TrainingPhase
 from monarch_titan.rank.randomness import random_state, set_random_state
 from monarch_titan.rank.tensors import on_all_ranks
 from monarch_titan.titan.contract import BuildShard
 from monarch_titan.titan.text.local_text import places_between
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.training.batches.batch_feed import Draws
+from monarch_titan.training.batches.batch_feed import BatchDraws
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class WrappedConfig:
         return getattr(object.__getattribute__(self, "config"), name)
 
 
-class Loaders:
+class ShardLoaders:
     """Opens a rank's dataloaders for shards of the data, and reports the rows that they skip.
 
     Args:
@@ -76,16 +76,18 @@ class Loaders:
             with upstream.sampling_shard(shard, self._shards):
                 return next(batches)
 
-        return Draws(draw)
+        return BatchDraws(draw)
 
-    def batches(self, shard: int) -> Batches:
+    def batches(self, shard: int) -> ShardBatches:
         """Open a further shard without changing the random state."""
         random = random_state()
-        batches = Batches(self.open(shard), shard=shard, iterate=functools.partial(self.iterate, shard))
+        batches = ShardBatches(self.open(shard), shard=shard, iterate=functools.partial(self.iterate, shard))
         set_random_state(random)
         return batches
 
-    def skip(self, batches: Iterator[Any], count: int, start: Position, state: Callable[[], Any]) -> Iterator[Position]:
+    def skip(
+        self, batches: Iterator[Any], count: int, start: DataPosition, state: Callable[[], Any]
+    ) -> Iterator[DataPosition]:
         """Read batches without training them, yield the position after each, and report them, also if the data ends.
 
         Args:
@@ -93,15 +95,15 @@ class Loaders:
         """
         end = start
         try:
-            with self._context.progress.waiting(Phase.PAUSE):
+            with self._context.progress.waiting(TrainingPhase.PAUSE):
                 for _ in itertools.islice(batches, count):
-                    end = Position(shard=start.shard, drawn=end.drawn + 1, state=state())
+                    end = DataPosition(shard=start.shard, drawn=end.drawn + 1, state=state())
                     yield end
         finally:
             if end is not start:
                 self.report_skipped_batches(start, end, "monarch.skip_data")
 
-    def report_skipped_batches(self, start: Position, end: Position, reason: str) -> None:
+    def report_skipped_batches(self, start: DataPosition, end: DataPosition, reason: str) -> None:
         """Report the batches between two positions of a shard. Every rank also logs the places of its own."""
         places = places_between(self._texts[0], start.state, end.state) if self._texts else []
         logger.warning("skipped batches %d to %d of shard %d: %s", start.drawn, end.drawn - 1, end.shard, places)

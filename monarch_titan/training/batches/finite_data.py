@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.rank.clock import Clock
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.data_position import CommittedBatches
-from monarch_titan.rank.parts import Part, Use
+from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.titan import bases
 from monarch_titan.titan.text.local_text import data_layout
-from monarch_titan.training.batches.data_shards import Loaders
+from monarch_titan.training.batches.data_shards import ShardLoaders
 from monarch_titan.training.batches.one_pass import OnePass
 from monarch_titan.training.batches.replica_data import SharedData, TrainStep
 
@@ -44,12 +44,12 @@ class FiniteData(SharedData):
     def __init__(
         self,
         dataloader: Any,
-        loaders: Loaders,
+        loaders: ShardLoaders,
         context: ReplicaContext,
         consumed: CommittedBatches,
         drawn: int,
         *,
-        clock: Clock,
+        clock: StepClock,
         one_pass: OnePass,
         sources: list[Any],
         loading_times: list[float],
@@ -62,8 +62,10 @@ class FiniteData(SharedData):
         self._runs_empty_steps = runs_empty_steps
         self._loading_times = loading_times
 
-    def parts(self) -> list[Part]:
-        sources = Part("sources", Use.CHECKPOINT, self._fingerprint, self._compare_sources, is_data_position=True)
+    def parts(self) -> list[StatePart]:
+        sources = StatePart(
+            "sources", StateScope.CHECKPOINT, self._fingerprint, self._compare_sources, is_data_position=True
+        )
         return [*super().parts(), sources]
 
     def _fingerprint(self) -> str:

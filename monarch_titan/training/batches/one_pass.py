@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan.control.events import DataLeft, StepPadded
-from monarch_titan.rank.clock import Clock
 from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import rank_count
 from monarch_titan.titan import bases
 from monarch_titan.titan.text_loader import LocalTextDataLoader
@@ -53,7 +53,7 @@ class OnePass:
     def __init__(
         self,
         context: ReplicaContext | None,
-        clock: Clock,
+        clock: StepClock,
         device: torch.device,
         step_batches: Callable[[], int],
         sharing: int,

@@ -11,14 +11,14 @@ from typing import Any, TypeAlias
 
 import torch.distributed as dist
 
-from monarch_titan.checkpoints.folder.files import read_positions
+from monarch_titan.checkpoints.folder.step_files import read_positions
 from monarch_titan.control.reports import OuterStepCommitted, ShardOpened
 from monarch_titan.rank.context import ReplicaContext
-from monarch_titan.rank.data_position import Batches, CommittedBatches, Position, Shards
-from monarch_titan.rank.parts import Part, Use, pickled
+from monarch_titan.rank.data_position import CommittedBatches, DataPosition, ShardBatches, ShardReader
 from monarch_titan.rank.progress import TimeCategory
+from monarch_titan.rank.state_parts import StatePart, StateScope, pickled
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.training.batches.data_shards import Loaders
+from monarch_titan.training.batches.data_shards import ShardLoaders
 
 TrainStep: TypeAlias = Callable[[Iterator[Any]], None]
 """TorchTitan's ``train_step``."""
@@ -27,15 +27,15 @@ TrainStep: TypeAlias = Callable[[Iterator[Any]], None]
 class ReplicaData:
     """The data of a replica without peers: one dataloader, over which TorchTitan iterates."""
 
-    def __init__(self, dataloader: Any, loaders: Loaders) -> None:
+    def __init__(self, dataloader: Any, loaders: ShardLoaders) -> None:
         self._dataloader = dataloader
         self.loaders = loaders
         self._to_skip = 0
         self._has_ended = False
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[StatePart]:
         """Return its parts of the state."""
-        return [pickled("data", Use.OWN_COPY, self._dataloader.state_dict, self._load_position)]
+        return [pickled("data", StateScope.OWN_COPY, self._dataloader.state_dict, self._load_position)]
 
     def _load_position(self, state: Any) -> None:
         self._dataloader.load_state_dict(state)
@@ -59,7 +59,7 @@ class ReplicaData:
         count = self._to_skip
         self._to_skip = 0
         if count:
-            start = Position(shard=0, drawn=0, state=self._dataloader.state_dict())
+            start = DataPosition(shard=0, drawn=0, state=self._dataloader.state_dict())
             deque(self.loaders.skip(batches, count, start, self._dataloader.state_dict), maxlen=0)
         train_step(batches)
 
@@ -75,7 +75,7 @@ class ReplicaData:
         """Return the shard and the numbers of the next batches. There are none without peers, or at the shard's end."""
         return 0, range(0)
 
-    def report_position(self, outer_step: int, position: Position) -> None:
+    def report_position(self, outer_step: int, position: DataPosition) -> None:
         """Report a committed position to the controller, for later readers of its shard."""
 
     def begin_window(self) -> None:
@@ -98,7 +98,7 @@ class ReplicaData:
         return {}
 
     @property
-    def shared_batches(self) -> Shards | None:
+    def shared_batches(self) -> ShardReader | None:
         """The batches of the replica's shards, if it has peers."""
         return None
 
@@ -136,29 +136,39 @@ class SharedData(ReplicaData):
     """
 
     def __init__(
-        self, dataloader: Any, loaders: Loaders, context: ReplicaContext, consumed: CommittedBatches, drawn: int
+        self, dataloader: Any, loaders: ShardLoaders, context: ReplicaContext, consumed: CommittedBatches, drawn: int
     ) -> None:
         super().__init__(dataloader, loaders)
         self._context = context
         self.consumed = consumed
         iterate = functools.partial(loaders.iterate, context.replica)
-        own = Batches(dataloader, drawn, context.positions.of(context.replica), context.replica, iterate)
-        self.batches = Shards(own, consumed, self._take_over, context.positions)
+        own = ShardBatches(dataloader, drawn, context.positions.of(context.replica), context.replica, iterate)
+        self.batches = ShardReader(own, consumed, self._take_over, context.positions)
         self._trained: list[int] = []
-        """``Shards.trained`` of the loaded checkpoint. Only those of 0.2.0 and later have it."""
+        """``ShardReader.trained`` of the loaded checkpoint. Only those of 0.2.0 and later have it."""
 
-    def _take_over(self, shard: int) -> Batches:
+    def _take_over(self, shard: int) -> ShardBatches:
         if self._context.rank == 0:
             self._context.report(ShardOpened(**self._context.ids(), shard=shard))
         return self.loaders.batches(shard)
 
-    def parts(self) -> list[Part]:
-        own = Use.OWN_COPY | Use.CHECKPOINT
+    def parts(self) -> list[StatePart]:
+        own = StateScope.OWN_COPY | StateScope.CHECKPOINT
         return [
-            Part("batches", Use.ALL, self.consumed.state_dict, self.consumed.load_state_dict, is_data_position=True),
-            Part("trained", Use.CHECKPOINT, self.batches.trained, self._load_trained, is_data_position=True),
-            Part("uncounted", own, lambda: self.batches.uncounted_steps, self._load_uncounted, is_data_position=True),
-            pickled("data", Use.OWN_COPY, self.batches.state_dict, self.batches.load_state_dict),
+            StatePart(
+                "batches",
+                StateScope.ALL,
+                self.consumed.state_dict,
+                self.consumed.load_state_dict,
+                is_data_position=True,
+            ),
+            StatePart(
+                "trained", StateScope.CHECKPOINT, self.batches.trained, self._load_trained, is_data_position=True
+            ),
+            StatePart(
+                "uncounted", own, lambda: self.batches.uncounted_steps, self._load_uncounted, is_data_position=True
+            ),
+            pickled("data", StateScope.OWN_COPY, self.batches.state_dict, self.batches.load_state_dict),
         ]
 
     def _load_trained(self, trained: list[int]) -> None:
@@ -196,7 +206,7 @@ class SharedData(ReplicaData):
     def skip(self, batches: int) -> None:
         self.consumed.skip_until = [count + batches for count in self.consumed.counts]
 
-    def _skip_ahead(self, batches: Iterator[Any]) -> Iterator[Position]:
+    def _skip_ahead(self, batches: Iterator[Any]) -> Iterator[DataPosition]:
         shard = self.batches.present
         if (count := self.consumed.skip_until[shard.shard] - shard.drawn) > 0:
             yield from self.loaders.skip(batches, count, shard.position(), lambda: shard.position().state)
@@ -207,14 +217,14 @@ class SharedData(ReplicaData):
         has_ended = present.ended or self.consumed.ended[present.shard]
         return present.shard, range(first, first if has_ended else first + count)
 
-    def report_skipped(self, end: Position, reason: str) -> None:
+    def report_skipped(self, end: DataPosition, reason: str) -> None:
         """Report the uncommitted batches of the present shard up to a position as skipped."""
         first = self.consumed.counts[end.shard]
         loader_states = self.batches.present.loader_states
         known = loader_states[max((count for count in loader_states if count <= first), default=min(loader_states))]
-        self.loaders.report_skipped_batches(Position(shard=end.shard, drawn=first, state=known), end, reason)
+        self.loaders.report_skipped_batches(DataPosition(shard=end.shard, drawn=first, state=known), end, reason)
 
-    def report_position(self, outer_step: int, position: Position) -> None:
+    def report_position(self, outer_step: int, position: DataPosition) -> None:
         self.batches.present.remember(position)
         self._context.report(
             OuterStepCommitted(
@@ -240,7 +250,7 @@ class SharedData(ReplicaData):
         }
 
     @property
-    def shared_batches(self) -> Shards:
+    def shared_batches(self) -> ShardReader:
         return self.batches
 
     @property

@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from monarch_titan.control.events import ValidationSkipped
 from monarch_titan.errors import one_line
+from monarch_titan.installation.stock import has_released_name, users_methods
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.tensors import from_all_ranks, rank_count
@@ -26,7 +27,6 @@ from monarch_titan.titan.base_adapter import BaseAdapter
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.data_shards import LockstepConfig, WrappedConfig
-from monarch_titan.upstream.stock import has_released_name, users_methods
 
 AROUND_LOOP = "_monarch_titan"
 """The attribute of a validator with the function that runs TorchTitan's loop."""
@@ -40,7 +40,7 @@ def divide_validation(
     manager: ReplicaManager | None,
     context: ReplicaContext | None,
     device: torch.device,
-) -> Validations | None:
+) -> ValidationBatches | None:
     """Wrap a validator's data. With ``manager``, each member of a quorum validates a share, and counts its tokens."""
     validator = adapter.validator
     if not hasattr(validator, "dl_config"):  # a user's validator that reads its data in its own way
@@ -53,7 +53,9 @@ def divide_validation(
     loops = (base for base in type(validator).__mro__ if "validate" in vars(base))
     if (loop := next((each for each in loops if has_released_name(each.__module__)), None)) is None:
         return None
-    validations = Validations(adapter, options, device, has_tokens=loop.__module__.startswith("torchtitan.components."))
+    validations = ValidationBatches(
+        adapter, options, device, has_tokens=loop.__module__.startswith("torchtitan.components.")
+    )
 
     def report(step: int, error: str) -> None:
         if context is not None and adapter.reports_loss():
@@ -94,7 +96,7 @@ class NotValidated(Exception):
     """Ends a validation on all ranks before the same pass. Its text is the reader's error, or empty without data."""
 
 
-class Validations:
+class ValidationBatches:
     """Gives TorchTitan's validator the same number of batches on all ranks, and ends it if the data fails.
 
     Args:
@@ -186,7 +188,7 @@ class Validations:
 
 @dataclass(frozen=True, slots=True)
 class _AgreedConfig(WrappedConfig):
-    validations: Validations
+    validations: ValidationBatches
 
     def build(self, **runtime: Any) -> Generator[Any]:
         return self.validations.batches(self.config, runtime)

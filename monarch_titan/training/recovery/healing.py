@@ -12,16 +12,18 @@ from typing import Any
 import torch
 from torch.distributed.checkpoint.stateful import Stateful
 
-from monarch_titan.rank.parts import Part, Use, pickled
+from monarch_titan.installation.stock import users_methods
+from monarch_titan.rank.state_parts import StatePart, StateScope, pickled
 from monarch_titan.rank.tensors import live, local, persistent_buffers, sharded
 from monarch_titan.titan import installed
-from monarch_titan.upstream.stock import users_methods
 
 State = dict[str, Any]
 Modules = Sequence[torch.nn.Module]
 
 
-def trainer_parts(model_parts: Modules, optimizers: Any, lr_schedulers: Stateful, train_state: Stateful) -> list[Part]:
+def trainer_parts(
+    model_parts: Modules, optimizers: Any, lr_schedulers: Stateful, train_state: Stateful
+) -> list[StatePart]:
     """Return the parts for the objects that TorchTitan's checkpointer gets under these names."""
     transient = _transient_buffers(model_parts)
     held = set(map(id, frozen_parameters(model_parts, optimizers)))
@@ -30,14 +32,21 @@ def trainer_parts(model_parts: Modules, optimizers: Any, lr_schedulers: Stateful
     buffers = partial(_buffers, model_parts)
     return [
         # Within a window, a healing replica starts from the global parameters instead.
-        _tensors("parameters", Use.QUORUM | Use.OWN_COPY, partial(parameters, lambda name: name not in frozen), live),
-        _tensors("frozen_parameters", Use.SHARED, partial(parameters, frozen.__contains__), live),
-        _tensors("model_buffers", Use.SHARED, partial(buffers, lambda name: name not in transient), torch.clone),
+        _tensors(
+            "parameters",
+            StateScope.QUORUM | StateScope.OWN_COPY,
+            partial(parameters, lambda name: name not in frozen),
+            live,
+        ),
+        _tensors("frozen_parameters", StateScope.SHARED, partial(parameters, frozen.__contains__), live),
+        _tensors("model_buffers", StateScope.SHARED, partial(buffers, lambda name: name not in transient), torch.clone),
         # Like checkpoints, copies omit such buffers as RoPE tables, which can be large.
-        _tensors("transient_buffers", Use.PEER, partial(buffers, transient.__contains__), torch.clone),
-        Part("optimizer", Use.SHARED, partial(_save_optimizers, optimizers), partial(_load_optimizers, optimizers)),
-        Part("lr_scheduler", Use.SHARED, lr_schedulers.state_dict, lr_schedulers.load_state_dict),
-        pickled("trainer", Use.SHARED, train_state.state_dict, partial(_load_as_checkpoint, train_state)),
+        _tensors("transient_buffers", StateScope.PEER, partial(buffers, transient.__contains__), torch.clone),
+        StatePart(
+            "optimizer", StateScope.SHARED, partial(_save_optimizers, optimizers), partial(_load_optimizers, optimizers)
+        ),
+        StatePart("lr_scheduler", StateScope.SHARED, lr_schedulers.state_dict, lr_schedulers.load_state_dict),
+        pickled("trainer", StateScope.SHARED, train_state.state_dict, partial(_load_as_checkpoint, train_state)),
         *([_container_part(optimizers)] if "state_dict" in users_methods(type(optimizers)) else []),
     ]
 
@@ -65,7 +74,7 @@ def _copy_tensors(saved: Any, own: Any) -> None:
             _copy_tensors(*pair)
 
 
-def _container_part(optimizers: Any) -> Part:
+def _container_part(optimizers: Any) -> StatePart:
     """Return the part for the entries that a user's container adds to the states of its optimizers."""
 
     def save() -> State:
@@ -80,7 +89,7 @@ def _container_part(optimizers: Any) -> Part:
             _copy_tensors(added, own)
             optimizers.load_state_dict(own | added)
 
-    return pickled("optimizer_container", Use.SHARED, save, load)
+    return pickled("optimizer_container", StateScope.SHARED, save, load)
 
 
 def frozen_parameters(model_parts: Modules, optimizers: Any) -> list[torch.Tensor]:
@@ -113,7 +122,9 @@ def _transient_buffers(model_parts: Modules) -> set[str]:
     return names
 
 
-def _tensors(part: str, uses: Use, tensors: Callable[[], State], saved: Callable[[torch.Tensor], torch.Tensor]) -> Part:
+def _tensors(
+    part: str, uses: StateScope, tensors: Callable[[], State], saved: Callable[[torch.Tensor], torch.Tensor]
+) -> StatePart:
     """Return the part for the tensors of a dictionary."""
 
     def load(state: State) -> None:
@@ -121,7 +132,7 @@ def _tensors(part: str, uses: Use, tensors: Callable[[], State], saved: Callable
         for name, tensor in state.items():
             own[name].copy_(tensor)
 
-    return Part(part, uses, lambda: {name: saved(tensor) for name, tensor in tensors().items()}, load)
+    return StatePart(part, uses, lambda: {name: saved(tensor) for name, tensor in tensors().items()}, load)
 
 
 def _save_optimizers(optimizers: Any) -> list[State]:

@@ -15,7 +15,7 @@ from typing import Any
 from monarch_titan.control.copies import CopyLocation, CopyLost
 from monarch_titan.control.events import OWN_STATE, CopyRestored, ReplicaRejoined, SourceUsed
 from monarch_titan.control.reports import StateAdopted
-from monarch_titan.control.sources import NextQuorum, OwnCopy, PeerCopy, Peers, Saved, Source
+from monarch_titan.control.sources import CheckpointSource, NextQuorum, OwnCopy, PeerCopy, PeerSource, Source
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Monarch
 from monarch_titan.quorum.peer_status import (
@@ -28,15 +28,15 @@ from monarch_titan.quorum.peer_status import (
     slowest,
     snapshot_step,
 )
+from monarch_titan.quorum.replica_sync import ReplicaSync
 from monarch_titan.quorum.state_server import MANAGER
-from monarch_titan.quorum.sync import Sync
-from monarch_titan.rank.clock import Clock
 from monarch_titan.rank.context import ReplicaContext
-from monarch_titan.rank.parts import StateTable, Use
+from monarch_titan.rank.state_parts import StateScope, StateTable
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import from_all_ranks, from_rank_0
-from monarch_titan.snapshots.slots import Place, RankSlots, Received
-from monarch_titan.snapshots.store import Label
-from monarch_titan.training.recovery.rejoin import Rejoin
+from monarch_titan.snapshots.slots import RankSlots, ReceivedSnapshot, SnapshotPlace
+from monarch_titan.snapshots.store import SnapshotLabel
+from monarch_titan.training.recovery.rejoin import WindowRejoin
 
 logger = logging.getLogger(__name__)
 
@@ -45,14 +45,14 @@ NO_ANSWER = "no running peer answers"
 ALL_STEPS = "a trainer with its own code skips no steps, and the peers would wait too long"
 LEFT = "the peers have taken an outer step since"
 
-Reading = Callable[[], contextlib.AbstractContextManager[Received]]
+Reading = Callable[[], contextlib.AbstractContextManager[ReceivedSnapshot]]
 
 
-class Unusable(Exception):
+class UnusableSource(Exception):
     """A source cannot restore this replica, whose state is unchanged. All ranks raise it together."""
 
 
-class Recovery:
+class StateRecovery:
     """Restores the state of a built trainer, and keeps it in its peers' window until the next outer step.
 
     Args:
@@ -63,11 +63,11 @@ class Recovery:
         self,
         context: ReplicaContext,
         monarch: Monarch,
-        clock: Clock,
+        clock: StepClock,
         table: StateTable,
-        sync: Sync,
+        sync: ReplicaSync,
         slots: RankSlots,
-        rejoin: Rejoin | None,
+        rejoin: WindowRejoin | None,
     ) -> None:
         self._context = context
         self._monarch = monarch
@@ -120,7 +120,7 @@ class Recovery:
 
     def _heal_again(self) -> bool:
         self._passed_over = {OWN_STATE: LEFT}
-        return self._first_of(each for each in self._context.sources.order if isinstance(each, PeerCopy | Peers))
+        return self._first_of(each for each in self._context.sources.order if isinstance(each, PeerCopy | PeerSource))
 
     def _first_of(self, sources: Iterable[Source]) -> bool:
         for source in sources:
@@ -130,13 +130,13 @@ class Recovery:
                         self._own_copy(source)
                     case PeerCopy():
                         self._peer_copy(source)
-                    case Peers():
+                    case PeerSource():
                         self._running_peer(source)
                     case NextQuorum():
                         self._awaited = source
-                    case Saved() if self._context.attempt:  # TorchTitan has loaded it
+                    case CheckpointSource() if self._context.attempt:  # TorchTitan has loaded it
                         self._report_used(source, source.step)
-            except Unusable as reason:
+            except UnusableSource as reason:
                 logger.info("cannot use the source %r: %s", source.name, reason)
                 self._passed_over.setdefault(source.name, str(reason))
             else:
@@ -150,18 +150,18 @@ class Recovery:
         heals = self._context.sources.heals
         places = self._on_all_hosts(context.replica, source.location)
         if not places:
-            raise Unusable("missing on some ranks")
+            raise UnusableSource("missing on some ranks")
         self._slots.protect(_newest(places).slot)  # a state that is received must not overwrite the newest copy
         if not (labels := [label for label in places if label.step >= source.min_step]):
-            raise Unusable("older than the checkpoint")
+            raise UnusableSource("older than the checkpoint")
         peer = self._rejoin().settled_peer() if heals else None
         if heals and not (labels := _with_state_of(peer, labels)):
-            raise Unusable(LEFT)
+            raise UnusableSource(LEFT)
         label = _newest(labels)
         if peer is not None and self._clock.passes_all_steps and not is_worth_waiting(peer, label.step):
-            raise Unusable(ALL_STEPS)
+            raise UnusableSource(ALL_STEPS)
         with self._on_all_ranks(functools.partial(self._slots.read, places[label])) as received:
-            self._table.load(Use.OWN_COPY, received.parts)
+            self._table.load(StateScope.OWN_COPY, received.parts)
         self._slots.protect(label.slot)
         self._report_used(source, label.step, transport=received.transport)
         if context.rank == 0:
@@ -179,11 +179,11 @@ class Recovery:
         else:
             labels = _with_state_of(slowest(peers.values()), places)
         if not labels:
-            raise Unusable("none is from the current window")
+            raise UnusableSource("none is from the current window")
         server = self._rejoin().server
-        wanted = {part.name for part in self._table.select(Use.WINDOW)}
+        wanted = {part.name for part in self._table.select(StateScope.WINDOW)}
 
-        def read() -> contextlib.AbstractContextManager[Received]:
+        def read() -> contextlib.AbstractContextManager[ReceivedSnapshot]:
             address = None
             with contextlib.suppress(OSError):  # only a living rank offers RDMA
                 if source.replica in peers and self._slots.rdma is not None and self._slots.rdma.works():
@@ -192,34 +192,34 @@ class Recovery:
 
         self._enter_with(read, source, source.replica)
 
-    def _running_peer(self, source: Peers) -> None:
+    def _running_peer(self, source: PeerSource) -> None:
         rejoin = self._rejoin(heals=True)
         transfer = 0.0
-        problem = Unusable(WINDOW_OVER)
+        problem = UnusableSource(WINDOW_OVER)
         for attempt, notice in enumerate(NOTICE_SECONDS):
             peers = self._joinable(rejoin.peers())
             steps = {peer: snapshot_step(status, notice=notice, transfer=transfer) for peer, status in peers.items()}
             if not (offers := [(peer, step) for peer, step in steps.items() if step is not None]):
-                raise Unusable(WINDOW_OVER)
+                raise UnusableSource(WINDOW_OVER)
             peer, step = offers[attempt % len(offers)]
             begin = time.monotonic()
             try:
                 return self._enter_with(functools.partial(self._order, peer, step), source, peer)
-            except Unusable as error:
+            except UnusableSource as error:
                 logger.info("could not heal from replica %d before step %d: %s", peer, step, error)
-                problem = Unusable(str(error))
+                problem = UnusableSource(str(error))
             transfer = from_rank_0(lambda begin=begin: time.monotonic() - begin)  # type: ignore[misc]
         raise problem
 
     # Their common steps ----------------------------------------------------------------------------------------------
 
-    def _rejoin(self, *, heals: bool = False) -> Rejoin:
+    def _rejoin(self, *, heals: bool = False) -> WindowRejoin:
         if self._window is None:
-            raise Unusable(EVERY_STEP)
+            raise UnusableSource(EVERY_STEP)
         if heals and self._clock.passes_all_steps:
-            raise Unusable(ALL_STEPS)
+            raise UnusableSource(ALL_STEPS)
         if heals and not self._monarch.recovery.heal_within_window:
-            raise Unusable("monarch.recovery.heal_within_window is false")
+            raise UnusableSource("monarch.recovery.heal_within_window is false")
         return self._window
 
     def _joinable(self, peers: dict[int, PeerStatus]) -> dict[int, PeerStatus]:
@@ -228,10 +228,10 @@ class Recovery:
         fixed = self._monarch.global_batch == "fixed"
         obstacles = {peer: obstacle(status, replica, fixed_batch=fixed) for peer, status in peers.items()}
         if all(obstacles.values()):
-            raise Unusable(next(iter(obstacles.values()), NO_ANSWER))
+            raise UnusableSource(next(iter(obstacles.values()), NO_ANSWER))
         return {peer: status for peer, status in peers.items() if not obstacles[peer]}
 
-    def _on_all_hosts(self, replica: int, location: CopyLocation) -> dict[Label, Place]:
+    def _on_all_hosts(self, replica: int, location: CopyLocation) -> dict[SnapshotLabel, SnapshotPlace]:
         """Return label -> place of this rank's snapshot, for each copy of ``replica`` that all ranks can find."""
         with self._context.progress.waiting():
             holders = location.holders(self._context.rank // self._monarch.procs_per_host)
@@ -245,16 +245,16 @@ class Recovery:
             raise ConnectionError("the peer is still starting")
         return status.address
 
-    def _order(self, peer: int, step: int) -> contextlib.AbstractContextManager[Received]:
+    def _order(self, peer: int, step: int) -> contextlib.AbstractContextManager[ReceivedSnapshot]:
         wait_seconds = self._monarch.recovery.stall_timeout_seconds
         return self._rejoin().server.order(self._data_address(peer), "step", step, wait_seconds)
 
     @contextlib.contextmanager
-    def _on_all_ranks(self, read: Reading) -> Generator[Received]:
+    def _on_all_ranks(self, read: Reading) -> Generator[ReceivedSnapshot]:
         """Yield this rank's state if all ranks have received theirs."""
         with contextlib.ExitStack() as stack:
             with self._context.progress.waiting():
-                received = Received({}, "")
+                received = ReceivedSnapshot({}, "")
                 problem = ""
                 try:
                     received = stack.enter_context(read())
@@ -263,7 +263,7 @@ class Recovery:
                 # A transfer may take longer than a collective of the replica may wait.
                 self._sync.wait_for_all_ranks()
                 if problem := max(from_all_ranks(problem)):
-                    raise Unusable(problem)
+                    raise UnusableSource(problem)
             yield received
             received.parts.clear()
 
@@ -273,9 +273,9 @@ class Recovery:
         replica = self._context.replica
         with self._on_all_ranks(read) as received:
             if rejoin.have_left(received.parts[MANAGER]["step"]):
-                raise Unusable("the peers have taken an outer step during the transfer")
+                raise UnusableSource("the peers have taken an outer step during the transfer")
             if received.parts["batches"]["readers"][replica] != replica:
-                raise Unusable(SHARD_TAKEN)
+                raise UnusableSource(SHARD_TAKEN)
             with self._context.progress.waiting():
                 rejoin.load(received.parts)
         self._report_used(source, self._clock.step, peer=peer, transport=received.transport)
@@ -302,12 +302,12 @@ class Recovery:
             )
 
 
-def _newest(labels: Iterable[Label]) -> Label:
+def _newest(labels: Iterable[SnapshotLabel]) -> SnapshotLabel:
     return max(labels, key=lambda label: label.number)
 
 
-def _with_state_of(peer: PeerStatus | None, labels: Iterable[Label]) -> list[Label]:
+def _with_state_of(peer: PeerStatus | None, labels: Iterable[SnapshotLabel]) -> list[SnapshotLabel]:
     """Return the labels of the copies that have a peer's global state."""
     if peer is None:
-        raise Unusable(NO_ANSWER)
+        raise UnusableSource(NO_ANSWER)
     return [label for label in labels if (label.outer_step, label.lineage) == (peer.outer_step, peer.lineage)]

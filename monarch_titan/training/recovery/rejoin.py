@@ -17,18 +17,25 @@ from collections.abc import Callable
 
 from monarch_titan import upstream
 from monarch_titan.control.reports import StateServed
-from monarch_titan.diloco.diloco import OuterSync
+from monarch_titan.diloco.diloco import DiLoCo
 from monarch_titan.errors import one_line
 from monarch_titan.quorum.manager import ReplicaManager
-from monarch_titan.quorum.peer_status import MIN_REMAINING_SECONDS, Activity, PeerStatus, newest, slowest, step_to_reach
-from monarch_titan.rank.clock import Clock
-from monarch_titan.rank.data_position import CommittedBatches, Shards
-from monarch_titan.rank.parts import StateTable, Use
+from monarch_titan.quorum.peer_status import (
+    MIN_REMAINING_SECONDS,
+    PeerStatus,
+    WindowActivity,
+    newest,
+    slowest,
+    step_to_reach,
+)
+from monarch_titan.rank.data_position import CommittedBatches, ShardReader
 from monarch_titan.rank.progress import TimeCategory
+from monarch_titan.rank.state_parts import StateScope, StateTable
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.step_vote import StepVote
 from monarch_titan.rank.tensors import from_rank_0
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.connection import Refused
+from monarch_titan.snapshots.connection import PeerRefused
 from monarch_titan.snapshots.snapshot import Parts, Snapshot
 
 logger = logging.getLogger(__name__)
@@ -36,7 +43,7 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS = 0.05
 
 
-class Rejoin:
+class WindowRejoin:
     """Brings this replica into its peers' window, and serves returning peers. All ranks call its methods together.
 
     Args:
@@ -46,10 +53,10 @@ class Rejoin:
     def __init__(
         self,
         manager: ReplicaManager,
-        clock: Clock,
-        sync: OuterSync,
+        clock: StepClock,
+        sync: DiLoCo,
         table: StateTable,
-        batches: Shards,
+        batches: ShardReader,
         consumed: CommittedBatches,
         wait_seconds: float,
     ) -> None:
@@ -78,7 +85,7 @@ class Rejoin:
     def publish(self) -> None:
         """Publish the current window to returning peers."""
         status = PeerStatus(
-            activity=Activity.EXCHANGING if self._sync.exchanging else Activity.TRAINING,
+            activity=WindowActivity.EXCHANGING if self._sync.exchanging else WindowActivity.TRAINING,
             outer_step=self._sync.outer_step,
             lineage=self._sync.lineage,
             step=self._clock.step,
@@ -99,20 +106,20 @@ class Rejoin:
         """Publish the next step, and start a snapshot if a peer has ordered one before it."""
         order = self._board.begin_step(self._clock.step + 1)
         saves = order is not None
-        if self._table.needs_all_ranks(Use.WINDOW):  # the order may have reached only some of them in time
+        if self._table.needs_all_ranks(StateScope.WINDOW):  # the order may have reached only some of them in time
             saves = self._vote.decide(saves)
         with self._context.progress.spending(TimeCategory.SAVING):
-            state = self._table.save(Use.WINDOW) if saves else None
+            state = self._table.save(StateScope.WINDOW) if saves else None
             if order is not None and state is not None:
                 self.server.writer.start(Snapshot(state)).add_done_callback(order.fulfil)
             elif order is not None:
-                order.label.set_exception(Refused("the order has not reached all ranks of the peer in time"))
+                order.label.set_exception(PeerRefused("the order has not reached all ranks of the peer in time"))
 
     # Asking the peers ------------------------------------------------------------------------------------------------
 
     def settled_peer(self) -> PeerStatus | None:
         """Return the slowest peer at the newest outer step once its exchange has ended, or None if no peer answers."""
-        return slowest(self._poll(lambda peer: peer.activity is Activity.EXCHANGING).values())
+        return slowest(self._poll(lambda peer: peer.activity is WindowActivity.EXCHANGING).values())
 
     def peers(self) -> dict[int, PeerStatus]:
         """Return the peers at the newest outer step, after waiting for a window that may be worth joining."""
@@ -121,8 +128,11 @@ class Rejoin:
     def _can_serve_soon(self, peer: PeerStatus) -> bool:
         """Return whether a peer is about to start a window, or to time a step, that may be worth joining."""
         if peer.step_seconds is None:
-            return peer.activity is Activity.TRAINING
-        return peer.activity is Activity.EXCHANGING and self._sync.interval * peer.step_seconds > MIN_REMAINING_SECONDS
+            return peer.activity is WindowActivity.TRAINING
+        return (
+            peer.activity is WindowActivity.EXCHANGING
+            and self._sync.interval * peer.step_seconds > MIN_REMAINING_SECONDS
+        )
 
     def _poll(self, unsettled: Callable[[PeerStatus], bool] = lambda _: False) -> dict[int, PeerStatus]:
         """Return the peers at the newest outer step, after waiting while all of them are ``unsettled``."""
@@ -161,7 +171,7 @@ class Rejoin:
         """Start from the global parameters in a peer's snapshot, with its inner optimizer."""
         self._board.end_window()
         self.server.writer.finish()
-        self._table.load(Use.WINDOW, parts)
+        self._table.load(StateScope.WINDOW, parts)
         self._batches.rejoin()
         self._batches.begin_window()
 
@@ -193,7 +203,7 @@ class Rejoin:
         elif peer.outer_step == outer_step:
             if may_skip:
                 self._sync.skip_to(step_to_reach(peer, self._context.replica))
-            if peer.activity is Activity.WAITING and peer.step < peer.quorum_step:
+            if peer.activity is WindowActivity.WAITING and peer.step < peer.quorum_step:
                 self._sync.cut_window()  # the request for a checkpoint came before we started
 
 

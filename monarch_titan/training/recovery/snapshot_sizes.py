@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from monarch_titan.diloco.fragments import shard_sizes
-from monarch_titan.diloco.state import Sizes, sizes_of
+from monarch_titan.diloco.outer_state import OuterStateSizes, sizes_of
 from monarch_titan.rank.tensors import local, sharded
 from monarch_titan.snapshots.memory import ALIGNMENT
 from monarch_titan.titan import installed
@@ -48,7 +48,7 @@ def block_sizes(config: TrainerConfig, model_parts: Sequence[torch.nn.Module], s
 def healing_bytes(config: TrainerConfig, model_parts: Sequence[torch.nn.Module], optimizers: Any) -> int:
     """Return the host memory that a rank needs to heal, beyond what it has now. Returns 0 if that is not known.
 
-    ``Placement`` adds an outer state that it keeps on the host.
+    ``OuterStatePlacement`` adds an outer state that it keeps on the host.
     """
     if not (sizes := block_sizes(config, model_parts, 1)):
         return 0
@@ -69,7 +69,7 @@ def _parameters(model_parts: Sequence[torch.nn.Module]) -> list[tuple[str, torch
     return [each for model in model_parts for each in sharded(model).named_parameters()]
 
 
-def outer_sizes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> Sizes:
+def outer_sizes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> OuterStateSizes:
     """Return the sizes of the outer state that a job will have for these parameters."""
     section = config.fault_tolerance
     return sizes_of(section, config.float8_comm, shard_sizes(section, parameters))

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan.rank.parts import Part, Use
+from monarch_titan.rank.state_parts import StatePart, StateScope
 from monarch_titan.training.recovery.pickles import LARGE_BYTES
 
 
@@ -29,8 +29,8 @@ class WindowStart:
         self._others = others
         self._entries: dict[str, Any] = {}
 
-    def parts(self) -> list[Part]:
-        return [Part("window_start", Use.SHARED, lambda: pickle.dumps(self._entries), self._load)]
+    def parts(self) -> list[StatePart]:
+        return [StatePart("window_start", StateScope.SHARED, lambda: pickle.dumps(self._entries), self._load)]
 
     def _load(self, entries: bytes) -> None:
         self._entries = pickle.loads(entries)

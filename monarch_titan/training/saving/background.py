@@ -25,29 +25,29 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.files import RankManifest, manifest_path
 from monarch_titan.checkpoints.folder.replacement import is_successor, replace_original, successor_of
+from monarch_titan.checkpoints.folder.step_files import RankManifest, manifest_path
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.control.reports import SaveStarted
 from monarch_titan.diloco.diloco import SYNC
-from monarch_titan.diloco.state import RESIDUAL
+from monarch_titan.diloco.outer_state import RESIDUAL
 from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch
-from monarch_titan.quorum.sync import Sync
+from monarch_titan.quorum.replica_sync import ReplicaSync
 from monarch_titan.rank.context import ReplicaContext
-from monarch_titan.rank.progress import Phase
+from monarch_titan.rank.progress import TrainingPhase
 from monarch_titan.rank.tensors import from_rank_0, local
 from monarch_titan.runtime import shared_files, tasks
-from monarch_titan.snapshots.slots import Written
+from monarch_titan.snapshots.slots import WrittenSnapshot
 from monarch_titan.snapshots.snapshot import Snapshot, identity, is_plain
 from monarch_titan.titan.text.local_text import tokens_by_reader
 from monarch_titan.training.batches.replica_data import ReplicaData
-from monarch_titan.training.recovery.copies import Copies
+from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints
 from monarch_titan.training.saving import save
-from monarch_titan.training.saving.files import Activity, Saver, Shares, discard
-from monarch_titan.training.saving.manifest_writer import Capture, ManifestWriter
-from monarch_titan.training.saving.recorder import Recorder
-from monarch_titan.training.saving.save import REPLICA, CapturedState, Sharing, Tensors
+from monarch_titan.training.saving.manifest_writer import CapturedValues, ManifestWriter
+from monarch_titan.training.saving.rank_files import SaveActivity, SavingPeer, SharedFiles, discard
+from monarch_titan.training.saving.recorder import RunRecorder
+from monarch_titan.training.saving.save import REPLICA, CapturedState, TensorAccess, TensorSharing
 
 MIN_FREE_BYTES = 2**16
 """A disk with fewer free bytes counts as full. File systems rarely report exactly zero."""
@@ -59,15 +59,15 @@ POLL_SECONDS = 0.5
 class CheckpointContents:
     """The objects whose state a checkpoint has, or describes in its manifest."""
 
-    sync: Sync
+    sync: ReplicaSync
     data: ReplicaData
-    copies: Copies
+    copies: InMemoryCheckpoints
     model_parts: list[torch.nn.Module]
     device: torch.device
     monarch: Monarch
     options: dict[str, Any]
     """The run's options, as checkpoints record them."""
-    recorder: Recorder
+    recorder: RunRecorder
 
 
 class BackgroundSaves:
@@ -83,7 +83,7 @@ class BackgroundSaves:
         context: ReplicaContext,
         saved: CheckpointContents,
         retire: Callable[[int], None],
-        capture: Callable[[Tensors], CapturedState],
+        capture: Callable[[TensorAccess], CapturedState],
     ) -> None:
         self._context = context
         self._saved = saved
@@ -93,7 +93,7 @@ class BackgroundSaves:
         self._copies = saved.copies
         self._manifest_writer = ManifestWriter(context.run_folder.path, saved.options, context.positions, context.rank)
         self._running: Future[CheckpointException | None] | None = None
-        self._activity = Activity()
+        self._activity = SaveActivity()
         self._paused = 0.0
         """Seconds for which training has waited for the running save, before ``_paused_since``."""
         self._paused_since: float | None = None
@@ -153,7 +153,7 @@ class BackgroundSaves:
             return not wait([running], POLL_SECONDS).done and time.monotonic() < deadline
 
         while not running.done() and time.monotonic() < deadline:
-            with self._context.progress.waiting(Phase.PAUSE):
+            with self._context.progress.waiting(TrainingPhase.PAUSE):
                 written = activity.bytes
                 while waits() and activity.uses_disk and activity.bytes == written:
                     pass
@@ -169,21 +169,21 @@ class BackgroundSaves:
     def _paused_seconds(self) -> float:
         return self._paused + (0.0 if (since := self._paused_since) is None else time.monotonic() - since)
 
-    def _shares(self, folder: Path, activity: Activity) -> Shares:
+    def _shares(self, folder: Path, activity: SaveActivity) -> SharedFiles:
         """Return this rank's shares among the members of the last quorum."""
         context = self._context
         quorum, members = self._sync.savers()
         if not members or is_successor(folder):
             members = {context.replica: context.attempt}
 
-        def saver(replica: int, attempt: int) -> Saver:
+        def saver(replica: int, attempt: int) -> SavingPeer:
             step_dir = context.folder_of(replica, folder)
-            return Saver(
+            return SavingPeer(
                 folder=step_dir,
                 is_done=lambda: context.members.has_ended(replica, attempt) or bool(_has_manifest(step_dir)),
             )
 
-        return Shares(
+        return SharedFiles(
             savers=[saver(replica, attempt) for replica, attempt in members.items()],
             own=list(members).index(context.replica),
             rank=dist.get_rank(),
@@ -198,18 +198,20 @@ class BackgroundSaves:
         return dist.new_group(backend="gloo", timeout=timedelta(seconds=DAY))
 
     def _prepare(
-        self, step: int, folder: Path, staged: tuple[Snapshot, Future[Written]] | None, *, last: bool
+        self, step: int, folder: Path, staged: tuple[Snapshot, Future[WrittenSnapshot]] | None, *, last: bool
     ) -> Callable[[], CheckpointException | None]:
         """Capture the state, and return the function that writes it.
 
         If the write fails, that function returns the exception on all ranks instead of raising it.
         """
         began = self._paused_since or 0.0
-        activity = Activity()
+        activity = SaveActivity()
         group = self._group
         equal = self._sync.equal_tensors() if staged is None else staged[0].equal
         reader = _live if staged is None else functools.partial(_staged, *staged)
-        captured = self._capture_state(Tensors(sharing=self._sharing(equal, last=last), equal=equal, reader=reader))
+        captured = self._capture_state(
+            TensorAccess(sharing=self._sharing(equal, last=last), equal=equal, reader=reader)
+        )
         shares = self._shares(folder, activity)
         rest = self._capture(last=last)
         data = self._saved.data
@@ -262,28 +264,28 @@ class BackgroundSaves:
 
     def _sharing(
         self, equal: Collection[Hashable], *, last: bool
-    ) -> Callable[[tuple[Any, ...], torch.Tensor], Sharing]:
+    ) -> Callable[[tuple[Any, ...], torch.Tensor], TensorSharing]:
         """Return the function that tells which tensors the replicas have in common."""
         if not self._sync.has_peers:
-            return lambda *_: Sharing.OWN
+            return lambda *_: TensorSharing.OWN
         buffers = {identity(local(buffer)) for model in self._saved.model_parts for buffer in model.buffers()}
         equal_models = self._sync.peers_have_same_model(last=last)
         equal_optimizers = self._sync.averages_gradients
-        once = Sharing.OWN if self._saved.monarch.save_inner_optimizer == "each" else Sharing.ANY
+        once = TensorSharing.OWN if self._saved.monarch.save_inner_optimizer == "each" else TensorSharing.ANY
 
-        def sharing(path: tuple[Any, ...], tensor: torch.Tensor) -> Sharing:
+        def sharing(path: tuple[Any, ...], tensor: torch.Tensor) -> TensorSharing:
             if len(path) == 1:  # TorchTitan nests all but the model
                 common = identity(tensor) in equal or (equal_models and identity(tensor) not in buffers)
-                return Sharing.EQUAL if common else Sharing.OWN
+                return TensorSharing.EQUAL if common else TensorSharing.OWN
             if path[:2] == (REPLICA, SYNC):
-                return Sharing.OWN if path[2].startswith(RESIDUAL) else Sharing.EQUAL
+                return TensorSharing.OWN if path[2].startswith(RESIDUAL) else TensorSharing.EQUAL
             if equal_optimizers and path[0] in ("optimizer", "ema"):
-                return Sharing.EQUAL
-            return once if path[0] == "optimizer" else Sharing.OWN
+                return TensorSharing.EQUAL
+            return once if path[0] == "optimizer" else TensorSharing.OWN
 
         return sharing
 
-    def _capture(self, *, last: bool) -> Capture:
+    def _capture(self, *, last: bool) -> CapturedValues:
         saved = self._saved
         sync = self._sync
         manifest = RankManifest(
@@ -298,7 +300,7 @@ class BackgroundSaves:
             members=sync.participants(),
             within_window=last and sync.has_local_steps,
         )
-        return Capture(
+        return CapturedValues(
             manifest=manifest,
             loader_states=pickle.dumps(saved.data.loader_states()),
             committed=saved.data.committed_batches,
@@ -311,7 +313,7 @@ def _live(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
     return lambda: tensor if whole else tensor.detach().to("cpu", copy=True)
 
 
-def _staged(snapshot: Snapshot, written: Future[Written], tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
+def _staged(snapshot: Snapshot, written: Future[WrittenSnapshot], tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
     """Read a tensor from the snapshot. A tensor that the snapshot lacks (only checkpoints have it) is copied now."""
     if (index := snapshot.index(tensor)) is None:
         copy = tensor.detach().to("cpu", copy=True)
@@ -329,7 +331,7 @@ def _has_manifest(step_dir: Path) -> bool | None:
     return None
 
 
-def _error_of(write: Callable[[], None], activity: Activity) -> OSError | None:
+def _error_of(write: Callable[[], None], activity: SaveActivity) -> OSError | None:
     try:
         with activity.on_disk():
             write()

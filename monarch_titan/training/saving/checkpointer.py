@@ -1,9 +1,9 @@
 """Checkpoints of a replica, from which a killed run resumes bit for bit.
 
-They hold TorchTitan's state, and its checkpointer loads them. This module adds the parts with ``Use.CHECKPOINT``, such
-as the global parameters, the outer optimizer and the random number generators. It also decides when to save: at the
-first committed outer step at or after a multiple of ``checkpoint.interval``. All replicas save at that step, so their
-folders together hold the whole run.
+They hold TorchTitan's state, and its checkpointer loads them. This module adds the parts with
+``StateScope.CHECKPOINT``, such as the global parameters, the outer optimizer and the random number generators. It also
+decides when to save: at the first committed outer step at or after a multiple of ``checkpoint.interval``. All replicas
+save at that step, so their folders together hold the whole run.
 
 The last step always saves the full state, so that the run can be extended. The model-only checkpoint that TorchTitan
 would save instead (``checkpoint.last_save_model_only``) goes to a separate folder, ``model``.
@@ -31,25 +31,21 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 
-from monarch_titan.checkpoints.folder.files import (
-    DATA_LAYOUT,
-    read_manifest,
-    read_options,
-    step_folder,
-)
-from monarch_titan.checkpoints.folder.history import History, HistoryUnreadable
+from monarch_titan.checkpoints.folder.history import HistoryUnreadable, RunHistory
 from monarch_titan.checkpoints.folder.retention import keep_before_spikes, newest_until, retire
 from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.step_files import DATA_LAYOUT, read_manifest, read_options, step_folder
 from monarch_titan.control.events import ExportRefused, WriteFailed
+from monarch_titan.installation.stock import users_methods
 from monarch_titan.options.given import is_within
-from monarch_titan.rank.clock import Clock
 from monarch_titan.rank.context import ReplicaContext
-from monarch_titan.rank.parts import StateTable, Use
-from monarch_titan.rank.progress import Phase, TimeCategory
+from monarch_titan.rank.progress import TimeCategory, TrainingPhase
 from monarch_titan.rank.randomness import RANDOM
+from monarch_titan.rank.state_parts import StateScope, StateTable
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import on_all_ranks
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import sync_paths
+from monarch_titan.runtime.file_io import sync_paths
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.stored.config import read_config
 from monarch_titan.stored.step import config_of
@@ -63,13 +59,12 @@ from monarch_titan.titan.stepping.optimizers import ChangedOptions
 from monarch_titan.titan.text.local_text import data_layout
 from monarch_titan.training.callbacks import CALLBACKS, SHARDS
 from monarch_titan.training.saving.background import BackgroundSaves, CheckpointContents, failure_reason
-from monarch_titan.training.saving.files import discard
 from monarch_titan.training.saving.final_model import save_once
+from monarch_titan.training.saving.rank_files import discard
 from monarch_titan.training.saving.rank_layout import ONE_RANK, RankLayout
 from monarch_titan.training.saving.rank_values import DATALOADER, RankValues
-from monarch_titan.training.saving.save import REPLICA, CapturedState, Tensors
+from monarch_titan.training.saving.save import REPLICA, CapturedState, TensorAccess
 from monarch_titan.training.saving.verification import verify_checkpoint
-from monarch_titan.upstream.stock import users_methods
 
 logger = logging.getLogger(__name__)
 
@@ -119,7 +114,7 @@ class ReplicaCheckpoints(bases.Checkpointer):
     def attach_to_replica(
         self,
         context: ReplicaContext,
-        clock: Clock,
+        clock: StepClock,
         changed_options: ChangedOptions | None,
         layout: RankLayout = ONE_RANK,
         *,
@@ -178,7 +173,7 @@ class ReplicaCheckpoints(bases.Checkpointer):
             state.pop(RANDOM, None)  # its writer may draw these numbers too
         with torch.no_grad():
             dcp.load({REPLICA: state}, storage_reader=reader, planner=self.__planner(folder))
-            table.load(Use.CHECKPOINT, state)
+            table.load(StateScope.CHECKPOINT, state)
         if manifest.within_window and not self.__has_own_batches(folder):
             self.__sync.restart_from_globals()  # the window's batches are read again
         if self.__loads_positions:
@@ -385,7 +380,7 @@ class ReplicaCheckpoints(bases.Checkpointer):
             with torch.no_grad():
                 ReplicaCheckpoints._save(self, step, last_step=True)
 
-    def __capture(self, tensors: Tensors) -> CapturedState:
+    def __capture(self, tensors: TensorAccess) -> CapturedState:
         names = self.states.keys() - {*SHARDED, REPLICA}
 
         def by_rank(path: tuple[Any, ...]) -> bool:
@@ -421,10 +416,10 @@ class ReplicaCheckpoints(bases.Checkpointer):
         for folder in old:
             self.purge_queue.put(str(folder))
 
-    def __history(self) -> History:
+    def __history(self) -> RunHistory:
         with contextlib.suppress(HistoryUnreadable):  # the limits in the steps still hold
             return self.__context.run_folder.history()
-        return History()
+        return RunHistory()
 
     def __limit_of(self, step: int) -> int:
         """Return the ``keep_latest_k`` that a step was saved with, or 0 if it is exempt."""
@@ -476,7 +471,7 @@ class ReplicaCheckpoints(bases.Checkpointer):
         self.folder = str(folder.parent)
         self.last_save_in_hf = False
         try:
-            with self.__context.progress.waiting(Phase.PAUSE):
+            with self.__context.progress.waiting(TrainingPhase.PAUSE):
                 self.__write_last(step, functools.partial(save_model, self, step), folder)
                 if dist.get_rank() == 0:
                     record_routing(step_folder(Path(checkpoint_folder), step), folder)
@@ -503,7 +498,7 @@ class _Parts:
     table: StateTable
 
     def state_dict(self) -> dict[str, Any]:
-        return self.table.save(Use.CHECKPOINT)
+        return self.table.save(StateScope.CHECKPOINT)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.table.load(Use.CHECKPOINT, state)
+        self.table.load(StateScope.CHECKPOINT, state)

@@ -18,7 +18,7 @@ from pathlib import Path
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.tensors import from_rank_0
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import link_folder
+from monarch_titan.runtime.file_io import link_folder
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 
 POLL_SECONDS = 0.1

@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from monarch_titan.checkpoints.folder.assets import ASSETS, asset_files
-from monarch_titan.checkpoints.folder.files import (
+from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.step_files import (
     CONFIG,
     DATA_FILES,
     FIRST_MODEL,
@@ -18,20 +20,18 @@ from monarch_titan.checkpoints.folder.files import (
     write_options,
     write_positions,
 )
-from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.files import sync_paths, write_atomically
+from monarch_titan.runtime.file_io import sync_paths, write_atomically
 from monarch_titan.titan.text.local_text import MANIFEST
-from monarch_titan.training.saving.files import File
+from monarch_titan.training.saving.rank_files import WrittenFile
 
 LoaderStates: TypeAlias = dict[int, dict[int, Any]]
 """Shard -> batches drawn -> state of one rank's dataloader."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Capture:
+class CapturedValues:
     """A rank's values at the step of a checkpoint, besides its tensors."""
 
     manifest: RankManifest
@@ -58,7 +58,7 @@ class ManifestWriter:
         self._run_files = _read_run_files(RunFolder(run), options) if rank == 0 else {}
         self._last: LoaderStates = {}
 
-    def collect(self, capture: Capture, offered: Sequence[bytes]) -> list[Any]:
+    def collect(self, capture: CapturedValues, offered: Sequence[bytes]) -> list[Any]:
         """Gather the positions for ``write``, and return the committed one of each shard.
 
         Args:
@@ -68,7 +68,7 @@ class ManifestWriter:
         known = ((self._last.get(shard, {}), count) for shard, count in enumerate(capture.committed))
         return [states[max(drawn)] for states, count in known if (drawn := [each for each in states if each <= count])]
 
-    def write(self, folder: Path, capture: Capture, files: Sequence[File], record: RunRecord) -> None:
+    def write(self, folder: Path, capture: CapturedValues, files: Sequence[WrittenFile], record: RunRecord) -> None:
         """Write the remaining files and then the manifest. All of it is durable on return. Raises OSError.
 
         Args:
@@ -86,7 +86,7 @@ class ManifestWriter:
         sync_paths(folder)  # after a crash, a manifest must not exist without its files
         manifest.with_files(folder, names, {file.name: (file.size, file.sha256) for file in files}).write(folder)
 
-    def _all_shards(self, capture: Capture, offered: Sequence[bytes]) -> LoaderStates:
+    def _all_shards(self, capture: CapturedValues, offered: Sequence[bytes]) -> LoaderStates:
         """Add the committed position of each shard that others read, or else the closest one before it."""
         loader_states = pickle.loads(capture.loader_states)
         others = [self._last, *map(pickle.loads, offered)]

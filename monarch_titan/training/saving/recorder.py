@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
 from monarch_titan.checkpoints.folder.run_record import EndCause, MakeUp, RunRecord
-from monarch_titan.rank.clock import Clock
-from monarch_titan.rank.parts import Part, Use
+from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.training.batches.replica_data import ReplicaData
 
@@ -17,10 +17,10 @@ TokensByReader: TypeAlias = Mapping[str, list[int]]
 """A data-parallel rank -> the tokens that it has read from each source."""
 
 
-class Recorder:
+class RunRecorder:
     """Counts on from the record of a start, by the batches that are in the weights."""
 
-    def __init__(self, start: RunRecord, options: TitanOptions, clock: Clock, data: ReplicaData) -> None:
+    def __init__(self, start: RunRecord, options: TitanOptions, clock: StepClock, data: ReplicaData) -> None:
         self._start = start
         self._clock = clock
         self._data = data
@@ -30,8 +30,8 @@ class Recorder:
         self._offset = start.tokens or 0
         """The tokens in the weights, less those of the batches that the data has counted."""
 
-    def parts(self) -> list[Part]:
-        return [Part("token_offset", Use.SHARED, lambda: self._offset, self._load_offset)]
+    def parts(self) -> list[StatePart]:
+        return [StatePart("token_offset", StateScope.SHARED, lambda: self._offset, self._load_offset)]
 
     def _load_offset(self, offset: int) -> None:
         self._offset = offset

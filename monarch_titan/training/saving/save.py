@@ -25,10 +25,10 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.distributed.tensor import DTensor
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.files import manifest_path
+from monarch_titan.checkpoints.folder.step_files import manifest_path
 from monarch_titan.runtime import shared_files
 from monarch_titan.snapshots.snapshot import identity, is_plain
-from monarch_titan.training.saving.files import File, Item, Shares
+from monarch_titan.training.saving.rank_files import CheckpointItem, SharedFiles, WrittenFile
 from monarch_titan.training.saving.rank_values import DATALOADER, OF_RANKS, RankPlan, hash_of, index_in_state, separate
 
 # The keys that the controller reads to reshard the data.
@@ -42,7 +42,7 @@ LOADER = f"{DATALOADER}."
 """The beginning of the keys of TorchTitan's dataloader."""
 
 
-class Sharing(Enum):
+class TensorSharing(Enum):
     """The relation of a tensor to the tensors of the same name in other replicas."""
 
     OWN = auto()
@@ -52,10 +52,10 @@ class Sharing(Enum):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Tensors:
+class TensorAccess:
     """Tells a save how to read the tensors of a state, and which of them are shared or equal."""
 
-    sharing: Callable[[tuple[Any, ...], torch.Tensor], Sharing]
+    sharing: Callable[[tuple[Any, ...], torch.Tensor], TensorSharing]
     """Classifies a local shard, given its path in the nested state."""
     equal: Mapping[Hashable, torch.Tensor]
     """``identity`` of a tensor -> another tensor with the same bytes."""
@@ -72,7 +72,12 @@ class CapturedState(dcp.DefaultSavePlanner):
     """
 
     def __init__(
-        self, state: Mapping[str, Any], tensors: Tensors, by_rank: Callable[[tuple[Any, ...]], bool], *, reports: bool
+        self,
+        state: Mapping[str, Any],
+        tensors: TensorAccess,
+        by_rank: Callable[[tuple[Any, ...]], bool],
+        *,
+        reports: bool,
     ) -> None:
         super().__init__()
         self._reports = reports
@@ -83,25 +88,25 @@ class CapturedState(dcp.DefaultSavePlanner):
         self._local_plan = replace(plan, items=[item for item in plan.items if item.index.fqn not in others])
         whole = (item.index for item in self._local_plan.items if item.type is not WriteItemType.SHARD)
         self._compared = [index for index in whole if dist.get_world_size() > 1 and by_rank(self.mappings[index.fqn])]
-        self.items: dict[MetadataIndex, tuple[Item, Sharing]] = {}
+        self.items: dict[MetadataIndex, tuple[CheckpointItem, TensorSharing]] = {}
         """Equal tensors have the same Item."""
-        known: dict[Hashable, tuple[Item, Sharing]] = {}
+        known: dict[Hashable, tuple[CheckpointItem, TensorSharing]] = {}
         for request in self._local_plan.items:
             name = request.index.fqn
             value = self.lookup_object(request.index)
             if request.type is WriteItemType.BYTE_IO:
                 is_position = name.startswith((COMMITTED, TRAINED, LOADER))
-                item = Item(name=name, value=_captured(value), for_controller=is_position)
-                self.items[request.index] = item, Sharing.OWN
+                item = CheckpointItem(name=name, value=_captured(value), for_controller=is_position)
+                self.items[request.index] = item, TensorSharing.OWN
             elif not (is_plain(value) and value.dim() and value.numel()):
-                self.items[request.index] = Item(name=name, value=tensors.reader(value)), Sharing.OWN
+                self.items[request.index] = CheckpointItem(name=name, value=tensors.reader(value)), TensorSharing.OWN
             else:
                 tensor = tensors.equal.get(identity(value), value)
                 if (key := identity(tensor)) not in known:
                     sharing = tensors.sharing(self.mappings[name], value)
                     read = tensors.reader(tensor)
                     known[key] = (
-                        Item(name=name, value=read, size=tensor.nbytes, equal=sharing is Sharing.EQUAL),
+                        CheckpointItem(name=name, value=read, size=tensor.nbytes, equal=sharing is TensorSharing.EQUAL),
                         sharing,
                     )
                 self.items[request.index] = known[key]
@@ -140,21 +145,21 @@ def _captured(value: object) -> Callable[[], object]:
 
 
 class _Writer(dcp.FileSystemWriter):
-    """Writes the data files of ``training.saving.files``, and torch's own ``.metadata``."""
+    """Writes the data files of ``training.saving.rank_files``, and torch's own ``.metadata``."""
 
-    def __init__(self, folder: Path, shares: Shares, positions: bytes) -> None:
+    def __init__(self, folder: Path, shares: SharedFiles, positions: bytes) -> None:
         super().__init__(folder)
         self._folder = folder
         self._shares = shares
         self._positions = positions
-        self.files: list[File] = []
+        self.files: list[WrittenFile] = []
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> torch.futures.Future[list[WriteResult]]:
         assert isinstance(planner, CapturedState)
         planned = {each.index: planner.items[index_in_state(each.index)] for each in plan.items}
         items = {id(item): (item, sharing) for item, sharing in planned.values()}
-        own = [item for item, sharing in items.values() if sharing is Sharing.OWN]
-        common = [item for item, sharing in items.values() if sharing is not Sharing.OWN]
+        own = [item for item, sharing in items.values() if sharing is TensorSharing.OWN]
+        common = [item for item, sharing in items.values() if sharing is not TensorSharing.OWN]
         places: dict[int, tuple[str, int, int]] = {}
         with self._shares.activity.on_disk():
             for file, file_items in self._shares.write(own, common):
@@ -182,8 +187,8 @@ class _Writer(dcp.FileSystemWriter):
 
 
 def write(
-    state: CapturedState, folder: Path, shares: Shares, positions: bytes, group: dist.ProcessGroup | None
-) -> list[File]:
+    state: CapturedState, folder: Path, shares: SharedFiles, positions: bytes, group: dist.ProcessGroup | None
+) -> list[WrittenFile]:
     """Write a checkpoint with all ranks, and return this rank's files. Raises CheckpointException on all.
 
     Args:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from monarch_titan.installation.stock import method_hash, releases, users_methods
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan import bases
 from monarch_titan.titan.compat import owner
 from monarch_titan.training.saving.checkpointer import ReplicaCheckpoints
-from monarch_titan.upstream.stock import method_hash, releases, users_methods
 
 WRITERS = ("dcp_save", "_purge_stale_checkpoints")
 """The methods of TorchTitan's way to save, which a replica calls at most for the final model."""

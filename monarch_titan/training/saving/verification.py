@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from monarch_titan.checkpoints.folder.files import (
+from monarch_titan.checkpoints.folder.step_files import (
     CheckpointCorrupt,
     FileDamaged,
     RankManifest,
@@ -15,17 +15,17 @@ from monarch_titan.checkpoints.folder.files import (
     read_manifest,
     verify,
 )
-from monarch_titan.rank.progress import Phase, Progress
+from monarch_titan.rank.progress import ProgressTracker, TrainingPhase
 from monarch_titan.runtime import shared_files
 
 THREADS = 4
 """Threads with which each rank verifies files. Hashing releases the GIL."""
 
 
-def verify_checkpoint(folder: Path, progress: Progress) -> None:
+def verify_checkpoint(folder: Path, progress: ProgressTracker) -> None:
     """Verify all files of a step's folder, with all ranks. Raises FileDamaged on all."""
     faults: list[FileDamaged | None] = [None] * dist.get_world_size()
-    with progress.waiting(Phase.PAUSE):
+    with progress.waiting(TrainingPhase.PAUSE):
         own = _first_fault(folder, progress)
     with progress.waiting():  # a rank whose disk hangs is found by its own heartbeats
         dist.all_gather_object(faults, own)
@@ -47,7 +47,7 @@ def files_of_rank(folder: Path, rank: int, ranks: int) -> list[tuple[RankManifes
     return files[sharers.index(rank) :: len(sharers)]
 
 
-def _first_fault(folder: Path, progress: Progress) -> FileDamaged | None:
+def _first_fault(folder: Path, progress: ProgressTracker) -> FileDamaged | None:
     try:
         shared_files.wait_for(manifest_path(folder, 0))  # the controller has seen it
         files = files_of_rank(folder, dist.get_rank(), dist.get_world_size())
@@ -56,7 +56,7 @@ def _first_fault(folder: Path, progress: Progress) -> FileDamaged | None:
     pool = ThreadPoolExecutor(THREADS)
     try:
         for checked in as_completed([pool.submit(verify, folder, *file) for file in files]):
-            with progress.waiting(Phase.PAUSE):  # each file gets the whole time limit
+            with progress.waiting(TrainingPhase.PAUSE):  # each file gets the whole time limit
                 checked.result()
     except FileDamaged as fault:
         return fault

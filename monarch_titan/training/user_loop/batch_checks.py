@@ -8,13 +8,13 @@ import pickle
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from monarch_titan.controller.batch_checks import FIRST
+from monarch_titan.control.reports import FIRST_BATCHES
+from monarch_titan.installation.stock import is_stock
 from monarch_titan.rank.randomness import random_state, set_random_state
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.training.adapter import Rank
-from monarch_titan.training.batches.batch_feed import Draws
+from monarch_titan.training.batches.batch_feed import BatchDraws
 from monarch_titan.training.code_checks import NO_POSITION, READS_AHEAD, fingerprint
-from monarch_titan.upstream.stock import is_stock
+from monarch_titan.training.rank_adapter import RankAdapter
 
 PROBED_STEPS = 2
 
@@ -24,7 +24,7 @@ MOST_PULLS = 1000
 class UsersBatches:
     """Sees the first batch of each step of a replica's rank."""
 
-    def __init__(self, rank: Rank) -> None:
+    def __init__(self, rank: RankAdapter) -> None:
         self._rank = rank
         self._first: list[tuple[int, bytes]] = []
         """The fingerprint of each of the first batches, and the dataloader's state after it."""
@@ -49,7 +49,7 @@ class UsersBatches:
                 self._pulled.append(fingerprint(batch))
             return batch
 
-        return Draws(pull) if self._rank.shares_shards and self._rank.has_users_generator else batches
+        return BatchDraws(pull) if self._rank.shares_shards and self._rank.has_users_generator else batches
 
     def check(self, batch: Any) -> None:
         """Report a batch that the trainer has drawn. Raises ConfigError."""
@@ -89,7 +89,7 @@ class UsersBatches:
         """Enclose a step that has its own data. The controller compares the model's inputs in place of its batches."""
         rank = self._rank
         self._compared_inputs += 1
-        if rank.context is None or self._compared_inputs > FIRST:
+        if rank.context is None or self._compared_inputs > FIRST_BATCHES:
             yield
             return
         inputs = []

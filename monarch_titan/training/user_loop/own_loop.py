@@ -8,7 +8,7 @@ import itertools
 from collections.abc import Generator
 from types import CodeType
 
-from monarch_titan.rank.clock import Clock
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.training.code_checks import LATE_COUNT, CodeChecks
 
 
@@ -20,7 +20,7 @@ class OwnCount:
         loaded: the step of the checkpoint that the replica starts from, or 0.
     """
 
-    def __init__(self, clock: Clock, checks: CodeChecks, counted: int, loaded: int) -> None:
+    def __init__(self, clock: StepClock, checks: CodeChecks, counted: int, loaded: int) -> None:
         self._clock = clock
         self._checks = checks
         self._counted = counted

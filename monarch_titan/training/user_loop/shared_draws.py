@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Literal, TypeAlias
 
-from monarch_titan.rank.randomness import Randomness
+from monarch_titan.rank.randomness import RandomState
 
 Place: TypeAlias = Literal["after an update", "between steps", "before a batch", "after a batch"]
 
@@ -21,7 +21,7 @@ _STEPS_IN_A_ROW = 2
 class SharedDraws:
     """Follows one rank through those places."""
 
-    def __init__(self, randomness: Randomness, seed: int) -> None:
+    def __init__(self, randomness: RandomState, seed: int) -> None:
         self._randomness = randomness
         self._seed = seed
         self._place: Place | None = "between steps"

@@ -15,7 +15,7 @@ from torchtitan.models.common.activation import Sigmoid
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.checks.weight_checks import check_weights
-from monarch_titan.titan.export import Export
+from monarch_titan.titan.export import CheckpointExport
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
 from tests.support import ROOT, python_with
 from tests.support.comparisons.either_version import configured
@@ -96,7 +96,7 @@ def test_export_gives_the_same_logits_and_serves_as_initial_weights(new, name, t
     model = built(config)
     state = {key: tensor for key, tensor in model.state_dict().items() if name == "deepseek_v3" or "bias_E" not in key}
     dcp.load(state, checkpoint_id=checkpoint)  # transformers has a bias for balancing only in DeepSeek's routers
-    export = Export.of(config, checkpoint, weights)
+    export = CheckpointExport.of(config, checkpoint, weights)
     export.begin()
     export.write()
     assert export.finish()
@@ -125,7 +125,8 @@ def test_weights_of_0_3_serve_as_initial_weights_also_from_a_url(old, new, tmp_p
 
 def test_older_torch_refuses_the_new_checkpoint(new):
     code = "import sys, torch; print(torch.__version__ < '2.15')\n"
-    code += "from monarch_titan.titan.saving.checkpoint_reader import Reader; Reader(sys.argv[1]).read_metadata()"
+    code += "from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader\n"
+    code += "CheckpointReader(sys.argv[1]).read_metadata()"
     python = [python_with(3), "-c", code, new / "llama3/checkpoint/step-5"]
     result = subprocess.run(python, cwd=ROOT, capture_output=True, text=True, check=False, timeout=200)
     assert str("ConfigError: torch must be 2.15 or newer" in result.stderr) == result.stdout.strip()

@@ -12,7 +12,7 @@ from pathlib import Path
 from monarch_titan.float8 import driver
 from monarch_titan.float8.compiled import images
 from monarch_titan.float8.driver import CudaDriver, HipDriver
-from monarch_titan.float8.gpu_kernels import Launcher
+from monarch_titan.float8.gpu_kernels import KernelLauncher
 from tests.support.kernels.builds import BUILD, OPERATIONS, names
 
 STREAM = 0x7F00_1234_5678_9ABC
@@ -50,7 +50,7 @@ class StandIn:
         library.driver_recover()
         make = CudaDriver if architecture.startswith("sm_") else HipDriver
         self.stream = STREAM
-        self.launcher = Launcher(
+        self.launcher = KernelLauncher(
             make(1, self.path), architecture, 304, lambda: self.stream, images(folder, architecture)
         )
         self.record()

@@ -7,17 +7,17 @@ from types import SimpleNamespace
 
 import cloudpickle
 
-from monarch_titan.control.causes import Kind
-from monarch_titan.control.contracts import Allocation, Failure, Leave
+from monarch_titan.control.causes import FailureKind
+from monarch_titan.control.contracts import ExitPermission, HostAllocation, ReplicaFailure
 from monarch_titan.control.events import SpareReady
-from monarch_titan.control.strikes import Strikes
+from monarch_titan.control.strikes import HostStrikes
 from monarch_titan.host.services import HostServer
 from monarch_titan.plugin.run import build_controller
 from monarch_titan.replica.rank_runner import RankRunner
 from monarch_titan.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import CAUSE_SECONDS, HEARTBEAT_SECONDS
-from monarch_titan.snapshots.store import Store
+from monarch_titan.snapshots.store import SnapshotStore
 from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories.lighthouse import Lighthouse
 from tests.simulators.histories.network import LATENCY, Host, Network
@@ -49,7 +49,7 @@ class Watcher:
         """A weight of a replica has got a wrong value."""
 
     def on_end(self, replica, cause):
-        """A replica's process has ended, with the ``Cause`` of an error or with None."""
+        """A replica's process has ended, with the ``RankFailure`` of an error or with None."""
 
     def on_release(self, replica):
         """The controller lets a finished replica exit."""
@@ -59,7 +59,7 @@ class Watcher:
         return True
 
 
-class Hosts(Allocation):
+class Hosts(HostAllocation):
     """The one host of a replica or spare."""
 
     def __init__(self, host, *, is_shared):
@@ -73,7 +73,7 @@ class Hosts(Allocation):
         self.was_excluded = False
         self.slow_until = 0.0
         self.disk_full_until = 0.0
-        self.note_wrong_numbers = Strikes().add
+        self.note_wrong_numbers = HostStrikes().add
 
     async def lost(self):
         await self.is_gone.wait()
@@ -152,10 +152,10 @@ class Replica:
         """Whether it has a training state, or has been told to load one that is saved."""
         return not self.runner.launch.sources.heals or (self.context is not None and self.context.has_work)
 
-    def die(self, cause=KILLED, kind=Kind.UNCLEAR):
+    def die(self, cause=KILLED, kind=FailureKind.UNCLEAR):
         self.cluster.watcher.on_crash(self)
         self.process.kill()
-        self._end(self.cluster.timing.notice, Failure(cause=cause, kind=kind, rank=0))
+        self._end(self.cluster.timing.notice, ReplicaFailure(cause=cause, kind=kind, rank=0))
 
     # In its process ---------------------------------------------------------------------------------------------------
 
@@ -168,7 +168,7 @@ class Replica:
         self.cluster.watcher.on_crash(self)
         self.cluster.watcher.on_end(self, cause)
         details = {"kind": cause.kind, "state_fault": cause.state_fault, "damaged_file": cause.damaged_file}
-        self._end(CAUSE_SECONDS, Failure(cause=cause.text, rank=0, **details))
+        self._end(CAUSE_SECONDS, ReplicaFailure(cause=cause.text, rank=0, **details))
 
     def _build(self):
         """Half of a start passes before the trainer connects to the lighthouse, or all if it has to heal."""
@@ -221,7 +221,7 @@ class Replica:
             has_hung = heartbeat.late and self._was_late
             self._was_late = heartbeat.late
         if has_hung:
-            self.die(HUNG, Kind.HANG)
+            self.die(HUNG, FailureKind.HANG)
         seconds = HEARTBEAT_SECONDS + ((heartbeat.longest or 0.0) if self._was_late else 0.0)
         self._scheduler.later(seconds, self._watch_for_hangs)
 
@@ -245,7 +245,7 @@ class Replica:
             await asyncio.wait([self._result], timeout=0.1)
         if not self.process.is_alive:
             return
-        if isinstance(order, Leave):
+        if isinstance(order, ExitPermission):
             self.cluster.watcher.on_release(self)
         await first_result(self.runner.tell(pickle.loads(pickle.dumps(order))), self.run())
 
@@ -285,7 +285,7 @@ class Cluster:
         self._over = Condition(scheduler)
         self.allocations = []
         self._received = None
-        self._local_store = Store(shared=True, available=lambda: HOST_MEMORY)
+        self._local_store = SnapshotStore(shared=True, available=lambda: HOST_MEMORY)
         self._local_host = self._new_host(self._local_store) if is_local else None
         if not is_local:
             plan.config.monarch.scheduler = "ssh"
@@ -373,7 +373,7 @@ class Cluster:
 
     async def allocate(self, name):
         await asyncio.sleep(self.queue_seconds.pop(name, LAUNCH_SECONDS))
-        host = self._local_host or self._new_host(Store(shared=False, available=lambda: HOST_MEMORY))
+        host = self._local_host or self._new_host(SnapshotStore(shared=False, available=lambda: HOST_MEMORY))
         self.allocations.append(hosts := Hosts(host, is_shared=host is self._local_host))
         return hosts
 

@@ -3,7 +3,7 @@
 import contextlib
 import functools
 
-from monarch_titan.control.folder.requests import Refused
+from monarch_titan.control.folder.requests import RequestRefused
 from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories.history import ALL
 
@@ -199,7 +199,7 @@ class Strikes:
 
     def scale(self, fault, victims):
         def request():
-            with contextlib.suppress(Refused):
+            with contextlib.suppress(RequestRefused):
                 self._cluster.controller.scale(fault.replicas, "the history")
 
         self._cluster.in_controller(request)

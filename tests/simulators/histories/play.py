@@ -31,8 +31,8 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.errors import RunFailed
 from monarch_titan.plugin.prepare import prepare
-from monarch_titan.quorum.comparison import StateDamaged
 from monarch_titan.quorum.manager import StateIsWrong
+from monarch_titan.quorum.replica_comparison import StateDamaged
 from monarch_titan.training.recovery import rejoin
 from tests.simulators.histories import seams, tally
 from tests.simulators.histories.cluster import Cluster, Watcher

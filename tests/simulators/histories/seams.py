@@ -67,13 +67,13 @@ def full_gpus():
     """Sum gradients in place, and pass an outer state in host memory one tensor at a time. Each tensor is a bucket."""
     return _patched(
         {
-            "monarch_titan.quorum.headroom.Headroom.allows_overlap": lambda *_: False,
-            "monarch_titan.quorum.headroom.Headroom.fits_now": lambda *_: False,
+            "monarch_titan.quorum.memory_headroom.MemoryHeadroom.allows_overlap": lambda *_: False,
+            "monarch_titan.quorum.memory_headroom.MemoryHeadroom.fits_now": lambda *_: False,
             "monarch_titan.synchronous.buckets._layers": lambda _, parameters: [
                 [index] for index in range(len(parameters))
             ],
             "monarch_titan.synchronous.buckets.MIN_NUMEL": 1,
-            "monarch_titan.diloco.state.PIECE": 100,
+            "monarch_titan.diloco.outer_state.PIECE": 100,
         }
     )
 

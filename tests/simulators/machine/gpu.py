@@ -1,4 +1,4 @@
-"""A GPU for the real ``Launcher``: an interpreter stands where the driver would."""
+"""A GPU for the real ``KernelLauncher``: an interpreter stands where the driver would."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
-from monarch_titan.float8.gpu_kernels import Launcher
-from monarch_titan.gpu_check.float8_kernels import Call
+from monarch_titan.float8.gpu_kernels import KernelLauncher
+from monarch_titan.gpu_check.float8_kernels import KernelCall
 from tests.simulators.machine import cdna, code_object, ptx, ptx_program
 from tests.simulators.machine.memory import Fault, Memory, Traffic
 
@@ -57,16 +57,16 @@ class Gpu:
 
     def __init__(self, interpreter: Interpreter, images: Mapping[str, bytes], driver: object = None) -> None:
         self.interpreter = interpreter
-        self.launcher = Launcher(driver or interpreter, interpreter.architecture, 304, lambda: 0, images)
+        self.launcher = KernelLauncher(driver or interpreter, interpreter.architecture, 304, lambda: 0, images)
 
-    def matches_reference(self, call: Call) -> bool:
+    def matches_reference(self, call: KernelCall) -> bool:
         self.interpreter.memory = Memory(call.inputs, call.outputs)
         return call.matches_reference(self.launcher)
 
-    def wrong(self, calls: Iterable[tuple[str, Call]]) -> list[str]:
+    def wrong(self, calls: Iterable[tuple[str, KernelCall]]) -> list[str]:
         """Run labelled calls, and list those whose bytes differ from the reference's."""
         return [f"{call.name} ({label})" for label, call in calls if not self.matches_reference(call)]
 
-    def traffic(self, call: Call) -> Traffic:
+    def traffic(self, call: KernelCall) -> Traffic:
         assert self.matches_reference(call), call.name
         return self.interpreter.memory.traffic()

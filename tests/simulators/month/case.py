@@ -61,11 +61,11 @@ class Case:
         """Return this case with the times that ``plan`` predicts for a recipe on its replicas and hosts."""
         from monarch_titan.config.loader import load
         from monarch_titan.config.resolve import resolving
-        from monarch_titan.estimate.plan import Assumptions, plan
+        from monarch_titan.estimate.plan import PlanAssumptions, plan
 
         layout = f"monarch.num_replicas={self.replicas}", f"monarch.hosts_per_replica={self.hosts}"
         with resolving(load(recipe, *layout), bucket=False) as resolved:
-            job = plan(resolved.config, gpu=None, hosts=None, assumed=Assumptions())
+            job = plan(resolved.config, gpu=None, hosts=None, assumed=PlanAssumptions())
         return replace(
             self,
             step=job.step,

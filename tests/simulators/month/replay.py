@@ -7,7 +7,7 @@ from unittest import mock
 from monarch_titan.control.events import OuterStep, Restarted, Step
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.controller.controller import Controller
-from monarch_titan.controller.resizing import Resizing
+from monarch_titan.controller.resizing import ResizePolicy
 from monarch_titan.errors import RunFailed
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.tasks import cancel
@@ -35,7 +35,7 @@ class Replay:
         self.case = case
         self.change = None
         replicas_needed = Monarch(min_replicas=case.min_replicas).replicas_needed
-        self._resizing = Resizing(case.hosts, speeds or {}, case.replicas, replicas_needed)
+        self._resizing = ResizePolicy(case.hosts, speeds or {}, case.replicas, replicas_needed)
         self.log = []
         self.failure = ""
         self._seconds = Counter()

@@ -10,11 +10,11 @@ from unittest import mock
 
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
-from monarch_titan.launch.agents.ready_host import Host
+from monarch_titan.launch.agents.ready_host import ReadyHost
 from monarch_titan.launch.contracts import HOST_NAME, JobEnded
 from monarch_titan.launch.schedulers.own_job import SlurmJob
 from monarch_titan.launch.schedulers.slurm_allocation import SlurmAllocation
-from monarch_titan.launch.schedulers.ssh import SSH_ERROR, Ssh
+from monarch_titan.launch.schedulers.ssh import SSH_ERROR, SshScheduler
 from monarch_titan.options import schedulers
 from monarch_titan.runtime.timeouts import RETEST_SECONDS, SILENCE_SECONDS, SSH_CONNECT_SECONDS
 from tests.simulators.histories.clock import now
@@ -68,7 +68,9 @@ class Agent:
                 self._next = later(RETEST_SECONDS, self.close)
             return
         unused = {"hostname": "", "address": "", "port": 0, "start": [], "probe": None}
-        self._host = Host(name=self.machine, connection=self, devices=GPUS, fallbacks=self.site.fallbacks, **unused)
+        self._host = ReadyHost(
+            name=self.machine, connection=self, devices=GPUS, fallbacks=self.site.fallbacks, **unused
+        )
         self.site.launcher.table.note_ready(self._slot, self._host)
 
     def note_repair(self):
@@ -221,7 +223,7 @@ class Site:
         (folder / "hosts").mkdir()
         scheduler = self.batch
         if case.scheduler == "ssh":
-            scheduler = Ssh(schedulers.Ssh(names=self.machines, ssh=[]), folder)
+            scheduler = SshScheduler(schedulers.Ssh(names=self.machines, ssh=[]), folder)
             self._stack.enter_context(mock.patch("asyncio.create_subprocess_exec", self._ssh))
         extra = case.extra_hosts
         if case.scheduler == "allocation":

@@ -4,7 +4,7 @@ import contextlib
 import random
 
 from monarch_titan.control import events
-from monarch_titan.control.folder.requests import Refused
+from monarch_titan.control.folder.requests import RequestRefused
 from tests.simulators.histories.clock import now
 from tests.simulators.month.case import HOUR, Case
 from tests.simulators.month.faults import FIRST, Fault
@@ -79,7 +79,7 @@ class Storm(Replay):
         await super()._play(faults)
 
     def _scale(self, replicas):
-        with contextlib.suppress(Refused):
+        with contextlib.suppress(RequestRefused):
             self._controller.scale(replicas, "the storm")
             self._wanted = replicas
             self._training.wake()

@@ -5,8 +5,8 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 from monarch_titan.control import events, reports
-from monarch_titan.control.causes import Kind
-from monarch_titan.control.contracts import Checkpoint, Failure, SaveNow
+from monarch_titan.control.causes import FailureKind
+from monarch_titan.control.contracts import ReplicaFailure, RestartCheckpoint, SaveNow
 from tests.simulators.histories.clock import now
 from tests.simulators.month.site import later
 
@@ -19,12 +19,14 @@ PLAYED_WINDOWS = 4
 HEALING_ATTEMPTS = 4
 
 CAUSES = {
-    "gpu": Failure(cause="AcceleratorError: CUDA error: unspecified launch failure", kind=Kind.GPU_ERROR),
-    "crash": Failure(cause="AcceleratorError: CUDA error: unspecified launch failure", kind=Kind.GPU_ERROR),
-    "hidden": Failure(cause="killed by SIGSEGV"),
-    "hang": Failure(cause="it hung: 100 s in a step", kind=Kind.HANG),
-    "storage": Failure(cause="OSError: [Errno 116] Stale file handle", kind=Kind.OUTAGE),
-    "mistake": Failure(cause="KeyError: 'text'", kind=Kind.MISTAKE),
+    "gpu": ReplicaFailure(cause="AcceleratorError: CUDA error: unspecified launch failure", kind=FailureKind.GPU_ERROR),
+    "crash": ReplicaFailure(
+        cause="AcceleratorError: CUDA error: unspecified launch failure", kind=FailureKind.GPU_ERROR
+    ),
+    "hidden": ReplicaFailure(cause="killed by SIGSEGV"),
+    "hang": ReplicaFailure(cause="it hung: 100 s in a step", kind=FailureKind.HANG),
+    "storage": ReplicaFailure(cause="OSError: [Errno 116] Stale file handle", kind=FailureKind.OUTAGE),
+    "mistake": ReplicaFailure(cause="KeyError: 'text'", kind=FailureKind.MISTAKE),
 }
 
 
@@ -110,7 +112,7 @@ class Replica:
     async def _fail_with_hosts(self):
         cause = await self.hosts.lost()
         if self.launch is None:
-            self._fail(Failure(cause=cause))
+            self._fail(ReplicaFailure(cause=cause))
 
     async def run(self):
         watching = asyncio.create_task(self._fail_with_hosts())
@@ -133,7 +135,7 @@ class Replica:
 
 
 class Training:
-    """Implements the controller's ``Cluster`` and ``Checkpoints``."""
+    """Implements the controller's ``ClusterHandle`` and ``CheckpointCatalog``."""
 
     def __init__(self, site):
         self.site = site
@@ -277,7 +279,7 @@ class Training:
         """As in the product, the first replica gets another's part if none has its own."""
         saved = self._checkpoint
         loaders = [each for each in replicas if each in saved.replicas] or replicas[:1]
-        return Checkpoint(step=await self.last_step(), outer_step=saved.outer_step, replicas=loaders)
+        return RestartCheckpoint(step=await self.last_step(), outer_step=saved.outer_step, replicas=loaders)
 
     async def newest_unread(self):
         return await self.newest(self._checkpoint.replicas)

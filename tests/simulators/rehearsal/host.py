@@ -12,8 +12,8 @@ import torch
 
 from monarch_titan.host.services import HostServer
 from monarch_titan.snapshots import slots
-from monarch_titan.snapshots.memory import Memory
-from monarch_titan.snapshots.store import Label, Store
+from monarch_titan.snapshots.memory import WriterMemory
+from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
 
 HAS_CONTENTS = 2**18
 """The bytes of the largest tensor of float32 that is not hollow."""
@@ -24,10 +24,10 @@ class Host:
 
     def __init__(self, size, ranks):
         self.size, self._ranks = size, ranks
-        self.store = HostServer(os.getcwd(), Store(shared=False, available=self._available)).store
+        self.store = HostServer(os.getcwd(), SnapshotStore(shared=False, available=self._available)).store
         self.peaks = {}
         self._in_files = 0
-        add_segments = Memory._add_segments
+        add_segments = WriterMemory._add_segments
 
         def counted(memory, layout):
             before = memory.size
@@ -37,7 +37,7 @@ class Host:
                 weakref.finalize(memory._segments[-1].mapping, self._count, -added)
             return offsets
 
-        Memory._add_segments = counted
+        WriterMemory._add_segments = counted
 
     def _count(self, size):
         self._in_files += size
@@ -74,6 +74,6 @@ def received(rank_slots, description):
             rank_slots, "_reading", lambda *_: contextlib.nullcontext((connection, blocks, structure, -1))
         ),
         mock.patch.object(slots, "over_tcp", over_tcp),
-        rank_slots.read(slots.Place(store="", replica=1, label=Label(0, 0, "", "peer", 0))) as state,
+        rank_slots.read(slots.SnapshotPlace(store="", replica=1, label=SnapshotLabel(0, 0, "", "peer", 0))) as state,
     ):
         yield state

@@ -27,20 +27,20 @@ import torch
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import FallbackUsed
-from monarch_titan.control.sources import NextQuorum, Sources
+from monarch_titan.control.sources import NextQuorum, RecoverySources
 from monarch_titan.estimate import overheads
 from monarch_titan.estimate.host import usual_free_bytes
 from monarch_titan.estimate.job import measure
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.quorum.state_server import MANAGER, StateServer
-from monarch_titan.rank.context import Assignment
-from monarch_titan.rank.parts import Use
+from monarch_titan.rank.context import ReplicaAssignment
+from monarch_titan.rank.state_parts import StateScope
 from monarch_titan.rank.tensors import local
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.synchronous.overlap import Overlap
+from monarch_titan.synchronous.overlap import OverlappedAllReduce
 from monarch_titan.titan import compat, installed
-from monarch_titan.training.loop import Loop
-from monarch_titan.training.recovery.copies import Copies
+from monarch_titan.training.loop import TrainLoop
+from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints
 from monarch_titan.training.saving.background import BackgroundSaves
 from monarch_titan.training.trainer import rank_of
 from tests.simulators.accelerator import device
@@ -147,17 +147,17 @@ def plain_trainer(config):
 
 
 def member(config, parts, events, returns):
-    history = {"attempt": 1, "sources": Sources((NextQuorum(),))} if returns else {}
+    history = {"attempt": 1, "sources": RecoverySources((NextQuorum(),))} if returns else {}
     folder = os.path.abspath("run/replica_0")
     context = context_of(lighthouse="nowhere", dump_folder=folder, report=events.append, **history)
-    (place := Assignment(context.progress)).give(context)
+    (place := ReplicaAssignment(context.progress)).give(context)
     trainer = config.build(place=place)
     writer = rank_of(trainer).manager.server.writer
     exchange = "after_backward" if config.fault_tolerance.semi_sync_method == "none" else "_outer_steps"
-    count_kernels(Loop, exchange)
-    count_kernels(Overlap, "_on_gradient")
-    parts.watch("outer step", Loop, exchange, when=lambda loop, *_: loop.sync.window_is_over)
-    parts.watch("copy", Copies, "between_steps", writer.finish)
+    count_kernels(TrainLoop, exchange)
+    count_kernels(OverlappedAllReduce, "_on_gradient")
+    parts.watch("outer step", TrainLoop, exchange, when=lambda loop, *_: loop.sync.window_is_over)
+    parts.watch("copy", InMemoryCheckpoints, "between_steps", writer.finish)
     parts.watch("checkpoint", BackgroundSaves, "start", lambda: trainer.checkpointer.maybe_wait_for_saving(600))
     return trainer
 
@@ -165,7 +165,10 @@ def member(config, parts, events, returns):
 def serve(trainer):
     """Take the snapshot for a peer that heals in a quorum, and hold it."""
     loop = rank_of(trainer).membership
-    parts = loop.recovery._table.save(Use.QUORUM) | {MANAGER: rank_of(trainer).manager.state_dict(), "held": False}
+    parts = loop.recovery._table.save(StateScope.QUORUM) | {
+        MANAGER: rank_of(trainer).manager.state_dict(),
+        "held": False,
+    }
     snapshot = Snapshot(parts, loop.sync._stand_ins())
     return loop.writer.start(snapshot).result(), snapshot
 
@@ -174,7 +177,7 @@ def heal(trainer, description):
     loop = rank_of(trainer).membership
     loop.writer.finish()
     with received(loop.writer.slots, description) as state:
-        loop.recovery._table.load(Use.QUORUM, state.parts)
+        loop.recovery._table.load(StateScope.QUORUM, state.parts)
 
 
 def only_steps(trainer, parts, host, steps):
@@ -199,7 +202,7 @@ def slow_readers(trainer, parts, host, steps):
     Beside copies, the checkpoint lasts until the third too, and the one between is left out.
     """
     slots, held = rank_of(trainer).membership.writer.slots, []
-    release, start = Copies.release, BackgroundSaves.start
+    release, start = InMemoryCheckpoints.release, BackgroundSaves.start
 
     def start_after_readers(saves, step, folder):
         if step == 4 and slots.keeps_copies:
@@ -209,9 +212,9 @@ def slow_readers(trainer, parts, host, steps):
         start(saves, step, folder)
 
     BackgroundSaves.start = start_after_readers
-    Copies.release = lambda _, written: held.append(written)
+    InMemoryCheckpoints.release = lambda _, written: held.append(written)
     yield from range(3)
-    Copies.release = release
+    InMemoryCheckpoints.release = release
     yield from range(2)
     host.note_peak("checkpoint")
     written, snapshot = serve(trainer)

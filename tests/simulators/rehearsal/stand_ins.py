@@ -13,14 +13,14 @@ from torch.nn.attention.flex_attention import AuxOutput
 
 from monarch_titan import upstream
 from monarch_titan.float8 import kernels, ops
+from monarch_titan.installation.stock import is_stock
 from monarch_titan.quorum.buffer import SumBuffer
 from monarch_titan.quorum.manager import NEEDS_STATE
 from monarch_titan.rank import process_groups
 from monarch_titan.rank.process_groups import member_name
 from monarch_titan.titan import installed
 from monarch_titan.training import assembly
-from monarch_titan.training.saving import files, save
-from monarch_titan.upstream.stock import is_stock
+from monarch_titan.training.saving import rank_files, save
 from tests.simulators.accelerator.group import HollowGroup
 from tests.support.comparisons.float8_numbers import CAPABILITY
 
@@ -80,8 +80,10 @@ def disk(written):
 
     def write(state, folder, shares, offered, group):
         items = {id(item): (item, sharing) for item, sharing in state.items.values()}.values()
-        common = files.divide([item for item, sharing in items if sharing is not save.Sharing.OWN], len(shares.savers))
-        own = [item for item, sharing in items if sharing is save.Sharing.OWN]
+        common = rank_files.divide(
+            [item for item, sharing in items if sharing is not save.TensorSharing.OWN], len(shares.savers)
+        )
+        own = [item for item, sharing in items if sharing is save.TensorSharing.OWN]
         written.append(sum(item.size for item in (*own, *common[shares.own])))
         folder.mkdir(parents=True)
         (folder / ".metadata").touch()
@@ -135,7 +137,7 @@ def stock_attention():
     return [mock.patch.object(assembly, "is_stock", lambda layer: layer.__name__ in names or is_stock(layer))]
 
 
-class _NoKernels(kernels.Kernels):
+class _NoKernels(kernels.Float8Kernels):
     def launch(self, kernel, operation):
         """Leave the outputs as they were allocated."""
 

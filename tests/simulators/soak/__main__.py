@@ -31,7 +31,7 @@ from monarch_titan.control.events import (
     Restarted,
     SourceUsed,
 )
-from monarch_titan.controller import replacement, stragglers
+from monarch_titan.controller import straggler_replacement, stragglers
 from monarch_titan.host.forkserver import ForkServer
 from tests.simulators.soak import mutations, process
 from tests.simulators.soak.play import Player
@@ -110,8 +110,11 @@ def main():
     os.environ[mutations.VARIABLE] = options.without or ""
     os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), *sys.path])
     mutations.apply()
-    stragglers.MIN_GRACE_SECONDS, replacement.SLOW_WINDOWS = 0.2, 1  # windows are short here, and runs have few
-    replacement.PROBATION_WINDOWS = 0
+    stragglers.MIN_GRACE_SECONDS, straggler_replacement.SLOW_WINDOWS = (
+        0.2,
+        1,
+    )  # windows are short here, and runs have few
+    straggler_replacement.PROBATION_WINDOWS = 0
     upstream.set_monarch_environment()
     soak = Soak(options)
     with upstream.quiet_libraries():

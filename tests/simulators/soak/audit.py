@@ -10,7 +10,7 @@ from pathlib import Path
 
 import monarch_titan as mt
 from monarch_titan.rank.tensors import local
-from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.training.trainer import rank_of
 from tests.support.titan import rows_of
 

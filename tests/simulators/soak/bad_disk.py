@@ -24,12 +24,19 @@ from unittest import mock
 
 import torch
 
-from monarch_titan.checkpoints.folder.files import RankManifest, manifest_path, read_positions, verified
 from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.step_files import RankManifest, manifest_path, read_positions, verified
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.runtime import tasks
-from monarch_titan.training.saving.files import MAX_SHARES, Activity, Item, Saver, Shares, discard
-from monarch_titan.training.saving.manifest_writer import Capture, ManifestWriter
+from monarch_titan.training.saving.manifest_writer import CapturedValues, ManifestWriter
+from monarch_titan.training.saving.rank_files import (
+    MAX_SHARES,
+    CheckpointItem,
+    SaveActivity,
+    SavingPeer,
+    SharedFiles,
+    discard,
+)
 
 REPLICAS = 16
 LONGEST_WAIT, STALL, HUNG = 0.4, 0.5, 120.0
@@ -69,7 +76,7 @@ class Save:
         self._rates["stall"] = dice.choice([0, 0, 0, 0.002])
         self.folders = [run / f"replica_{replica}/checkpoint/step-1" for replica in range(REPLICAS)]
         self._savers = [
-            Saver(folder=folder, is_done=lambda n=n: n in self._ended) for n, folder in enumerate(self.folders)
+            SavingPeer(folder=folder, is_done=lambda n=n: n in self._ended) for n, folder in enumerate(self.folders)
         ]
         self._values = {f"weight{n}": torch.full((64,), float(seed + n)) for n in range(REPLICAS)}
         self._saved = {name: _saved(value) for name, value in self._values.items()}
@@ -92,15 +99,18 @@ class Save:
     def _write(self, replica):
         folder, loader_states = self.folders[replica], pickle.dumps({replica: {1: replica}})
         place = {"savers": self._savers, "own": replica, "rank": 0, "occasion": str(self._seed)}
-        shares = Shares(**place, activity=Activity(), longest_wait=LONGEST_WAIT)
+        shares = SharedFiles(**place, activity=SaveActivity(), longest_wait=LONGEST_WAIT)
         folder.mkdir(parents=True, exist_ok=True)
         shares.remove_old()
         shares.offer_positions(loader_states)
-        common = [Item(name=name, value=lambda x=x: x, size=x.nbytes, equal=True) for name, x in self._values.items()]
-        written = shares.write([Item(name="own", value=lambda: b"own")], common)
+        common = [
+            CheckpointItem(name=name, value=lambda x=x: x, size=x.nbytes, equal=True)
+            for name, x in self._values.items()
+        ]
+        written = shares.write([CheckpointItem(name="own", value=lambda: b"own")], common)
         (folder / ".metadata").write_bytes(b"train_state")
         manifest = RankManifest(replica=replica, rank=0, ranks=1, replicas=REPLICAS, outer_step=1, state="", batches=1)
-        capture = Capture(manifest=manifest, loader_states=loader_states, committed=[1] * REPLICAS)
+        capture = CapturedValues(manifest=manifest, loader_states=loader_states, committed=[1] * REPLICAS)
         seals = ManifestWriter(self._run, {}, KnownPositions())
         seals.collect(capture, shares.offered_positions())
         seals.write(folder, capture, [file for file, _ in written], RunRecord())

@@ -15,15 +15,15 @@ import subprocess
 import cloudpickle
 
 from monarch_titan import upstream
-from monarch_titan.control.contracts import Allocation, Failure
+from monarch_titan.control.contracts import HostAllocation, ReplicaFailure
 from monarch_titan.control.events import Event, ReplicaStarted
-from monarch_titan.control.reports import Report
-from monarch_titan.control.strikes import Strikes
+from monarch_titan.control.reports import TrainerReport
+from monarch_titan.control.strikes import HostStrikes
 from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.host.services import HostServer
 from monarch_titan.launch.contracts import reserved_port
 from monarch_titan.runtime.tasks import first_result
-from monarch_titan.snapshots.store import Store
+from monarch_titan.snapshots.store import SnapshotStore
 from tests.simulators.soak import process, rank
 
 KILLED = "killed by the schedule"
@@ -44,13 +44,13 @@ class Channel:
         return pickle.loads(await self._reader.readexactly(int.from_bytes(await self._reader.readexactly(4))))
 
 
-class Hosts(Allocation):
+class Hosts(HostAllocation):
     """Hosts that only the schedule takes away."""
 
     def __init__(self):
         self.names = [secrets.token_hex(4)]
         self.gone = asyncio.Event()
-        self.note_wrong_numbers = Strikes().add
+        self.note_wrong_numbers = HostStrikes().add
 
     async def lost(self):
         await self.gone.wait()
@@ -102,13 +102,13 @@ class Replica:
             while True:
                 self._take(number, await channel.receive())
         finally:
-            self._end(Failure(cause="its process died", rank=number))
+            self._end(ReplicaFailure(cause="its process died", rank=number))
 
     def _take(self, number, message):
         match message:
-            case Event() | Report():
+            case Event() | TrainerReport():
                 self._cluster.receive(message)
-            case Failure():
+            case ReplicaFailure():
                 self._end(dataclasses.replace(message, rank=number, log=self.token))
             case int():
                 self._replies.pop((number, message)).set()
@@ -133,12 +133,12 @@ class Replica:
     def kill(self, number=0):
         """Kill one rank. The others notice, as does the controller a little later."""
         self._processes[number].kill()
-        asyncio.get_running_loop().call_later(0.05, self._end, Failure(cause=KILLED, rank=number))
+        asyncio.get_running_loop().call_later(0.05, self._end, ReplicaFailure(cause=KILLED, rank=number))
         self.killed = True
 
     async def run(self):
         failure = await asyncio.shield(self._ended)
-        return Failure(cause=KILLED, log=self.token) if self.killed else failure
+        return ReplicaFailure(cause=KILLED, log=self.token) if self.killed else failure
 
     async def assign(self, launch):
         self.launch = launch
@@ -202,7 +202,7 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def running(self):
-        self._host, path = HostServer(str(self._folder), Store(shared=True)), self._folder / "ranks"
+        self._host, path = HostServer(str(self._folder), SnapshotStore(shared=True)), self._folder / "ranks"
         server = await asyncio.start_unix_server(self._serve, path)
         try:
             yield self

@@ -7,20 +7,20 @@ from __future__ import annotations
 
 import os
 
-from monarch_titan.controller.restart import Restart
+from monarch_titan.controller.full_restart import FullRestart
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.quorum.state_server import StateServer
-from monarch_titan.rank.clock import Clock
-from monarch_titan.training.adapter import Rank
+from monarch_titan.rank.step_clock import StepClock
+from monarch_titan.training.rank_adapter import RankAdapter
 
 VARIABLE = "MONARCH_TITAN_SOAK_WITHOUT"
 
 
 def _same_step():
     """A replica that skips steps does not publish them, and only an outer step that saves aligns the steps."""
-    commit = Clock.commit
+    commit = StepClock.commit
     ReplicaManager.publish_step = lambda self, step: None
-    Clock.commit = lambda self, agreed, steps_behind=0: commit(self, agreed, steps_behind * agreed.saves)
+    StepClock.commit = lambda self, agreed, steps_behind=0: commit(self, agreed, steps_behind * agreed.saves)
 
 
 def _heal_twice():
@@ -39,12 +39,12 @@ def _heal_twice():
 
 def _bad_copy():
     """A replica restores its copy after a NaN."""
-    Rank.is_divergence = lambda self, error: False
+    RankAdapter.is_divergence = lambda self, error: False
 
 
 def _newest_state():
     """A copy wins over any checkpoint."""
-    choose = Restart._choose
+    choose = FullRestart._choose
 
     async def choose_a_copy(self, stopped):
         checkpoints, self._checkpoints = self._checkpoints, None if self._newest_copies() else self._checkpoints
@@ -53,7 +53,7 @@ def _newest_state():
         finally:
             self._checkpoints = checkpoints
 
-    Restart._choose = choose_a_copy
+    FullRestart._choose = choose_a_copy
 
 
 FIXES = {each.__name__[1:]: each for each in (_same_step, _heal_twice, _bad_copy, _newest_state)}

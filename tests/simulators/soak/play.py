@@ -22,7 +22,7 @@ from monarch_titan.control.events import (
     SourceUsed,
     to_json,
 )
-from monarch_titan.control.folder.requests import Refused
+from monarch_titan.control.folder.requests import RequestRefused
 from monarch_titan.errors import RunFailed
 from monarch_titan.plugin.run import build_controller
 from monarch_titan.resume.data import list_data
@@ -228,7 +228,7 @@ class Player:
                 self._cluster.lighthouse.process.kill()
                 self._cluster.lighthouse.died.set()
             case Kind.SCALE:
-                with contextlib.suppress(Refused):
+                with contextlib.suppress(RequestRefused):
                     self._controller.scale(1 + fault.number % self.story.config.monarch.data_shards, "the schedule")
             case Kind.OVERTAKE:
                 self._overtaken = replica.launch.replica

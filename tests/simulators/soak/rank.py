@@ -22,26 +22,26 @@ import torch
 import torchtitan.trainer
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.files import RankManifest
-from monarch_titan.control.contracts import Failure, Launch, Leave, WindowLimit
+from monarch_titan.checkpoints.folder.step_files import RankManifest
+from monarch_titan.control.contracts import ExitPermission, LaunchSettings, ReplicaFailure, WindowLimit
 from monarch_titan.control.events import SpareReady
 from monarch_titan.quorum import peer_status
+from monarch_titan.quorum.all_reduce import QuorumAllReduce
 from monarch_titan.quorum.buffer import SumBuffer
-from monarch_titan.quorum.exchange import Exchange
 from monarch_titan.quorum.manager import ReplicaManager
-from monarch_titan.rank.parts import StateTable, Use
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.state_parts import StateScope, StateTable
 from monarch_titan.replica.rank_runner import RankRunner
-from monarch_titan.snapshots.memory import Memory
+from monarch_titan.snapshots.memory import WriterMemory
 from monarch_titan.synchronous import buckets
-from monarch_titan.synchronous.overlap import Overlap
+from monarch_titan.synchronous.overlap import OverlappedAllReduce
 from monarch_titan.titan import installed
 from monarch_titan.training.batches.finite_data import FiniteData
 from monarch_titan.training.batches.replica_data import SharedData
-from monarch_titan.training.callbacks import Callbacks
-from monarch_titan.training.loop import Loop
+from monarch_titan.training.callbacks import CallbackRunner
+from monarch_titan.training.loop import TrainLoop
 from monarch_titan.training.recovery import recovery, rejoin
-from monarch_titan.training.saving import checkpointer, files
+from monarch_titan.training.saving import checkpointer, rank_files
 from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories.reading import read
 from tests.simulators.soak import mutations
@@ -99,10 +99,10 @@ class Rank:
                 group.create_task(self._follow(*await asyncio.to_thread(self._orders.recv)))
 
     async def _follow(self, number, order):
-        if isinstance(order, Launch):
+        if isinstance(order, LaunchSettings):
             self._runner.assign(order)
         else:
-            if isinstance(order, Leave):
+            if isinstance(order, ExitPermission):
                 self._ask(End(read(self._trainer)))
             await self._runner.tell(order)
         self.send(number)
@@ -116,7 +116,9 @@ class Rank:
 
     def _train(self):
         cause = self._runner.train(self._build)
-        self.send(cause and Failure(cause=cause.text, kind=cause.kind, rank=self._rank, state_fault=cause.state_fault))
+        self.send(
+            cause and ReplicaFailure(cause=cause.text, kind=cause.kind, rank=self._rank, state_fault=cause.state_fault)
+        )
 
     def _build(self):
         installed.compat().start_logging(self._config)
@@ -147,7 +149,7 @@ class Rank:
         if kind is Kind.DISK_ERROR:
             raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
         if kind is Kind.SLOW_DISK:
-            time.sleep(2 * files.SHARE_WAIT_SECONDS)
+            time.sleep(2 * rank_files.SHARE_WAIT_SECONDS)
         if kind is Kind.CORRUPT:
             self._audit.global_embedding.view(-1)[0] += 1.0
 
@@ -155,22 +157,26 @@ class Rank:
         def at(moment):
             return lambda *_: self._at(moment)
 
-        before(StateTable, "load", lambda _, use, __: use is Use.OWN_COPY and self._at(Moment.RESTORE))
-        before(Callbacks, "heal", at(Moment.LOAD))
+        before(StateTable, "load", lambda _, use, __: use is StateScope.OWN_COPY and self._at(Moment.RESTORE))
+        before(CallbackRunner, "heal", at(Moment.LOAD))
         before(SnapshotWriter, "start", lambda _, __, label=None: label or self._at(Moment.SERVE))
-        before(Callbacks, "begin", lambda _: self._at(Moment.BACK))
-        before(Callbacks, "call", lambda _, hook, *__: self._step() if hook == "on_step" else None)
-        before(Loop, "_train", lambda loop, *_: self._be_slow(loop))
-        before(Loop, "after_backward", lambda *_, **__: self._audit.damage())
-        before(Memory, "allocate", at(Moment.COPY))
+        before(CallbackRunner, "begin", lambda _: self._at(Moment.BACK))
+        before(CallbackRunner, "call", lambda _, hook, *__: self._step() if hook == "on_step" else None)
+        before(TrainLoop, "_train", lambda loop, *_: self._be_slow(loop))
+        before(TrainLoop, "after_backward", lambda *_, **__: self._audit.damage())
+        before(WriterMemory, "allocate", at(Moment.COPY))
         before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
-        before(Exchange, "sum", at(Moment.EXCHANGE))
+        before(QuorumAllReduce, "sum", at(Moment.EXCHANGE))
         # The buffer measures buckets at the start of its sum, and its own values in its check.
         before(SumBuffer, "sum", lambda buffer, *_, **__: buffer.buckets and self._audit.damage_sum(buffer))
         before(SumBuffer, "_is_right", lambda buffer: buffer.buckets or self._audit.damage_sum(buffer))
-        before(Overlap, "_is_due", lambda overlap, index: self._in_backward(index))
+        before(OverlappedAllReduce, "_is_due", lambda overlap, index: self._in_backward(index))
         before(SharedData, "report_position", lambda *_: self._commit())
-        for owner, name in ((files.Shares, "_write_share"), (files.Shares, "_link"), (RankManifest, "write")):
+        for owner, name in (
+            (rank_files.SharedFiles, "_write_share"),
+            (rank_files.SharedFiles, "_link"),
+            (RankManifest, "write"),
+        ):
             before(owner, name, lambda *_: self._at(Moment.SAVE, (Kind.DISK_ERROR, Kind.SLOW_DISK)))
 
     def _in_backward(self, buckets_sent):
@@ -210,7 +216,7 @@ def main():
     buckets.MIN_NUMEL = 1
     # Windows take a second here, not minutes.
     peer_status.MIN_REMAINING_SECONDS = rejoin.MIN_REMAINING_SECONDS = peer_status.LEAD_SECONDS = 2 * STEP_SECONDS
-    files.SHARE_WAIT_SECONDS, checkpointer.RETRY_SECONDS = 1.0, 0.1
+    rank_files.SHARE_WAIT_SECONDS, checkpointer.RETRY_SECONDS = 1.0, 0.1
     recovery.NOTICE_SECONDS = (0.0, *recovery.NOTICE_SECONDS[:3])
     # TorchTitan's rank 0 sleeps for two seconds at the end.
     torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda _: None)

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from monarch_titan.host.probe_server import ProbeServer
-from monarch_titan.launch.network.probe import Probe
+from monarch_titan.launch.network.probe import ProbeAddress
 from tests.support.clusters.network import SWITCH, address, enter, ip, transmitted
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ def as_controller(work: Coroutine[Any, Any, T]) -> T:
 
 
 @contextlib.contextmanager
-def probe_hosts(names: list[str], network: str = "") -> Generator[dict[Probe, str]]:
+def probe_hosts(names: list[str], network: str = "") -> Generator[dict[ProbeAddress, str]]:
     """Run a probe server in each namespace. The hosts are named node0, node1 and so on."""
     with contextlib.ExitStack() as stack:
         outputs = []
@@ -68,7 +68,7 @@ def probe_hosts(names: list[str], network: str = "") -> Generator[dict[Probe, st
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             outputs.append(stack.enter_context(process).stdout or ())
         lines = [next(line for line in output if line.startswith("[")) for output in outputs]
-        yield {Probe(*json.loads(line)): f"node{number}" for number, line in enumerate(lines)}
+        yield {ProbeAddress(*json.loads(line)): f"node{number}" for number, line in enumerate(lines)}
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 import monarch_titan as mt
-from monarch_titan.quorum.exchange import Exchange
+from monarch_titan.quorum.all_reduce import QuorumAllReduce
 from monarch_titan.training.trainer import rank_of
 
 WAIT_SECONDS = 90
@@ -45,8 +45,8 @@ class Cues(mt.Callback):
             self._play("heal")
 
     def on_begin(self):
-        total = Exchange.sum
-        Exchange.sum = lambda *arguments: self._play("exchange") or total(*arguments)
+        total = QuorumAllReduce.sum
+        QuorumAllReduce.sum = lambda *arguments: self._play("exchange") or total(*arguments)
         self._play("begin")
 
     def on_step(self):

@@ -21,8 +21,8 @@ import torch
 from monarch_titan import upstream
 from monarch_titan.control.events import LighthouseStarted, ReplicaStarted, from_json
 from monarch_titan.diloco.fragments import Fragment
-from monarch_titan.diloco.state import OuterState
-from monarch_titan.float8.fsdp import Message
+from monarch_titan.diloco.outer_state import OuterState
+from monarch_titan.float8.fsdp import MessageLayout
 from monarch_titan.rank.process_groups import AbortableGloo, AbortableNCCL
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.saving import save
@@ -105,9 +105,9 @@ class FaultyDataLoader(LocalTextDataLoader):
                 for group in (AbortableGloo, AbortableNCCL):
                     group.run = self._failing_inside(group.run, count, how)  # type: ignore[method-assign]
             case "gather":
-                Message.pack = self._failing(Message.pack, count, how, _of_one_row)  # type: ignore[method-assign]
+                MessageLayout.pack = self._failing(MessageLayout.pack, count, how, _of_one_row)  # type: ignore[method-assign]
             case "scatter":
-                Message.pack = self._failing(Message.pack, count, how, _of_many_rows)  # type: ignore[method-assign]
+                MessageLayout.pack = self._failing(MessageLayout.pack, count, how, _of_many_rows)  # type: ignore[method-assign]
             case "dispatch":
                 upstream.all_to_all_rows = self._failing(upstream.all_to_all_rows, count, how, _of_codes)
             case "heal":
@@ -198,7 +198,7 @@ class FaultyDataLoader(LocalTextDataLoader):
             yield sample
 
 
-def _of_one_row(_: Message, rows: torch.Tensor) -> bool:
+def _of_one_row(_: MessageLayout, rows: torch.Tensor) -> bool:
     """Whether a message is packed for an all-gather."""
     return rows.shape[0] == 1
 
@@ -214,7 +214,7 @@ def _in_a_full_quorum() -> Callable[..., bool]:
     return counts
 
 
-def _of_many_rows(_: Message, rows: torch.Tensor) -> bool:
+def _of_many_rows(_: MessageLayout, rows: torch.Tensor) -> bool:
     """Whether a message is packed for a reduce-scatter."""
     return rows.shape[0] > 1
 

@@ -15,9 +15,9 @@ import torch
 from setproctitle import getproctitle
 
 from monarch_titan import config_registry, upstream
-from monarch_titan.diloco import state
-from monarch_titan.quorum.headroom import Headroom
+from monarch_titan.diloco import outer_state
 from monarch_titan.quorum.manager import ReplicaManager
+from monarch_titan.quorum.memory_headroom import MemoryHeadroom
 from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.callbacks import Callback
@@ -127,8 +127,8 @@ def _fill_one_gpu():
     def has_room(*_):
         return f"replica {Path('full').read_text(encoding='utf-8')} " not in getproctitle()
 
-    Headroom.fits_now = Headroom.is_ample_for = has_room
-    state.PIECE = 2**18
+    MemoryHeadroom.fits_now = MemoryHeadroom.is_ample_for = has_room
+    outer_state.PIECE = 2**18
 
 
 def one_replica_is_full():

@@ -12,18 +12,18 @@ from pathlib import Path
 import torch.distributed.checkpoint as dcp
 
 import monarch_titan as mt
-from monarch_titan.checkpoints.folder.files import RankManifest
+from monarch_titan.checkpoints.folder.step_files import RankManifest
 from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.snapshots import rdma, transfer
-from monarch_titan.snapshots.memory import Memory
-from monarch_titan.training.saving import files
+from monarch_titan.snapshots.memory import WriterMemory
+from monarch_titan.training.saving import rank_files
 from tests.support.patches import before
 from tests.support.stores import until
 
 SAVE_STAGES = {
-    "start": (files.Shares, "remove_old"),
-    "share": (files._HashingFile, "sync"),
-    "link": (files.Shares, "_link"),
+    "start": (rank_files.SharedFiles, "remove_old"),
+    "share": (rank_files._HashingFile, "sync"),
+    "link": (rank_files.SharedFiles, "_link"),
     "metadata": (dcp.FileSystemWriter, "finish"),
     "manifest": (RankManifest, "write"),
 }
@@ -87,7 +87,7 @@ class Mishap(mt.Callback):
             if f"step-{step}/" in file._file.name and len(data) > 1000 and next(pauses, None) is not None:
                 time.sleep(1)
 
-        before(files._HashingFile, "write", pause)
+        before(rank_files._HashingFile, "write", pause)
 
     def hit_source(self, signal_name, step):
         """Fail replica 1 at a step. When a part of the next replica's state has reached it, signal that replica."""
@@ -119,4 +119,4 @@ class Mishap(mt.Callback):
                     threading.Timer(FROZEN_SECONDS, os.kill, [source, signal.SIGCONT]).start()
 
         self.on_step = on_step
-        before(Memory, "view", hit)
+        before(WriterMemory, "view", hit)

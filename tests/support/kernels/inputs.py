@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import torch
 
-from monarch_titan.float8.format import ELEMENTS, Format
+from monarch_titan.float8.format import ELEMENTS, BlockFormat
 from monarch_titan.gpu_check.float8_inputs import SPECIAL, special_blocks, spread
 
 __all__ = ["FORMATS", "LENGTHS", "SPECIAL", "every_bf16", "same", "special_blocks", "spread"]
 
-FORMATS = [Format(element=element) for element in ELEMENTS]
+FORMATS = [BlockFormat(element=element) for element in ELEMENTS]
 
 LENGTHS = [0, 1, 127, 128, 129, 4097]
 

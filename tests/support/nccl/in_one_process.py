@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan import upstream
-from monarch_titan.estimate.rates import Rates
+from monarch_titan.estimate.rates import HardwareRates
 from monarch_titan.gpu_check import nccl
 from monarch_titan.gpu_check.host import HostCheck
 from monarch_titan.launch.local import local_devices
@@ -89,7 +89,7 @@ def torch_still_needs_our_own_way_to_connect():
 def check_times_sums_and_loses_a_peer():
     with tempfile.TemporaryDirectory() as folder, HostCheck(local_devices(), Path(folder)) as host:
         host.healthy, host._exchanged_bytes = [0, 1], lambda table: 2**22
-        sums, lost = host.sums("nccl", Rates()), host.lost_peer(table=False)
+        sums, lost = host.sums("nccl", HardwareRates()), host.lost_peer(table=False)
     assert sums.subject == "NCCL" and [row.name for row in sums.rows] == ["float32", "FP8"]
     assert not lost.wrong and lost.message.startswith("NCCL sums") and lost.figures["let_go"] < 5, lost
 

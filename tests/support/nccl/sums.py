@@ -9,11 +9,11 @@ from datetime import timedelta
 import torch
 from torch.distributed.fsdp import fully_shard
 
+from monarch_titan.quorum.all_reduce import QuorumAllReduce, has_error_feedback
 from monarch_titan.quorum.buffer import SumBuffer
-from monarch_titan.quorum.exchange import Exchange, has_error_feedback
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.rank.tensors import local
-from monarch_titan.synchronous.overlap import Overlap
+from monarch_titan.synchronous.overlap import OverlappedAllReduce
 
 LAYERS = 4
 LAYER_NUMEL = 20_011
@@ -49,7 +49,7 @@ class Manager(ReplicaManager):
 
 def outer_sum(manager: Manager, float8, values: torch.Tensor) -> torch.Tensor | None:
     """Return the sum of the members' values, or None if it would not commit."""
-    exchange = Exchange(manager, float8)
+    exchange = QuorumAllReduce(manager, float8)
     buffer = SumBuffer(manager, exchange, values.device)
     buffer.lay_out(len(values), {"exact": torch.arange(1001.0, 1017.0)}, {})
     buffer.values.copy_(values)
@@ -92,14 +92,16 @@ class Steps:
     def __init__(self) -> None:
         self._model = fully_shard(_Model())
         self._weight = torch.ones((), device="cuda")
-        self._overlap = Overlap([self._model], lambda: self._buffer, self._weight.device, has_user_code=False)
+        self._overlap = OverlappedAllReduce(
+            [self._model], lambda: self._buffer, self._weight.device, has_user_code=False
+        )
         self._manager = None
         self._buffer = None
 
     def backward(self, manager: Manager, float8, values: torch.Tensor) -> None:
         overlaps = manager is self._manager
         self._manager = manager
-        self._buffer = SumBuffer(manager, Exchange(manager, float8), values.device)
+        self._buffer = SumBuffer(manager, QuorumAllReduce(manager, float8), values.device)
         self._overlap.begin_passes(lambda: self._weight, overlaps=overlaps)
         self._model(values).backward()
         assert len(self._overlap.buckets) >= LAYERS

@@ -19,10 +19,10 @@ upstream.set_monarch_environment(forks=True)
 from monarch.actor import concurrent_endpoint, this_host  # noqa: E402
 
 from monarch_titan.control.recovery import RecoveryPolicy  # noqa: E402
-from monarch_titan.rank.progress import Progress  # noqa: E402
+from monarch_titan.rank.progress import ProgressTracker  # noqa: E402
 from monarch_titan.replica import hangs  # noqa: E402
-from monarch_titan.replica.trainer import Setup, TrainerActor  # noqa: E402
-from monarch_titan.runtime.rotation import Log  # noqa: E402
+from monarch_titan.replica.trainer import TrainerActor, TrainerSetup  # noqa: E402
+from monarch_titan.runtime.rotation import RotatedLog  # noqa: E402
 
 
 def heap_bytes() -> int:
@@ -39,11 +39,11 @@ class IdleTrainer(TrainerActor):
 
     @concurrent_endpoint
     async def begin(self) -> None:
-        self.place = SimpleNamespace(progress=Progress(RecoveryPolicy()))
+        self.place = SimpleNamespace(progress=ProgressTracker(RecoveryPolicy()))
         for _ in range(2):
             with self.place.progress.step():
                 await asyncio.sleep(0.01)
-        self.log = Log(self.setup.dump_folder / "rank.log", max_bytes=1)
+        self.log = RotatedLog(self.setup.dump_folder / "rank.log", max_bytes=1)
         os.write(1, b"full")
         self.loaded.set()
 
@@ -54,7 +54,7 @@ class IdleTrainer(TrainerActor):
 
 async def watch(count: int, folder: Path) -> dict[str, float]:
     timeouts = {"controller_timeout_seconds": 60, "stall_timeout_seconds": 60}
-    setup = Setup(config=b"", lighthouse="", spare=0, dump_folder=folder, log_bytes=1, **timeouts)
+    setup = TrainerSetup(config=b"", lighthouse="", spare=0, dump_folder=folder, log_bytes=1, **timeouts)
     mesh = this_host().spawn_procs({"gpus": 1})
     trainers = mesh.spawn("trainer", IdleTrainer, setup, None, None)
     await trainers.begin.call_one()

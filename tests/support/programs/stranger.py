@@ -16,7 +16,7 @@ from torchft.coordination import LighthouseClient, ManagerClient
 
 from monarch_titan.control.copies import StoreAddress
 from monarch_titan.launch.agents import certificates
-from monarch_titan.launch.network.probe import Probe
+from monarch_titan.launch.network.probe import ProbeAddress
 from monarch_titan.replica.relay import run_tls
 from monarch_titan.snapshots.connection import connect
 
@@ -43,7 +43,7 @@ def agent(address, port):
 
 
 def probe(address, port):
-    with Probe(address, port, "guess").connect("interfaces", SECONDS) as (_, interfaces):
+    with ProbeAddress(address, port, "guess").connect("interfaces", SECONDS) as (_, interfaces):
         return isinstance(interfaces, list)
 
 

@@ -11,7 +11,7 @@ upstream.set_monarch_environment(forks=True)
 
 from monarch.actor import Channel, endpoint, this_host  # noqa: E402
 
-from monarch_titan.replica.trainer import Setup, TrainerActor  # noqa: E402
+from monarch_titan.replica.trainer import TrainerActor, TrainerSetup  # noqa: E402
 
 
 class SlowToPickle(int):
@@ -29,7 +29,7 @@ class Reporter(TrainerActor):
 
 async def receive():
     timeouts = {"controller_timeout_seconds": 60, "stall_timeout_seconds": 60}
-    setup = Setup(config=b"", lighthouse="", spare=0, dump_folder=Path("unused"), log_bytes=1, **timeouts)
+    setup = TrainerSetup(config=b"", lighthouse="", spare=0, dump_folder=Path("unused"), log_bytes=1, **timeouts)
     port, receiver = Channel.open()
     mesh = this_host().spawn_procs({"gpus": 1})
     try:

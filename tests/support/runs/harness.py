@@ -25,8 +25,8 @@ from monarch_titan.control.events import (
     Step,
     from_json,
 )
-from monarch_titan.monitor.chaos_verdict import Soak, Verdict
-from monarch_titan.upstream import versions
+from monarch_titan.installation import versions
+from monarch_titan.monitor.chaos_verdict import ChaosObserver, ChaosVerdict
 from tests.support.runs import machine
 from tests.support.runs.warm import NAMESPACE, PATH, warmed
 
@@ -213,9 +213,9 @@ class TrainingRun:
                 steps.setdefault(event.replica, []).append(event.outer_step)
         return steps
 
-    def verdict(self) -> Verdict:
+    def verdict(self) -> ChaosVerdict:
         """Whether batches were lost or read twice, and replicas differed."""
-        soak = Soak()
+        soak = ChaosObserver()
         for event in self.events():
             soak(event)
         return soak.verdict()

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import torchtitan.trainer
 
 from monarch_titan import upstream
-from monarch_titan.controller.resizing import Resizing
+from monarch_titan.controller.resizing import ResizePolicy
 from monarch_titan.gpu_check import devices, runs
 from monarch_titan.host import forkserver, watchdog
 from monarch_titan.launch.agents import job_queue
@@ -38,7 +38,7 @@ def main() -> None:
         LocalLauncher.address = address()
     watchdog.FROZEN_SECONDS = float(os.environ.get(FROZEN_SECONDS, watchdog.FROZEN_SECONDS))
     if seconds := os.environ.get(RESIZE_SECONDS):
-        Resizing._wait = lambda self, size: self._gains[size].since + float(seconds) - time.monotonic()
+        ResizePolicy._wait = lambda self, size: self._gains[size].since + float(seconds) - time.monotonic()
     warm = [sys.executable, "-I", "-S", str(CLIENT), socket]
     forkserver.SERVER, job_queue.AGENT = [*warm, forkserver.SERVER[-1]], [*warm, job_queue.AGENT[-1]]
     runs.RUN_MODULE = warm

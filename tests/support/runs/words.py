@@ -14,7 +14,7 @@ import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
 
 import monarch_titan as mt
-from monarch_titan.titan import LocalTextDataLoader
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 from tests.support import titan
 from tests.support.runs import small
 

@@ -18,13 +18,13 @@ from unittest import mock
 
 import torch
 
-from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
-from monarch_titan.checkpoints.folder.files import FileDamaged
 from monarch_titan.checkpoints.folder.last_success import LastSuccess
+from monarch_titan.checkpoints.folder.step_files import FileDamaged
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, OuterStep, Quorum, ReplicaFinished, ReplicaLeft, ReplicaLost, RunEnding
-from monarch_titan.control.reports import Report
+from monarch_titan.control.reports import TrainerReport
 from monarch_titan.plugin.prepare import prepare
 from monarch_titan.replica import rank_runner
 from monarch_titan.runtime.tasks import alongside
@@ -55,7 +55,7 @@ TIMEOUT_SECONDS = 600
 class _ClusterWithBucket(Cluster):
     async def train(self, checkpoints):
         saved = self.plan.saved
-        transfers = Transfers(saved.remote, lambda: [Host()], 0, self.log)
+        transfers = BucketTransfers(saved.remote, lambda: [Host()], 0, self.log)
         await alongside(self.controller.run(), checkpoints.download(transfers))
         if saved.remote is not None and saved.saves:
             await upload_missing(saved.remote, transfers, self.log, ended=True)
@@ -178,7 +178,7 @@ class ThreadedRun(Watcher):
         self._messages.append(event)
 
     def on_message(self, message, replica):
-        if isinstance(message, Report):
+        if isinstance(message, TrainerReport):
             self._messages.append(message)
         if isinstance(message, Event) and not isinstance(message, Quorum):
             self._active_at = self._cluster.scheduler.now

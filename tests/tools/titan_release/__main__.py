@@ -6,8 +6,8 @@ The exit code is 1 if anything has.
 import argparse
 import sys
 
-from monarch_titan.upstream import versions
-from monarch_titan.upstream.titan_releases import RELEASES
+from monarch_titan.installation import versions
+from monarch_titan.installation.titan_releases import RELEASES
 from tests.tools.titan_release import record, stock
 
 

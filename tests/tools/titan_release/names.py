@@ -62,10 +62,8 @@ def used(adapter):
     places = {}
     package = ROOT / "monarch_titan"
     # Other folders get no object of TorchTitan's but the configuration.
-    folders = [
-        package / name
-        for name in ("titan", "training", "diloco", "synchronous", "quorum", "rank", "float8", "upstream")
-    ]
+    names = ("titan", "training", "diloco", "synchronous", "quorum", "rank", "float8", "upstream", "installation")
+    folders = [package / name for name in names]
     for file in (file for folder in folders for file in sorted(folder.rglob("*.py"))):
         path = file.relative_to(ROOT)
         if any(re.fullmatch(r"v\d+", part) and part != adapter for part in path.parts):

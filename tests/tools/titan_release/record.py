@@ -11,8 +11,8 @@ from collections import defaultdict
 from pathlib import Path
 
 from monarch_titan.errors import one_line
+from monarch_titan.installation import stock
 from monarch_titan.titan.compat import install_cpu_device
-from monarch_titan.upstream import stock
 from tests.tools.titan_release import names, values
 from tests.tools.titan_release.stock import trains_in_its_own_way
 

@@ -7,7 +7,7 @@ import json
 
 from packaging.requirements import Requirement
 
-from monarch_titan.upstream.stock import RECORD, Release, file_hash, method_hash, module_of
+from monarch_titan.installation.stock import RECORD, StockCode, file_hash, method_hash, module_of
 
 
 def libraries():
@@ -26,7 +26,7 @@ def installed_release():
     from monarch_titan.training.saving.user_classes import WRITERS, ReplicaCheckpoints
 
     writers = [method_hash(getattr(ReplicaCheckpoints, name)) for name in WRITERS]
-    release = Release(libraries=libraries(), stock={}, others={}, writers=writers)
+    release = StockCode(libraries=libraries(), stock={}, others={}, writers=writers)
     for path in sorted(importlib.metadata.files("torchtitan")):
         if path.suffix == ".py":
             module = module_of(path)

@@ -8,7 +8,7 @@ import fsspec
 import pytest
 
 from monarch_titan.checkpoints.bucket import objects
-from monarch_titan.checkpoints.bucket.objects import BucketError, File
+from monarch_titan.checkpoints.bucket.objects import BucketError, StoredFile
 from tests.support.buckets import unreachable
 
 
@@ -32,7 +32,7 @@ def test_silence_and_any_error_of_a_client_are_errors_of_the_bucket(bucket, stor
 
 
 def test_download_is_durable_before_it_gets_its_name(bucket, tmp_path, monkeypatch):
-    file = File(size=4, sha256=hashlib.sha256(b"text").hexdigest(), shared=False)
+    file = StoredFile(size=4, sha256=hashlib.sha256(b"text").hexdigest(), shared=False)
     bucket.write(f"step/{file.sha256}", "text")
     synced = []
     monkeypatch.setattr(os, "fsync", lambda _: synced.append((tmp_path / "a.partial").read_text()))
@@ -41,7 +41,7 @@ def test_download_is_durable_before_it_gets_its_name(bucket, tmp_path, monkeypat
 
 
 def test_failed_transfer_stops_the_others(bucket, tmp_path):
-    file = File(size=4, sha256=hashlib.sha256(b"text").hexdigest(), shared=False)
+    file = StoredFile(size=4, sha256=hashlib.sha256(b"text").hexdigest(), shared=False)
     (tmp_path / "a").write_text("text")
     with pytest.raises(ConnectionError):
         bucket.transfer(unreachable, [file])

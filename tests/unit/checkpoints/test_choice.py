@@ -26,37 +26,32 @@ from monarch_titan.checkpoints.folder.choice import (
     set_aside,
     writer,
 )
-from monarch_titan.checkpoints.folder.files import (
-    is_half_written,
-    manifest_path,
-    positions_path,
-    step_folder,
-)
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.folder.history import RunHistory
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.step_files import is_half_written, manifest_path, positions_path, step_folder
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.options.sections import Monarch
-from monarch_titan.quorum.sync import Sync
-from monarch_titan.rank.clock import Clock
-from monarch_titan.rank.parts import StateTable
-from monarch_titan.rank.progress import Phase
+from monarch_titan.quorum.replica_sync import ReplicaSync
+from monarch_titan.rank.progress import TrainingPhase
 from monarch_titan.rank.randomness import random_state, set_random_state
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.state_parts import StateTable
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.memory import Mapping
+from monarch_titan.snapshots.memory import SharedMapping
 from monarch_titan.snapshots.snapshot import Snapshot
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from monarch_titan.training.batches.replica_data import ReplicaData
-from monarch_titan.training.recovery.copies import Copies
-from monarch_titan.training.saving import background, files
+from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints
+from monarch_titan.training.saving import background, rank_files
 from monarch_titan.training.saving import checkpointer as training_checkpoints
 from monarch_titan.training.saving.background import CheckpointContents, failure_reason
 from monarch_titan.training.saving.checkpointer import ReplicaCheckpoints
-from monarch_titan.training.saving.recorder import Recorder
+from monarch_titan.training.saving.recorder import RunRecorder
 from tests.support.checkpoints import save
 from tests.support.stores import context_of, until
 from tests.support.titan import MINOR, by_release
@@ -235,7 +230,7 @@ def test_retention_deletes_the_remains_of_saves_and_nothing_else_that_lacks_a_ma
             (step_folder(folder, step) / name).touch()
     manifest_path(save(folder, 60), 0).write_text("{")
     assert not is_half_written(save(folder, 70))
-    deleted = sorted(path.name for path in retire(folder, 80, 5, lambda _: 5, History()))
+    deleted = sorted(path.name for path in retire(folder, 80, 5, lambda _: 5, RunHistory()))
     assert deleted == ["step-10.deleted", "step-20.deleted", "step-30.deleted"]
 
 
@@ -345,7 +340,7 @@ class Saving:
 
     def __init__(self, folder, monkeypatch):
         self.reported, self.failures, self.model = [], 0, torch.nn.Linear(4, 4)
-        write = files._HashingFile.sync
+        write = rank_files._HashingFile.sync
 
         def sync(file):
             self.failures -= 1
@@ -353,7 +348,7 @@ class Saving:
                 raise OSError(errno.ENOSPC, "No space left on device")
             write(file)
 
-        monkeypatch.setattr(files._HashingFile, "sync", sync)
+        monkeypatch.setattr(rank_files._HashingFile, "sync", sync)
         monkeypatch.setattr(training_checkpoints, "RETRY_SECONDS", 0.0)
         self.notes = Notes()
         config = ReplicaCheckpoints.Config(**ENABLED, interval=10, last_save_model_only=False, keep_latest_k=2)
@@ -364,15 +359,15 @@ class Saving:
         )
         self.checkpoints = config.build(**parts, sd_adapter=None, base_folder=str(folder))
         context = self.context = context_of(1, report=self.reported.append, dump_folder=str(folder))
-        monarch, sync, device = Monarch(), Sync(), torch.device("cpu")
-        clock = self._clock = Clock(SimpleNamespace(step=0), SimpleNamespace(steps=100))
+        monarch, sync, device = Monarch(), ReplicaSync(), torch.device("cpu")
+        clock = self._clock = StepClock(SimpleNamespace(step=0), SimpleNamespace(steps=100))
         contents = SimpleNamespace(is_healthy=lambda: True, full_bytes=lambda *_, **__: 1)
         contents.capture = lambda: Snapshot({"weight": self.model.weight.detach()})
         self.writer = SnapshotWriter(context, monarch)
-        copies = Copies(context, monarch, clock, sync, self.writer, contents, device, has_user_code=False)
+        copies = InMemoryCheckpoints(context, monarch, clock, sync, self.writer, contents, device, has_user_code=False)
         parts = {"sync": sync, "data": ReplicaData({}, None), "copies": copies, "model_parts": [self.model]}
         sizes = SimpleNamespace(is_language_model=False, step_batches=1, data=SimpleNamespace(infinite=True))
-        parts["recorder"] = Recorder(RunRecord(), sizes, clock, parts["data"])
+        parts["recorder"] = RunRecorder(RunRecord(), sizes, clock, parts["data"])
         self.checkpoints.attach_to_replica(context, clock, None)
         self.checkpoints.join_loop(
             StateTable([]), CheckpointContents(**parts, device=device, monarch=monarch, options={VERSION: MINOR}), None
@@ -409,8 +404,8 @@ def saving(tmp_path, monkeypatch, new_store, one_rank):
 
 
 def test_checkpoint_has_the_state_of_its_step_however_training_changes_it(saving, tmp_path, monkeypatch):
-    goes_on, remove = threading.Event(), files.Shares.remove_old
-    monkeypatch.setattr(files.Shares, "remove_old", lambda shares: goes_on.wait(60) and remove(shares))
+    goes_on, remove = threading.Event(), rank_files.SharedFiles.remove_old
+    monkeypatch.setattr(rank_files.SharedFiles, "remove_old", lambda shares: goes_on.wait(60) and remove(shares))
     expected = copy.deepcopy({"user": saving.notes.values, **saving.model.state_dict()})
     assert saving.save(10)
     with torch.no_grad():
@@ -444,7 +439,7 @@ def test_tensor_subclasses_of_one_shape_keep_their_own_values(saving, tmp_path, 
 
 
 def test_snapshot_of_a_checkpoint_without_copies_is_freed_without_the_garbage_collector(request):
-    of_other_tests = [each for each in gc.get_objects() if type(each) is Mapping]
+    of_other_tests = [each for each in gc.get_objects() if type(each) is SharedMapping]
     saving = request.getfixturevalue("saving")
     saving.writer.slots.keeps_copies = False
     gc.collect()
@@ -452,7 +447,7 @@ def test_snapshot_of_a_checkpoint_without_copies_is_freed_without_the_garbage_co
     try:
         saving.save(10)
         saving.checkpoints.maybe_wait_for_saving()
-        until(lambda: sum(type(each) is Mapping for each in gc.get_objects()) == len(of_other_tests), 20)
+        until(lambda: sum(type(each) is SharedMapping for each in gc.get_objects()) == len(of_other_tests), 20)
     finally:
         gc.enable()
 
@@ -482,14 +477,14 @@ def test_last_checkpoint_of_a_run_has_to_be_written(saving, monkeypatch):
 
 
 def test_disk_that_takes_no_bytes_counts_as_a_hang(saving, monkeypatch):
-    goes_on, remove = threading.Event(), files.Shares.remove_old
-    monkeypatch.setattr(files.Shares, "remove_old", lambda shares: goes_on.wait(60) and remove(shares))
+    goes_on, remove = threading.Event(), rank_files.SharedFiles.remove_old
+    monkeypatch.setattr(rank_files.SharedFiles, "remove_old", lambda shares: goes_on.wait(60) and remove(shares))
     saving.save(10)
     waiting, progress = (
         tasks.start(saving.checkpoints.maybe_wait_for_saving),
         saving.context.progress,
     )
     until(lambda: progress.heartbeat().seconds > 3 * background.POLL_SECONDS)
-    assert progress.heartbeat().phase is Phase.PAUSE
+    assert progress.heartbeat().phase is TrainingPhase.PAUSE
     goes_on.set()
     waiting.result(60)

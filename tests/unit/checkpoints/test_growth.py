@@ -3,11 +3,11 @@
 import pytest
 
 from monarch_titan.checkpoints.folder.choice import newest
-from monarch_titan.checkpoints.folder.files import read_positions, verified
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import read_positions, verified
 from monarch_titan.control.data_positions import DataLedger
-from monarch_titan.training.saving.files import MAX_SHARES
+from monarch_titan.training.saving.rank_files import MAX_SHARES
 from tests.support.checkpoints import save
 from tests.support.many_replicas import STEP, measure, save_all
 

@@ -20,12 +20,12 @@ import pytest
 from monarch_titan.checkpoints.bucket.download import download_weights
 from monarch_titan.checkpoints.bucket.mover import move_share
 from monarch_titan.checkpoints.bucket.objects import Bucket
-from monarch_titan.checkpoints.folder.files import read_options, verified
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.folder.history import RunHistory
 from monarch_titan.checkpoints.folder.retention import retire
+from monarch_titan.checkpoints.folder.step_files import read_options, verified
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.branch import branch
-from monarch_titan.resume.look import look
+from monarch_titan.resume.read_only import look
 from monarch_titan.runtime import shared_files
 from tests.simulators.nfs.imitation import Imitation
 from tests.support.buckets import Folder, Host, unreachable
@@ -227,7 +227,7 @@ class Users:
             options = {"number": place.head.number, "lr": place.lr}
             with self.hosts.named("ranks"):
                 place.save(step, replicas=[0], members=1, state=str(place.head.number), options=options)
-                for old in retire(place.run.checkpoints(0), step, KEEP, lambda _: KEEP, History()):
+                for old in retire(place.run.checkpoints(0), step, KEEP, lambda _: KEEP, RunHistory()):
                     shutil.rmtree(old)
             if place.url and self.dice.random() < 0.8:
                 self.upload(place)

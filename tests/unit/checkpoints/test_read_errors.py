@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from monarch_titan.checkpoints.bucket.layout import Index
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.bucket.layout import StepIndex
+from monarch_titan.checkpoints.folder.history import RunHistory
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli.main import main
@@ -16,7 +16,7 @@ from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.agents.ownership import claim
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files, timeouts
-from monarch_titan.runtime.shared_files import Unreadable
+from monarch_titan.runtime.shared_files import UnreadablePath
 from monarch_titan.training.saving import background
 from tests.simulators.nfs.imitation import Imitation
 from tests.support import RELEASED_RUNS
@@ -64,7 +64,7 @@ def test_start_outlasts_a_short_error_and_a_lasting_one_changes_nothing(run, mon
     with Imitation(run.folder) as imitation:
         clock = pass_time_in(imitation, monkeypatch)
         repair = imitation.fail(text)
-        with pytest.raises(Unreadable, match="cannot be accessed: Input/output error"):
+        with pytest.raises(UnreadablePath, match="cannot be accessed: Input/output error"):
             run.train(*SAVING, "training.steps=12")
         repair()
         assert files_of(run.folder / "replica_0/checkpoint") == before
@@ -92,7 +92,7 @@ def test_step_that_cannot_be_read_is_not_deleted_and_does_not_count(tmp_path, ca
         save(tmp_path, step)
     with Imitation(tmp_path) as imitation:
         imitation.fail(text)
-        assert [path.name for path in retire(tmp_path, 4, 2, lambda _: 2, History())] == [f"step-{old}.deleted"]
+        assert [path.name for path in retire(tmp_path, 4, 2, lambda _: 2, RunHistory())] == [f"step-{old}.deleted"]
     assert "is not deleted, because" in caplog.text
 
 
@@ -125,7 +125,7 @@ def test_rank_that_cannot_tell_whether_a_step_is_complete_does_not_write_into_it
 def test_new_controller_does_not_forget_the_jobs_of_the_last(tmp_path, text):
     claim(tmp_path)
     ControllerEndpoint(address="host", port=1, token="secret", jobs={"replica0": "17"}).write(tmp_path)
-    with Imitation(tmp_path) as imitation, pytest.raises(Unreadable):
+    with Imitation(tmp_path) as imitation, pytest.raises(UnreadablePath):
         imitation.fail(text)
         ControllerEndpoint.read(tmp_path)
 
@@ -162,7 +162,7 @@ def test_upload_waits_for_the_replicas_that_have_announced_their_step(tmp_path, 
             here.save(10, replicas=[replica])
         here.saved.announced(saved_event(replica, 10))
         here.upload(ended=bool(replica))
-    assert list(Index.read(bucket, name_of(bucket, 10)).parts) == [0, 1]
+    assert list(StepIndex.read(bucket, name_of(bucket, 10)).parts) == [0, 1]
 
 
 def test_announced_step_that_never_appears_fails_the_upload_once(tmp_path, bucket, stubborn):
@@ -174,7 +174,7 @@ def test_announced_step_that_never_appears_fails_the_upload_once(tmp_path, bucke
     with pytest.raises(OSError, match="replica_1/checkpoint/step-10 is saved, but the controller's host"):
         here.upload(ended=True)
     here.upload(ended=True)
-    assert list(Index.read(bucket, name_of(bucket, 10)).parts) == [0]
+    assert list(StepIndex.read(bucket, name_of(bucket, 10)).parts) == [0]
 
 
 def test_file_that_the_controller_cannot_read_is_not_damaged(tmp_path):
@@ -182,7 +182,7 @@ def test_file_that_the_controller_cannot_read_is_not_damaged(tmp_path):
     files = SavedRun(RunFolder(tmp_path)).files
     with Imitation(tmp_path) as imitation:
         imitation.fail("__0_0.distcp")
-        with pytest.raises(Unreadable):
+        with pytest.raises(UnreadablePath):
             files.examine(step, "__0_0.distcp")
     assert files.examine(step, "__0_0.distcp") is None
     assert list(files.usable_replicas(4)) == [0]

@@ -4,7 +4,7 @@ import pytest
 
 from monarch_titan.checkpoints.bucket.download import download_weights
 from monarch_titan.checkpoints.folder import retention
-from monarch_titan.checkpoints.folder.history import History, Start
+from monarch_titan.checkpoints.folder.history import RunHistory, RunStart
 from monarch_titan.checkpoints.folder.retention import expired, holding, retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.events import BucketNotFreed, Resumed
@@ -27,12 +27,12 @@ SAVING = (ALONE, CHECKPOINTS, "checkpoint.interval=4")
     ],
 )
 def test_lower_limit_deletes_no_earlier_step(limits, keep, old):
-    assert expired(History(), limits, keep) == old
+    assert expired(RunHistory(), limits, keep) == old
 
 
 def test_lower_limit_of_an_abandoned_start_keeps_no_later_step():
-    starts = (Start(id=str(step), step=step, keep=keep, torchtitan=3) for step, keep in ((0, 3), (9, 2), (1, 3)))
-    assert expired(History(tuple(starts)), dict.fromkeys(range(1, 6), 3), 3) == [2]
+    starts = (RunStart(id=str(step), step=step, keep=keep, torchtitan=3) for step, keep in ((0, 3), (9, 2), (1, 3)))
+    assert expired(RunHistory(tuple(starts)), dict.fromkeys(range(1, 6), 3), 3) == [2]
 
 
 @pytest.mark.slow
@@ -69,7 +69,7 @@ def test_hold_of_a_killed_command_ends_by_itself(tmp_path, monkeypatch):
     first = save(tmp_path, 1)
     monkeypatch.setattr(retention, "HOLD_SECONDS", -1)
     with holding([first]):
-        assert [path.name for path in retire(tmp_path, 2, 1, lambda _: 1, History())] == ["step-1.deleted"]
+        assert [path.name for path in retire(tmp_path, 2, 1, lambda _: 1, RunHistory())] == ["step-1.deleted"]
 
 
 def test_branch_keeps_the_step_that_it_copies(tmp_path, monkeypatch):
@@ -78,12 +78,12 @@ def test_branch_keeps_the_step_that_it_copies(tmp_path, monkeypatch):
     link = branch.link_or_copy
 
     def while_the_run_goes_on(source, target):
-        assert retire(folder, 9, 1, lambda _: 1, History()) == []
+        assert retire(folder, 9, 1, lambda _: 1, RunHistory()) == []
         link(source, target)
 
     monkeypatch.setattr(branch, "link_or_copy", while_the_run_goes_on)
     assert branch.branch(tmp_path / "run", None, tmp_path / "new", print) == 1
-    assert retire(folder, 9, 1, lambda _: 1, History()) != []
+    assert retire(folder, 9, 1, lambda _: 1, RunHistory()) != []
 
 
 def test_bucket_keeps_the_step_that_is_being_downloaded_and_only_needed_files_are(here, bucket, tmp_path):
@@ -123,8 +123,8 @@ def test_refusal_to_delete_is_no_failed_upload_whatever_its_type(here, store, mo
 )
 def test_experiment_in_an_empty_folder_at_the_same_path_may_not_delete_the_first_runs_steps(changes, is_ours):
     same = {"keep": 2, "torchtitan": 3, "folder": "/run"}
-    first = Start(id="a", step=0, **same)
-    second = Start(id="b", step=8, **same | changes)
-    third = Start(id="c", step=12, **same | {"folder": second.folder})
-    assert History((first, second)).is_ours(first) == is_ours
-    assert History((first, second, third)).is_ours(first) == is_ours, "nor may the experiment's next start"
+    first = RunStart(id="a", step=0, **same)
+    second = RunStart(id="b", step=8, **same | changes)
+    third = RunStart(id="c", step=12, **same | {"folder": second.folder})
+    assert RunHistory((first, second)).is_ours(first) == is_ours
+    assert RunHistory((first, second, third)).is_ours(first) == is_ours, "nor may the experiment's next start"

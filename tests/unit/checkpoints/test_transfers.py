@@ -6,9 +6,9 @@ import time
 import pytest
 
 from monarch_titan.checkpoints.bucket import mover, transfers
-from monarch_titan.checkpoints.bucket.mover import Content, TransferResult, run_mover
-from monarch_titan.checkpoints.bucket.transfers import SHARE_BYTES, SHARE_FILES, Transfers, divide
-from monarch_titan.checkpoints.folder.files import verified
+from monarch_titan.checkpoints.bucket.mover import ObjectContent, TransferResult, run_mover
+from monarch_titan.checkpoints.bucket.transfers import SHARE_BYTES, SHARE_FILES, BucketTransfers, divide
+from monarch_titan.checkpoints.folder.step_files import verified
 from monarch_titan.control.events import CheckpointDownloaded, DownloadFailed, DownloadStarted, FallbackUsed
 from monarch_titan.errors import RunFailed
 from monarch_titan.resume import download
@@ -33,7 +33,7 @@ def controller_bytes():
 
 
 def contents(count, size):
-    return [Content(size=size, sha256=str(number), paths=[]) for number in range(count)]
+    return [ObjectContent(size=size, sha256=str(number), paths=[]) for number in range(count)]
 
 
 def test_none_of_four_hosts_moves_more_than_a_third(here, elsewhere):
@@ -100,7 +100,9 @@ def test_outage_is_not_blamed_on_the_hosts(here, store, monkeypatch):
 
 
 def test_host_that_reaches_another_server_moves_nothing(bucket, store, tmp_path):
-    mover.Share(url=bucket.url, run="5d0c81f2", step_name="a", upload=True, contents=[]).write(tmp_path / "share")
+    mover.TransferShare(url=bucket.url, run="5d0c81f2", step_name="a", upload=True, contents=[]).write(
+        tmp_path / "share"
+    )
     assert mover.move_share(tmp_path / "share").error == "the run is not there"
 
 
@@ -112,7 +114,7 @@ def test_first_transfer_waits_for_the_hosts_of_the_start(here, monkeypatch):
     polls = []
     hosts = [Host(), Host()]
     monkeypatch.setattr(transfers, "POLL_SECONDS", 0)
-    here.transfers = Transfers(here.saved.remote, arriving, 2, print)
+    here.transfers = BucketTransfers(here.saved.remote, arriving, 2, print)
     here.train(5)
     assert all(host.bytes for host in hosts)
 

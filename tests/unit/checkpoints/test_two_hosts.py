@@ -12,19 +12,19 @@ import time
 import pytest
 
 from monarch_titan.checkpoints.bucket import objects
-from monarch_titan.checkpoints.bucket.layout import Index, read_history, step_name
+from monarch_titan.checkpoints.bucket.layout import StepIndex, read_history, step_name
 from monarch_titan.checkpoints.bucket.mover import move_share
-from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
 from monarch_titan.checkpoints.folder.choice import set_aside
-from monarch_titan.checkpoints.folder.files import RankManifest, verified
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.folder.history import RunHistory
 from monarch_titan.checkpoints.folder.retention import KEEP, holding, retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import RankManifest, verified
 from monarch_titan.control.events import Resumed, to_json
 from monarch_titan.control.folder import requests
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
-from monarch_titan.launch.agents.leases import Lease, LeaseState
+from monarch_titan.launch.agents.leases import LeaseState, SessionLease
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files
@@ -102,23 +102,23 @@ def test_ranks_delete_no_step_that_another_host_has_marked_or_reads(mounts):
     folder = RunFolder(mounts.b).checkpoints(0)
     for step in (1, 2, 3, 4):
         save(mounts.b, 0, step)
-    assert retire(folder, 4, 9, lambda _: 9, History()) == []
+    assert retire(folder, 4, 9, lambda _: 9, RunHistory()) == []
     tick()
     (RunFolder(mounts.a).step_dir(0, 1) / KEEP).touch()
     with holding([RunFolder(mounts.a).step_dir(0, 2)]):
-        assert [path.name for path in retire(folder, 5, 2, lambda _: 2, History())] == ["step-3.deleted"]
+        assert [path.name for path in retire(folder, 5, 2, lambda _: 2, RunHistory())] == ["step-3.deleted"]
         shutil.rmtree(folder / "step-3.deleted")
-    assert [path.name for path in retire(folder, 5, 2, lambda _: 2, History())] == ["step-2.deleted"]
+    assert [path.name for path in retire(folder, 5, 2, lambda _: 2, RunHistory())] == ["step-2.deleted"]
 
 
 def test_host_learns_that_it_is_to_save_and_then_that_its_lease_is_revoked(mounts):
     (mounts.a / "hosts").mkdir()
-    assert Lease.all(mounts.a) == []
+    assert SessionLease.all(mounts.a) == []
     tick()
-    own = Lease(mounts.b, "session")
+    own = SessionLease(mounts.b, "session")
     with own.held():
         assert own.renew() is LeaseState.HELD
-        (seen,) = Lease.all(mounts.a)
+        (seen,) = SessionLease.all(mounts.a)
         before = seen.read()
         tick()
         seen.request_end()
@@ -176,14 +176,14 @@ def test_step_is_uploaded_with_its_late_replica(mounts, monkeypatch):
     saved.open()
     saved.begin(saved.choose(), range(2), keep=0)
     events = []
-    transfers = Transfers(saved.remote, lambda: [Mover(mounts)], 0, events.append)
+    transfers = BucketTransfers(saved.remote, lambda: [Mover(mounts)], 0, events.append)
     try:
         for step in (10, 20):
             (mounts.b / ".transfers" / f"step-{step}.{saved.start}").exists()
             for replica, ranks in ((0, [0, 1]), (1, [0]), (1, [1])):
                 save(mounts.b, replica, step, ranks=ranks, start=saved.start)
                 asyncio.run(upload_missing(saved.remote, transfers, events.append, ended=False))
-            assert list(Index.read(bucket, step_name(read_history(bucket), step)).parts) == [0, 1]
+            assert list(StepIndex.read(bucket, step_name(read_history(bucket), step)).parts) == [0, 1]
     finally:
         saved.close()
     assert [type(event).__name__ for event in events] == ["UploadStarted", "CheckpointUploaded"] * 2

@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from monarch_titan.checkpoints.bucket.layout import Index
+from monarch_titan.checkpoints.bucket.layout import StepIndex
 from monarch_titan.checkpoints.bucket.objects import BucketError
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.folder.history import RunHistory
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.control.events import BucketNotFreed
 from monarch_titan.titan import installed
@@ -15,7 +15,7 @@ from tests.support.buckets import name_of, steps_in, unreachable
 
 
 def replicas_in(bucket, step):
-    return list(Index.read(bucket, name_of(bucket, step)).parts)
+    return list(StepIndex.read(bucket, name_of(bucket, step)).parts)
 
 
 def test_newest_step_is_uploaded_with_each_content_once_and_its_index_last(here, bucket, store):
@@ -189,13 +189,13 @@ def test_steps_of_another_folder_are_neither_deleted_nor_replaced(here, elsewher
     here.start(keep=1)
     here.train(5)
     here.stop()
-    index = Index.read(bucket, name_of(bucket, 5))
+    index = StepIndex.read(bucket, name_of(bucket, 5))
     assert f"that were saved in {here.path} stay there" in elsewhere.start(keep=1).notes[0]
     for replica in (0, 1):
         shutil.rmtree(elsewhere.step_dir(5, replica))
     elsewhere.train(5, 10, 15, state="other")
     assert steps_in(bucket) == [15, 5]
-    assert Index.read(bucket, name_of(bucket, 5)) == index
+    assert StepIndex.read(bucket, name_of(bucket, 5)) == index
 
 
 def test_same_folder_on_a_new_cluster_applies_the_limit_to_its_earlier_steps(here, bucket):
@@ -209,7 +209,7 @@ def test_same_folder_on_a_new_cluster_applies_the_limit_to_its_earlier_steps(her
 
 def test_deleted_mark_leaves_the_bucket_too_but_not_one_that_a_user_has_put_there(here, bucket):
     def retired_here():
-        return [path.name for path in retire(here.run.checkpoints(0), 15, 1, lambda step: 1, History())]
+        return [path.name for path in retire(here.run.checkpoints(0), 15, 1, lambda step: 1, RunHistory())]
 
     here.start(keep=1)
     bucket.write(f"{name_of(bucket, 10)}/KEEP", "")

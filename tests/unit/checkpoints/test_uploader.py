@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.checkpoints.bucket import uploader
 from monarch_titan.checkpoints.bucket.last_upload import train_and_upload
-from monarch_titan.checkpoints.bucket.transfers import Transfers
+from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.control.events import (
     CheckpointSaved,
     Restarted,
@@ -26,7 +26,7 @@ from tests.simulators.histories.clock import VirtualTime, now
 from tests.support.buckets import steps_in, unreachable
 
 
-class Uploader(uploader.Uploader):
+class Uploader(uploader.CheckpointUploader):
     """Its uploads take ``seconds``, end with the given errors, and then succeed."""
 
     def __init__(self, errors=(), seconds=0):
@@ -35,7 +35,7 @@ class Uploader(uploader.Uploader):
         self.errors = iter(errors)
         self.seconds = seconds
         self.bucket = SimpleNamespace(url="s3://runs/a")
-        self.transfers = Transfers(None, list, 0, self.logged.append)
+        self.transfers = BucketTransfers(None, list, 0, self.logged.append)
         super().__init__(self, self.transfers, self.logged.append)
 
     async def upload_missing(self, transfers, report, *, ended):

@@ -16,7 +16,7 @@ from monarch_titan.cli.main import main, run_and_report
 from monarch_titan.config import loader
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import OuterStep, RunFinished, RunStarted, Step
-from monarch_titan.control.faults import Fault, Faults
+from monarch_titan.control.faults import FaultOptions, ScheduledFault
 from monarch_titan.errors import ConfigError
 from monarch_titan.plugin import api, prepare, run
 from monarch_titan.training.trainer import MonarchTrainer
@@ -39,7 +39,7 @@ STARTED = RunStarted(
 @pytest.fixture(autouse=True)
 def _tested_versions(monkeypatch):
     """``make test-newest`` installs untested versions, and their warning is not the subject here."""
-    monkeypatch.setattr("monarch_titan.upstream.versions.untried", list)
+    monkeypatch.setattr("monarch_titan.installation.versions.untried", list)
 
 
 @pytest.fixture
@@ -203,7 +203,7 @@ def test_demo_kills_a_rank_that_exists_before_the_last_outer_step(outcome):
     runs = outcome()
     assert main(["demo"]) == 0
     (config,) = runs
-    (fault,) = map(Fault.parse, config.monarch.faults.schedule)
+    (fault,) = map(ScheduledFault.parse, config.monarch.faults.schedule)
     assert fault.replica < config.monarch.num_replicas
     assert fault.rank < config.monarch.ranks_per_replica
     assert fault.step < config.training.steps - config.fault_tolerance.sync_steps
@@ -238,7 +238,7 @@ def test_demo_takes_overrides(outcome):
 def test_train_injects_no_fault(outcome, file):
     runs = outcome()
     main(["train", file])
-    assert runs[0].monarch.faults == Faults()
+    assert runs[0].monarch.faults == FaultOptions()
 
 
 class Soaked:
@@ -309,7 +309,7 @@ def test_report_of_a_folder_that_holds_no_run(tmp_path, capsys):
 
 
 def test_version(monkeypatch, capsys):
-    monkeypatch.setattr("monarch_titan.upstream.versions.VERSION", "1.2.3")
+    monkeypatch.setattr("monarch_titan.installation.versions.VERSION", "1.2.3")
     with pytest.raises(SystemExit) as end:
         main(["--version"])
     assert end.value.code == 0

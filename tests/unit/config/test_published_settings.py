@@ -136,7 +136,7 @@ def test_commands_for_other_hardware_choose_settings_for_gpus(tiny, capsys, comm
 
 def test_local_gpus_are_divided_among_replicas(tiny, monkeypatch):
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
-    monkeypatch.setattr(local, "local_devices", lambda: local.Devices.visible({}, 8, rocm=False))
+    monkeypatch.setattr(local, "local_devices", lambda: local.VisibleDevices.visible({}, 8, rocm=False))
     assert chosen(f"{REMAT}=none", "monarch.num_replicas=3", "monarch.spares=1")["monarch.procs_per_host"] == 2
     assert not loaded(f"{REMAT}=none").config.fault_tolerance.enable
 

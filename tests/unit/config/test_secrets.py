@@ -18,7 +18,7 @@ from monarch_titan.config.loader import find, load
 from monarch_titan.config.writer import load_for_export, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, output_of
-from monarch_titan.launch.schedulers.ssh import Ssh
+from monarch_titan.launch.schedulers.ssh import SshScheduler
 from monarch_titan.options import schedulers
 from monarch_titan.options.given import lookup
 from monarch_titan.options.overlay import expressible, field_types
@@ -166,7 +166,7 @@ def test_output_of_a_scheduler_keeps_no_plain_word(word, tmp_path):
     with pytest.raises(CommandFailed, match=r"bad option \$\{oc\.env:MT_VALUE\}"):
         asyncio.run(output_of(*complaint))
     (tmp_path / "hosts").mkdir()
-    hosts = Ssh(schedulers.Ssh(names=["node"], ssh=complaint), tmp_path)
+    hosts = SshScheduler(schedulers.Ssh(names=["node"], ssh=complaint), tmp_path)
 
     async def start():
         job = await hosts.submit("replica0-abc", 1, ["true"])

@@ -11,8 +11,8 @@ from tokenizers import Tokenizer, models, normalizers
 
 from monarch_titan.checkpoints.bucket.download import StoredStep
 from monarch_titan.checkpoints.folder.choice import NEW_RUN
-from monarch_titan.checkpoints.folder.files import read_manifest
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import read_manifest
 from monarch_titan.cli.main import main
 from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.loader import find, load, load_given

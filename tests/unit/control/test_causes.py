@@ -16,7 +16,7 @@ import pytest
 import requests
 import torch
 
-from monarch_titan.control.causes import Kind, kind_of
+from monarch_titan.control.causes import FailureKind, kind_of
 
 STALE = OSError(errno.ESTALE, "any text")
 
@@ -36,23 +36,23 @@ def wrapped(error, wrapper=RuntimeError):
 @pytest.mark.parametrize(
     ("error", "kind"),
     [
-        (STALE, Kind.OUTAGE),
-        (wrapped(wrapped(STALE), ValueError), Kind.OUTAGE),
-        (ExceptionGroup("two reads", [KeyError(1), STALE]), Kind.OUTAGE),
-        (RuntimeError("Error while deserializing: Input/output error (os error 5)"), Kind.OUTAGE),
-        (wrapped(KeyError("text")), Kind.MISTAKE),
-        (ValueError("503 Server Error in line 3 of the ECC manual"), Kind.MISTAKE),
-        (torch.OutOfMemoryError("any text"), Kind.NO_MEMORY),
-        (RuntimeError("CUDA error: out of memory"), Kind.NO_MEMORY),
-        (OSError("AWS Error SLOW_DOWN during GetObject: SlowDown"), Kind.OUTAGE),
-        (BrokenPipeError(errno.EPIPE, "Broken pipe"), Kind.UNCLEAR),
-        (wrapped(ValueError("no row has the words Server Error")), Kind.MISTAKE),
-        (torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered"), Kind.GPU_FAULT),
-        (torch.AcceleratorError("HIP error: unspecified launch failure"), Kind.GPU_ERROR),
-        (torch.AcceleratorError("CUDA error: device-side assert triggered"), Kind.GPU_ERROR),
-        (FileNotFoundError(errno.ENOENT, "No such file", "plots/1.png"), Kind.UNCLEAR),
-        (OSError("image file is truncated"), Kind.UNCLEAR),
-        (TimeoutError(), Kind.UNCLEAR),
+        (STALE, FailureKind.OUTAGE),
+        (wrapped(wrapped(STALE), ValueError), FailureKind.OUTAGE),
+        (ExceptionGroup("two reads", [KeyError(1), STALE]), FailureKind.OUTAGE),
+        (RuntimeError("Error while deserializing: Input/output error (os error 5)"), FailureKind.OUTAGE),
+        (wrapped(KeyError("text")), FailureKind.MISTAKE),
+        (ValueError("503 Server Error in line 3 of the ECC manual"), FailureKind.MISTAKE),
+        (torch.OutOfMemoryError("any text"), FailureKind.NO_MEMORY),
+        (RuntimeError("CUDA error: out of memory"), FailureKind.NO_MEMORY),
+        (OSError("AWS Error SLOW_DOWN during GetObject: SlowDown"), FailureKind.OUTAGE),
+        (BrokenPipeError(errno.EPIPE, "Broken pipe"), FailureKind.UNCLEAR),
+        (wrapped(ValueError("no row has the words Server Error")), FailureKind.MISTAKE),
+        (torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered"), FailureKind.GPU_FAULT),
+        (torch.AcceleratorError("HIP error: unspecified launch failure"), FailureKind.GPU_ERROR),
+        (torch.AcceleratorError("CUDA error: device-side assert triggered"), FailureKind.GPU_ERROR),
+        (FileNotFoundError(errno.ENOENT, "No such file", "plots/1.png"), FailureKind.UNCLEAR),
+        (OSError("image file is truncated"), FailureKind.UNCLEAR),
+        (TimeoutError(), FailureKind.UNCLEAR),
     ],
     ids=repr,
 )
@@ -61,8 +61,8 @@ def test_type_and_error_number_give_the_kind(error, kind):
 
 
 def test_damaged_files_are_no_outage():
-    assert kind_of(raised_by(tarfile.open, None, "r|", io.BytesIO(b"x" * 100))) is Kind.UNCLEAR
-    assert kind_of(raised_by(json.loads, "{")) is Kind.UNCLEAR
+    assert kind_of(raised_by(tarfile.open, None, "r|", io.BytesIO(b"x" * 100))) is FailureKind.UNCLEAR
+    assert kind_of(raised_by(json.loads, "{")) is FailureKind.UNCLEAR
 
 
 def test_error_that_is_hidden_on_purpose_does_not_count():
@@ -74,8 +74,8 @@ def test_error_that_is_hidden_on_purpose_does_not_count():
                 raise RuntimeError from None
             raise RuntimeError  # noqa: B904 (as many libraries do)
 
-    assert kind_of(raised_by(lambda: fail(hides=False))) is Kind.OUTAGE
-    assert kind_of(raised_by(lambda: fail(hides=True))) is Kind.UNCLEAR
+    assert kind_of(raised_by(lambda: fail(hides=False))) is FailureKind.OUTAGE
+    assert kind_of(raised_by(lambda: fail(hides=True))) is FailureKind.UNCLEAR
 
 
 def test_mistake_that_was_only_being_handled_does_not_count():
@@ -85,13 +85,13 @@ def test_mistake_that_was_only_being_handled_does_not_count():
         except KeyError:
             raise RuntimeError("any text")  # noqa: B904 (the fault of a call in that block)
 
-    assert kind_of(raised_by(miss_the_cache)) is Kind.UNCLEAR
+    assert kind_of(raised_by(miss_the_cache)) is FailureKind.UNCLEAR
 
 
 def test_cycle_of_causes_ends():
     error = RuntimeError()
     error.__cause__ = wrapped(error)
-    assert kind_of(error) is Kind.UNCLEAR
+    assert kind_of(error) is FailureKind.UNCLEAR
 
 
 @pytest.fixture
@@ -122,15 +122,15 @@ def with_urllib(url):
 @pytest.mark.parametrize("get", [with_requests, with_urllib])
 def test_servers_own_errors_are_an_outage(server, get):
     kinds = [kind_of(raised_by(get, f"{server}/{status}")) for status in (503, 429, 404)]
-    assert kinds == [Kind.OUTAGE, Kind.OUTAGE, Kind.UNCLEAR]
+    assert kinds == [FailureKind.OUTAGE, FailureKind.OUTAGE, FailureKind.UNCLEAR]
 
 
 def test_refused_connection_is_an_outage_unless_a_worker_process_has_died():
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = closed.getsockname()
-        assert kind_of(raised_by(with_requests, f"http://127.0.0.1:{address[1]}")) is Kind.OUTAGE
-        assert kind_of(wrapped(raised_by(multiprocessing.connection.Client, address))) is Kind.UNCLEAR
+        assert kind_of(raised_by(with_requests, f"http://127.0.0.1:{address[1]}")) is FailureKind.OUTAGE
+        assert kind_of(wrapped(raised_by(multiprocessing.connection.Client, address))) is FailureKind.UNCLEAR
 
 
 class Failing(torch.utils.data.IterableDataset):
@@ -150,7 +150,7 @@ def test_outage_in_a_dataloaders_worker_keeps_its_kind(server):
     def read():
         raise wrapped(OSError(errno.EIO, os.strerror(errno.EIO)), ValueError)
 
-    assert kind_of(in_worker(read)) is Kind.OUTAGE
+    assert kind_of(in_worker(read)) is FailureKind.OUTAGE
     for get in (with_requests, with_urllib):
-        assert kind_of(in_worker(functools.partial(get, f"{server}/429"))) is Kind.OUTAGE
-    assert kind_of(in_worker(lambda: {}["text"])) is Kind.MISTAKE
+        assert kind_of(in_worker(functools.partial(get, f"{server}/429"))) is FailureKind.OUTAGE
+    assert kind_of(in_worker(lambda: {}["text"])) is FailureKind.MISTAKE

@@ -10,7 +10,7 @@ from monarch_titan.control.events import OuterStep, Quorum, Restarted, RunStarte
 from monarch_titan.control.folder.event_backlog import EventBacklog, merge_backlogs
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.monitor import event_file, logs
-from monarch_titan.monitor.timeline import Timeline
+from monarch_titan.monitor.timeline import ReplicaTimeline
 from tests.support.made_events import START, failed, fold
 from tests.support.synchronous_events import LOG_FREQ, STEP_SECONDS, start, training
 
@@ -91,7 +91,7 @@ def test_lines_come_at_a_checkpoint_and_each_minute_whatever_the_interval(path):
 
 def test_logs_and_the_timeline_tell_the_merged_steps_apart(path):
     write(path, HEALTHY)
-    steps, timeline = logs._Steps(), Timeline()
+    steps, timeline = logs._Steps(), ReplicaTimeline()
     summary = fold()
     for event in read(path):
         steps(event)

@@ -19,7 +19,7 @@ from monarch_titan.control.events import (
     ReplicaStarted,
     Step,
 )
-from monarch_titan.control.faults import KINDS, Fault, Faults, Injector
+from monarch_titan.control.faults import KINDS, FaultInjector, FaultOptions, ScheduledFault
 from tests.simulators.histories.clock import VirtualTime
 
 FIRST, SECOND = {0: 100, 1: 101}, {0: 200, 1: 201}
@@ -57,7 +57,7 @@ def processes(monkeypatch):
 def inject(*schedule: str, events: list[Event], **section: Any) -> list[Event]:
     """Show events to an injector of these faults; returns what it logs."""
     logged: list[Event] = []
-    injector = Injector(Faults(schedule=list(schedule), **section), logged.append)
+    injector = FaultInjector(FaultOptions(schedule=list(schedule), **section), logged.append)
     for event in events:
         injector(event)
     return logged
@@ -90,7 +90,7 @@ def test_fault_is_injected_once(processes):
 
 def test_continued_run_skips_the_faults_that_are_behind_it(processes):
     schedule = ["SIGKILL replica 1 rank 0 at step 30", "SIGKILL replica 1 rank 1 at step 31"]
-    injector = Injector(Faults(schedule=schedule), lambda event: None, resumed=30)
+    injector = FaultInjector(FaultOptions(schedule=schedule), lambda event: None, resumed=30)
     for event in (started(1, FIRST), step(1, 31)):
         injector(event)
     assert processes.sent == [(101, SIGKILL)]
@@ -138,7 +138,7 @@ def test_actor_and_host_can_be_hit(processes):
 )
 def test_what_is_no_fault_is_refused(text):
     with pytest.raises(ValueError, match=text or "^$"):
-        Fault.parse(text)
+        ScheduledFault.parse(text)
 
 
 def test_fault_without_replica_or_rank_hits_a_random_one(processes):
@@ -153,7 +153,7 @@ def times(seconds: float, **section: Any) -> list[FaultInjected]:
     logged: list[FaultInjected] = []
 
     async def run() -> None:
-        injector = Injector(Faults(mtbf_seconds=seconds, **section), logged.append)
+        injector = FaultInjector(FaultOptions(mtbf_seconds=seconds, **section), logged.append)
         for event in (started(0, {0: 1}), started(1, FIRST), step(0, 1)):
             injector(event)
         with contextlib.suppress(TimeoutError):
@@ -194,4 +194,4 @@ def test_replica_that_has_left_is_not_hit(processes):
 
 
 def test_every_kind_can_be_scheduled():
-    assert all(Fault.parse(f"{kind} at step 1").kind == kind for kind in KINDS)
+    assert all(ScheduledFault.parse(f"{kind} at step 1").kind == kind for kind in KINDS)

@@ -3,11 +3,11 @@
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, ReplicasDiffer
-from monarch_titan.control.fingerprint import Fingerprint, difference, right_members
+from monarch_titan.control.fingerprint import StateFingerprint, difference, right_members
 from monarch_titan.control.reports import MembersDiffer
 from tests.support.controller import settle, train
 
-SAME = Fingerprint(attempt=0, step=20, lineage=1, settings=2, checksum=3)
+SAME = StateFingerprint(attempt=0, step=20, lineage=1, settings=2, checksum=3)
 OTHER = SAME._replace(checksum=4)
 
 

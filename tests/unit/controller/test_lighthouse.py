@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.controller.lighthouse import Lighthouse
+from monarch_titan.controller.lighthouse import LighthouseSupervisor
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.tasks import ConditionSignal, first_result
 from tests.simulators.histories.clock import VirtualTime
@@ -206,7 +206,7 @@ def test_ranks_have_time_to_read_the_last_quorum_before_they_hear_of_the_next_li
             announced.set()
             await asyncio.Future()
 
-        keeper = Lighthouse(None, lambda: 0, announce, RecoveryPolicy(), ConditionSignal(), lambda _: None)
+        keeper = LighthouseSupervisor(None, lambda: 0, announce, RecoveryPolicy(), ConditionSignal(), lambda _: None)
         server = SimpleNamespace(run=lambda: asyncio.sleep(0, "it died"), stop=stop)
         await first_result(keeper.keep(server), announced.wait())
 

@@ -11,7 +11,7 @@ import pytest
 
 from monarch_titan.cli.main import main
 from monarch_titan.control.folder import requests
-from monarch_titan.runtime.shared_files import Unreadable
+from monarch_titan.runtime.shared_files import UnreadablePath
 from tests.simulators.nfs.imitation import Imitation
 
 
@@ -110,7 +110,7 @@ def test_start_that_cannot_ask_does_not_take_the_run_for_dead(tmp_path):
     (tmp_path / "run.lock").write_text("12 on node7")
     with Imitation(tmp_path) as imitation:
         imitation.fail("ask-")
-        with pytest.raises(Unreadable):
+        with pytest.raises(UnreadablePath):
             is_refused(tmp_path)
     assert (tmp_path / "run.lock").read_text() == "12 on node7"
 

@@ -14,7 +14,7 @@ import pytest
 
 from monarch_titan.cli.main import main
 from monarch_titan.control.folder import requests
-from monarch_titan.control.folder.requests import Refused
+from monarch_titan.control.folder.requests import RequestRefused
 
 
 def ask(folder, obey, command=("scale", "3")) -> int:
@@ -58,7 +58,7 @@ def test_request_that_cannot_be_read_does_not_keep_others_from_an_answer(tmp_pat
 
 def test_refusal_is_a_line_and_exit_code_2(tmp_path, capsys, impatient):
     def refuse(question):
-        raise Refused(f"not {question['replicas']}.")
+        raise RequestRefused(f"not {question['replicas']}.")
 
     assert ask(tmp_path, refuse) == 2
     assert capsys.readouterr().err == "monarch-titan: error: not 3.\n"

@@ -14,7 +14,7 @@ from monarch_titan.control.events import (
     ReplicaLost,
     Scaled,
 )
-from monarch_titan.control.folder.requests import Refused
+from monarch_titan.control.folder.requests import RequestRefused
 from monarch_titan.control.recovery import Action
 from monarch_titan.control.reports import SaveStarted
 from monarch_titan.options.sections import Monarch
@@ -94,7 +94,7 @@ def test_run_that_ends_early_is_not_scaled():
     async def scenario(run):
         run[0].step(1)
         assert run.controller.end("a test")
-        with pytest.raises(Refused, match="already ending"):
+        with pytest.raises(RequestRefused, match="already ending"):
             run.controller.scale(2, "a test")
 
     train(scenario)
@@ -360,7 +360,7 @@ def test_replica_that_is_scaled_away_before_its_launch_is_no_peer_to_heal_from()
 )
 def test_numbers_out_of_range_are_refused(replicas, why):
     async def scenario(run):
-        with pytest.raises(Refused, match=why):
+        with pytest.raises(RequestRefused, match=why):
             run.controller.scale(replicas, "a test")
 
     run = train(scenario, max_replicas=4, replicas_needed=majority)
@@ -369,7 +369,7 @@ def test_numbers_out_of_range_are_refused(replicas, why):
 
 def test_fewer_than_min_replicas_are_refused():
     async def scenario(run):
-        with pytest.raises(Refused, match=r"at least 2 \(monarch.min_replicas\)"):
+        with pytest.raises(RequestRefused, match=r"at least 2 \(monarch.min_replicas\)"):
             run.controller.scale(1, "a test")
 
     train(scenario, min_replicas=2)

@@ -10,7 +10,7 @@ import pytest
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed, SpareFailed, SpareReady
 from monarch_titan.control.recovery import Action
 from monarch_titan.controller import spares
-from monarch_titan.controller.spares import Spares
+from monarch_titan.controller.spares import SparePool
 from monarch_titan.runtime.tasks import ConditionSignal
 from tests.support.controller import FakeReplica, Run, fail, policy, settle, train
 
@@ -302,7 +302,7 @@ def test_spare_that_is_being_assigned_outlives_the_request_for_it():
         answered, never = asyncio.Event(), asyncio.Event()
         replica, hosts = Mock(run=never.wait, assign=lambda _: answered.wait(), stop=AsyncMock()), AsyncMock()
         cluster = Mock(launch_spare=AsyncMock(return_value=replica), allocate=AsyncMock(return_value=hosts))
-        spares = Spares(cluster, policy(), ConditionSignal(), lambda _: None, Mock())
+        spares = SparePool(cluster, policy(), ConditionSignal(), lambda _: None, Mock())
         started = asyncio.create_task(spares.start_once(0))
         await settle()
         taken = asyncio.create_task(spares.take(Mock(), lambda: True))

@@ -11,8 +11,8 @@ import pytest
 import transformers
 
 from monarch_titan.data.chat.chats import IGNORED, label_chat
-from monarch_titan.data.chat_rows import Chat, read_chat
-from monarch_titan.data.documents import Unusable
+from monarch_titan.data.chat_rows import ChatRow, read_chat
+from monarch_titan.data.documents import UnusableDocument
 from tests.support.chats import LAST_TURN, PLAIN, PROMPT, tokenizer
 from tests.support.published import save_model, turns
 
@@ -106,7 +106,7 @@ def trained(chat, built):
     done = 0
     while done < len(chat.messages):
         sequence = label_chat(chat, built, 10**5, done)
-        if isinstance(sequence, Unusable):
+        if isinstance(sequence, UnusableDocument):
             return sequence
         position = 1
         for is_ignored, group in itertools.groupby(sequence.labels.tolist(), lambda label: label == IGNORED):
@@ -129,10 +129,10 @@ def test_each_answer_is_trained_once_as_it_is_generated_or_the_row_is_named(mode
         row = generated_row(dice)
         result = trained(read_chat(row, "messages", "line 1"), tokenizer(model, template))
         if (expected := generations(reference, row, template)) is None:
-            assert isinstance(result, Unusable) and result.where.startswith("line 1"), seed
+            assert isinstance(result, UnusableDocument) and result.where.startswith("line 1"), seed
             outcomes["skipped"] += 1
         else:
-            assert not isinstance(result, Unusable) and sorted(result) == sorted(expected), seed
+            assert not isinstance(result, UnusableDocument) and sorted(result) == sorted(expected), seed
             outcomes["long" if len(expected) > 20 else "short"] += 1
     assert min(outcomes[kind] for kind in ("skipped", "short", "long")) >= 3
 
@@ -147,18 +147,18 @@ def test_each_answer_is_trained_once_as_it_is_generated_or_the_row_is_named(mode
     ],
 )
 def test_text_that_a_template_changes_is_named(model, content, why):
-    chat = Chat("", turns("Question", "<think>Hm</think>A very long answer"))
+    chat = ChatRow("", turns("Question", "<think>Hm</think>A very long answer"))
     assert trained(chat, tokenizer(model, PLAIN.replace("m.content", content))).why.startswith(why)
 
 
 @pytest.mark.parametrize(("template", "answer"), [(LAST_TURN, "(Hm)A<end>"), (PLAIN, "<think>Hm</think>A<end> ")])
 def test_inline_reasoning_goes_where_the_template_has_reasoning(model, template, answer):
-    ((_, result),) = trained(Chat("", turns("Q", "<think>Hm</think>A")), tokenizer(model, template))
+    ((_, result),) = trained(ChatRow("", turns("Q", "<think>Hm</think>A")), tokenizer(model, template))
     assert result == answer
 
 
 def test_role_that_a_template_drops_gets_its_common_name(model):
-    chat = Chat("", [{"role": "developer", "content": "D"}, *turns("Q", "A")])
+    chat = ChatRow("", [{"role": "developer", "content": "D"}, *turns("Q", "A")])
     without = PLAIN.replace("in messages", "in messages if m.role != 'developer'")
     prompts = [trained(chat, tokenizer(model, each))[0][0] for each in (PLAIN, without)]
     assert [each.partition("<end>")[0] for each in prompts] == ["<turn>developer:D", "<turn>system:D"]
@@ -166,7 +166,7 @@ def test_role_that_a_template_drops_gets_its_common_name(model):
 
 def test_prompt_that_opens_reasoning_which_the_answer_lacks_gets_a_warning(model):
     built = tokenizer(model, PLAIN.replace("assistant:", "assistant:<think>"))
-    chat = Chat("", turns("Q", "A", "R", "<b>B"))
+    chat = ChatRow("", turns("Q", "A", "R", "<b>B"))
     assert [answer for _, answer in trained(chat, built)] == ["A<end> ", "<b>B<end> "]
     (warning,) = label_chat(chat, built, 200).warnings
     assert "prompt ends with '<think>'" in warning
@@ -174,7 +174,9 @@ def test_prompt_that_opens_reasoning_which_the_answer_lacks_gets_a_warning(model
 
 def test_answer_without_its_heading_is_named(model):
     template = "{% for m in messages %}{{ m.content }}<end>{% endfor %}" + PROMPT
-    assert "without its prompt '<turn>assistant:'" in trained(Chat("", turns("Q", "A")), tokenizer(model, template)).why
+    assert (
+        "without its prompt '<turn>assistant:'" in trained(ChatRow("", turns("Q", "A")), tokenizer(model, template)).why
+    )
 
 
 @pytest.mark.parametrize("template", [PLAIN, LAST_TURN])
@@ -183,7 +185,7 @@ def test_renderings_of_a_sequence_do_not_grow_with_its_turns(model, template):
     counts = []
     for texts in (40, 400):
         with mock.patch.object(built, "apply_chat_template", wraps=built.apply_chat_template) as render:
-            assert label_chat(Chat("", turns(*map(str, range(texts)))), built, 10**5).done
+            assert label_chat(ChatRow("", turns(*map(str, range(texts)))), built, 10**5).done
         counts.append(render.call_count)
     assert counts[0] == counts[1] <= 10
 
@@ -191,13 +193,13 @@ def test_renderings_of_a_sequence_do_not_grow_with_its_turns(model, template):
 def test_huge_chat_is_skipped_before_it_is_tokenized(model):
     built = tokenizer(model)
     with mock.patch.object(built, "locate_tokens", wraps=built.locate_tokens) as tokenize:
-        result = label_chat(Chat("", turns("a" * 10**7, "A")), built, 4096)
+        result = label_chat(ChatRow("", turns("a" * 10**7, "A")), built, 4096)
     assert "longer than training.seq_len (4096)" in result.why
     assert sum(len(call.args[0]) for call in tokenize.call_args_list) < 20_000
 
 
 def test_reasoning_follows_a_prompt_that_opens_it(model):
-    chat = Chat("", [*turns("Q"), {"role": "assistant", "content": "A", "reasoning_content": "Hm"}])
+    chat = ChatRow("", [*turns("Q"), {"role": "assistant", "content": "A", "reasoning_content": "Hm"}])
     ((prompt, answer),) = trained(chat, tokenizer(model, PLAIN.replace("assistant:", "assistant:<think>")))
     assert prompt.endswith("<think>") and answer == "Hm</think>A<end> "
 
@@ -205,13 +207,13 @@ def test_reasoning_follows_a_prompt_that_opens_it(model):
 def test_lost_reasoning_of_an_untrained_answer_gets_a_warning(model):
     messages = turns("Q", "A", "R", "B")
     messages[1] |= {"weight": 0, "reasoning_content": "Hm"}
-    (warning,) = label_chat(Chat("", messages), tokenizer(model), 200).warnings
+    (warning,) = label_chat(ChatRow("", messages), tokenizer(model), 200).warnings
     assert "of an untrained answer" in warning
 
 
 def test_older_run_keeps_rows_whose_system_column_the_template_refuses(model):
     built = tokenizer(model, "{{ raise_exception('No') if messages[0].role == 'system' }}" + PLAIN)
     chat = read_chat({"system": "S", "messages": turns("Q", "A")}, "messages", "")
-    assert isinstance(label_chat(chat, built, 200), Unusable)
+    assert isinstance(label_chat(chat, built, 200), UnusableDocument)
     sequence = label_chat(chat, built, 200, skips_incomplete=False)
     assert (sequence.done, sequence.warnings) == (3, ['the key "system" of a row is not used'])

@@ -15,7 +15,8 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli.main import main
 from monarch_titan.config.vocabulary import template_notes
 from monarch_titan.data.chat.chats import IGNORED, answer_ends, label_chat
-from monarch_titan.data.documents import Chat, ReadOptions, Unusable, parse_json_line
+from monarch_titan.data.chat_rows import ChatRow
+from monarch_titan.data.documents import ReadOptions, UnusableDocument, parse_json_line
 from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.reading.packing import padding_of
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
@@ -64,7 +65,7 @@ def test_ids_and_masks_are_those_of_transformers(model, template):
     options = {"chat_template": MARKED, "return_dict": True, "return_assistant_tokens_mask": True}
     expected = transformers.AutoTokenizer.from_pretrained(model).apply_chat_template(CHAT, **options)
     ids, mask = expected["input_ids"], expected["assistant_masks"]
-    sequence = label_chat(Chat("", CHAT), tokenizer(model, template), 200)
+    sequence = label_chat(ChatRow("", CHAT), tokenizer(model, template), 200)
     assert sequence.inputs.tolist() == ids[:-1]
     assert sequence.labels.tolist() == [each if counts else IGNORED for each, counts in zip(ids, mask, strict=True)][1:]
 
@@ -81,7 +82,7 @@ def test_chats_are_packed_whole_and_continue_after_any_sample(model, tmp_path):
     path, built = write(tmp_path / "chats.jsonl", chats), tokenizer(model)
     samples = list(LocalTextDataset(Corpus(path), built, seq_len=90))
     kept = [each["input"][~padding_of(each["positions"], labels)].tolist() for each, labels in samples]
-    assert [*itertools.chain(*kept)] == [i for each in chats for i in label_chat(Chat("", each), built, 90).inputs]
+    assert [*itertools.chain(*kept)] == [i for each in chats for i in label_chat(ChatRow("", each), built, 90).inputs]
     assert len(samples) < 25 and {ids[0] for ids in kept} == {built.token_to_id("<turn>")}
     for count, _ in enumerate(dataset := LocalTextDataset(Corpus(path), built, seq_len=90), 1):
         (continued := LocalTextDataset(Corpus(path), built, seq_len=90)).load_state_dict(dataset.state_dict())
@@ -128,7 +129,7 @@ def test_chats_need_a_template(model, tmp_path):
 def test_source_that_an_older_version_has_begun_keeps_skipping_chats(model, tmp_path):
     ((_, inventory),) = listed(model, path := write(tmp_path / "chats.jsonl", [CHAT])).inventories
     old = dataclasses.replace(new := inventory.manifest[0], chats=False)
-    assert [type(next(Corpus(path, listed=each).documents())) for each in (old, new)] == [Unusable, Chat]
+    assert [type(next(Corpus(path, listed=each).documents())) for each in (old, new)] == [UnusableDocument, ChatRow]
 
 
 @pytest.mark.parametrize("template", [PLAIN, MARKED + PROMPT])
@@ -224,7 +225,7 @@ def test_rows_with_tools_get_the_template_for_tools(model, tmp_path):
     built = TransformersTokenizer(tokenizer_path=str(tmp_path))
     for tools in ([{"name": "f"}], None):
         ids = reference.apply_chat_template(CHAT, tools=tools)["input_ids"]
-        assert label_chat(Chat("", CHAT, tools), built, 200).inputs.tolist() == ids[:-1]
+        assert label_chat(ChatRow("", CHAT, tools), built, 200).inputs.tolist() == ids[:-1]
 
 
 def test_validate_shows_the_trained_parts_of_a_sample(model, tmp_path, capsys):

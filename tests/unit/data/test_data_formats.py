@@ -18,11 +18,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data import content
+from monarch_titan.data import text_content
 from monarch_titan.data.documents import TextChunk
 from monarch_titan.data.formats import text_formats, token_formats
 from monarch_titan.data.open_files import OpenFile
-from monarch_titan.data.reading.dealers import Pieces
+from monarch_titan.data.reading.dealers import PieceDealer
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
@@ -53,12 +53,12 @@ FLAT = [token for ids in IDS for token in ids]
 @pytest.fixture(scope="class")
 def small_blocks():
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr("monarch_titan.data.files.WHOLE_TEXT", 60)
+        monkeypatch.setattr("monarch_titan.data.file_ranges.WHOLE_TEXT", 60)
         for name, size in {"JSON_BLOCK": 50, "TEXT_BLOCK": 20, "WHOLE_TEXT": 60, "PART": 8}.items():
             monkeypatch.setattr(text_formats, name, size)
         for name, size in {"PIECE": 100, "WHOLE_ARRAY": 200, "BLOCK_DOCUMENTS": 7}.items():
             monkeypatch.setattr(token_formats, name, size)
-        monkeypatch.setattr(content, "PART", 8)
+        monkeypatch.setattr(text_content, "PART", 8)
         yield
 
 
@@ -189,7 +189,7 @@ def test_first_document_of_a_huge_file_needs_little_memory(tmp_path, name):
     try:
         corpus = Corpus(str(tmp_path), dtype="uint16")
         corpus.check()
-        assert isinstance(next(Pieces(corpus, 1).chunks())[1].content, str | list | TextChunk)
+        assert isinstance(next(PieceDealer(corpus, 1).chunks())[1].content, str | list | TextChunk)
         assert tracemalloc.get_traced_memory()[1] < 2**25
     finally:
         tracemalloc.stop()

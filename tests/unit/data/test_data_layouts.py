@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from monarch_titan.data.documents import Unusable
+from monarch_titan.data.documents import UnusableDocument
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
@@ -306,7 +306,7 @@ def test_arrow_file_is_read_from_any_position_and_up_to_its_damage(tmp_path):
         assert resumes_everywhere(tmp_path / f"{name}.arrow") == TRAIN
     os.truncate(path := tmp_path / "stream.arrow", path.stat().st_size - 40)
     *documents, last = resumes_everywhere(path)
-    assert documents == TRAIN[:30] and isinstance(last, Unusable)
+    assert documents == TRAIN[:30] and isinstance(last, UnusableDocument)
 
 
 def test_reading_fails_if_more_than_a_tenth_of_the_compressed_files_is_unreadable(tmp_path):

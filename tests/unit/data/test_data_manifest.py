@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from monarch_titan.config.loader import load
-from monarch_titan.data.files import fingerprint
+from monarch_titan.data.file_ranges import fingerprint
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.resume.data import list_data

@@ -14,7 +14,7 @@ import pytest
 from monarch_titan.data.documents import CHUNK
 from monarch_titan.data.formats import text_formats
 from monarch_titan.data.reading import division
-from monarch_titan.data.reading.dealers import Pieces
+from monarch_titan.data.reading.dealers import PieceDealer
 from monarch_titan.data.reading.packing import PackedSource
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
@@ -93,7 +93,7 @@ class Run:
         self._manifest = (listed,) = read_manifest(str(write_manifest(self.folder.parent, manifest)))
         self.readers = []
         for shard in range(count):
-            dealer = Pieces(Corpus(str(self.folder), listed=listed, eos_id=EOS), seq_len, listed.division)
+            dealer = PieceDealer(Corpus(str(self.folder), listed=listed, eos_id=EOS), seq_len, listed.division)
             options = {"seq_len": seq_len, "shard": shard, "num_shards": count, "infinite": self._infinite}
             self.readers.append(reader := LocalTextDataset(dealer, Words(), **options))
             reader.pad_last_pieces()
@@ -234,7 +234,7 @@ def test_compressed_file_has_few_readers(tmp_path, files, readers, most):
     run = Run(tmp_path, "jsonl.gz", infinite=False)
     for _ in range(files):
         run.add([300] * 20)
-    epoch = division.Epoch(Corpus(str(run.folder)), division.Division(part=1), 0, readers)
+    epoch = division.EpochShares(Corpus(str(run.folder)), division.Division(part=1), 0, readers)
     sharing = Counter(dealt.span.file for reader in range(readers) for dealt in epoch.of(reader))
     assert len(sharing) == files and max(sharing.values()) <= most
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data.reading.dealers import Pieces
+from monarch_titan.data.reading.dealers import PieceDealer
 from monarch_titan.data.reading.text_files import Corpus
 from tests.support.text_files import check_dataset_path, defects, find_files, read, texts, write_jsonl, write_parquet
 
@@ -130,7 +130,7 @@ def test_only_row_groups_of_the_shard_are_read(tmp_path, monkeypatch):
         return read_row_group(self, index, **options)
 
     monkeypatch.setattr(pq.ParquetFile, "read_row_group", spy)
-    reader = Pieces(Corpus(str(file)), seq_len=1)
+    reader = PieceDealer(Corpus(str(file)), seq_len=1)
     reader.begin(1, 3)
     groups.clear()
     assert [chunk.content for _, chunk in reader.chunks()] == ["c", "d"]

@@ -15,11 +15,11 @@ from torchft.local_sgd import DiLoCo
 
 from monarch_titan.control.fingerprint import difference
 from monarch_titan.diloco import diloco
+from monarch_titan.diloco.error_feedback import ErrorFeedback
 from monarch_titan.diloco.float_buffers import FloatBuffers
 from monarch_titan.diloco.fragments import Fragment, split
 from monarch_titan.diloco.outer_optimizer import outer_optimizer, outer_sgd
-from monarch_titan.diloco.residual import Residual
-from monarch_titan.diloco.state import OuterState
+from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.snapshots.snapshot import Snapshot
@@ -736,7 +736,7 @@ def test_model_is_not_common_while_any_fragment_has_local_steps():
 def test_small_total_weight_does_not_amplify_the_residuals():
     (replica,) = replicas(1, method="local_sgd")
     (part,) = replica.sync.fragments
-    part.state.feedback = Residual(1, torch.device("cpu"), None)
+    part.state.feedback = ErrorFeedback(1, torch.device("cpu"), None)
     part.step(torch.tensor([0.01]) / part.divisor(torch.tensor(0.002), torch.tensor(0.002)))
     assert part.state.globals[0].item() == pytest.approx(0.96)
 

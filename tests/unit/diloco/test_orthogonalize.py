@@ -22,7 +22,7 @@ from monarch_titan.diloco import orthogonalize
 from monarch_titan.diloco.outer_optimizer import stable_alpha
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
-from monarch_titan.quorum.outliers.base import Guard
+from monarch_titan.quorum.outliers.base import BaseGuard
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.matrices import block_matrices
 from tests.support.float8_exchange import FLOAT8, Peers, same
@@ -167,7 +167,7 @@ def test_each_fragment_changes_its_own_matrices_also_in_float8():
     same(pair)
 
 
-class Measuring(Guard):
+class Measuring(BaseGuard):
     def write(self, section, drift, position, *, contributes):
         self.largest_update = float(drift.distance())
 

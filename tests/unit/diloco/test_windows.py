@@ -6,12 +6,12 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
+from monarch_titan.diloco.error_feedback import ErrorFeedback
 from monarch_titan.diloco.fragments import Fragment
-from monarch_titan.diloco.residual import Residual
-from monarch_titan.diloco.state import OuterState
+from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import OuterOptimizer
-from monarch_titan.quorum.sync import StepTokens
+from monarch_titan.quorum.replica_sync import StepTokens
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.training.trainer import rank_of
 from tests.support.outer_steps import TAIL, Differ, Peers, Replica, load, model, replicas
@@ -54,7 +54,7 @@ def test_error_feedback_damps_the_update_of_few_steps_but_not_that_of_few_tokens
     fragment = Fragment(
         OuterState(list(model().named_parameters()), functools.partial(torch.optim.SGD, lr=1), torch.device("cpu"))
     )
-    fragment.state.feedback = Residual(1, torch.device("cpu"), None)
+    fragment.state.feedback = ErrorFeedback(1, torch.device("cpu"), None)
     fragment.step(torch.tensor([0.01]) / fragment.divisor(torch.tensor(0.01), torch.tensor(shares)))
     assert fragment.state.globals[0].item() == pytest.approx(1 - step)
 

@@ -23,7 +23,7 @@ from torch.distributed.tensor import DTensor, Shard
 from monarch_titan.config.loader import load
 from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.diloco.outer_optimizer import outer_optimizer
-from monarch_titan.diloco.state import OuterState
+from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import memory, throughput
 from monarch_titan.estimate.job import measure, render
@@ -241,7 +241,7 @@ def test_bytes_of_a_small_model_by_hand(plain):
 
 def test_total_is_state_and_the_larger_of_training_and_exchange():
     def total(**parts):
-        return memory.Memory(state={"a": 1, "b": 2}, **parts).total
+        return memory.RankMemory(state={"a": 1, "b": 2}, **parts).total
 
     assert total(training={"c": 10, "d": 20}, exchange={"e": 5}) == 33
     assert total(training={"c": 10}, exchange={"e": 50}) == 53
@@ -534,7 +534,7 @@ def test_shortage_names_what_takes_most_and_what_would_help(plain):
     assert plain.shortage() is None  # no GPU is named
     assert dataclasses.replace(plain, gpu="H100-80GB").shortage() is None
     states = {"parameters": 10 * 2**30, "optimizer states": 200 * 2**30}
-    fat = dataclasses.replace(plain.worst, memory=memory.Memory(state=states, training={}, exchange={}))
+    fat = dataclasses.replace(plain.worst, memory=memory.RankMemory(state=states, training={}, exchange={}))
     assert dataclasses.replace(plain, gpu="H200", groups=[*plain.groups, fat]).shortage() == (
         'monarch.target_gpu "H200" has 139.72 GiB, and rank 0 of each replica needs 210.00 GiB. The largest item is '
         '200.00 GiB for its optimizer states. Smaller with: optimizer.implementation = "fused_opt_states_bf16"; more '

@@ -11,13 +11,13 @@ import pytest
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.files import PACKAGE_VERSION, write_options
+from monarch_titan.checkpoints.folder.step_files import PACKAGE_VERSION, write_options
 from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.recipes.composition import available, compose
 from monarch_titan.config.writer import to_toml
-from monarch_titan.estimate.plan import Assumptions, plan
+from monarch_titan.estimate.plan import PlanAssumptions, plan
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY
 from monarch_titan.gpu_check import devices
 from monarch_titan.plugin import prepare
@@ -37,7 +37,7 @@ LLAMA, DEEPSEEK = RUNS = "llama3_8b_diloco", "deepseek_v3_671b_float8_1024"
 
 
 def planned(recipe, *options, **assumed):
-    return plan(load(recipe, *options), gpu=None, hosts=None, assumed=Assumptions(**assumed))
+    return plan(load(recipe, *options), gpu=None, hosts=None, assumed=PlanAssumptions(**assumed))
 
 
 # The recipes

@@ -9,8 +9,8 @@ from monarch_titan.config.loader import load
 from monarch_titan.estimate import overheads
 from monarch_titan.estimate.formats import format_error
 from monarch_titan.estimate.job import gpu_warnings, measure
-from monarch_titan.estimate.plan import Assumptions, plan
-from monarch_titan.estimate.rates import Rates
+from monarch_titan.estimate.plan import PlanAssumptions, plan
+from monarch_titan.estimate.rates import HardwareRates
 from monarch_titan.estimate.throughput import step
 
 pytestmark = pytest.mark.slow
@@ -23,7 +23,7 @@ ON_TEXT = "data=local_text", f"dataloader.dataset_path={__file__}", "hf_assets_p
 
 
 def planned(*job):
-    return plan(load(*job), gpu=None, hosts=None, assumed=Assumptions())
+    return plan(load(*job), gpu=None, hosts=None, assumed=PlanAssumptions())
 
 
 @pytest.mark.parametrize(
@@ -42,9 +42,9 @@ def test_peak_and_pins_follow_the_free_memory(options, rows):
         assert (round(host.peak / PARAMETERS), round(host.pinned / PARAMETERS)) == (peak, pinned)
         assert (host.shortage() is not None) == (peak > free)
         job = dataclasses.replace(estimate, host=host)
-        pause, writing = overheads.checkpoints(config, job, Rates(), step=10.0)
+        pause, writing = overheads.checkpoints(config, job, HardwareRates(), step=10.0)
         assert (pause.seconds > writing) == (pinned == 0), "training waits for the disk"
-        assert bool(overheads.copies(config, job, Rates(), step=10.0).interval) == (pinned > 20)
+        assert bool(overheads.copies(config, job, HardwareRates(), step=10.0).interval) == (pinned > 20)
 
 
 def test_state_stays_on_a_full_gpu_if_the_host_is_full_too():

@@ -13,12 +13,12 @@ import monarch_titan as mt
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.estimate.overheads import count_exchange
-from monarch_titan.estimate.plan import Assumptions
+from monarch_titan.estimate.plan import PlanAssumptions
 from monarch_titan.estimate.plan import plan as plan_of
-from monarch_titan.estimate.rates import Rates
-from monarch_titan.estimate.throughput import GPUS, Gpu, Layout, routed_matrices, sensitivity, step
+from monarch_titan.estimate.rates import HardwareRates
+from monarch_titan.estimate.throughput import GPUS, GpuSpec, ReplicaLayout, routed_matrices, sensitivity, step
 from monarch_titan.titan import installed
-from monarch_titan.titan.contract import Costs
+from monarch_titan.titan.contract import TokenCosts
 from monarch_titan.titan.model.model_size import costs
 from tests.support import ROOT
 from tests.support.titan import by_release
@@ -26,12 +26,12 @@ from tests.support.titan import by_release
 
 def dense(
     *, layers: int, hidden: int, heads: int, groups: int = 0, inner: int, vocabulary: int, gated: bool = True
-) -> Costs:
+) -> TokenCosts:
     """A transformer as Llama is or, not gated, as GPT: its output layer is the embedding then."""
     attention = 2 * hidden**2 * (1 + (groups or heads) / heads)
     matrices = layers * (attention + (3 if gated else 2) * hidden * inner)
     widths = 12 * hidden + 2.5 * hidden + (3 if gated else 2) * inner
-    return Costs(
+    return TokenCosts(
         layers=layers,
         hidden=hidden,
         matrices=matrices,
@@ -42,7 +42,7 @@ def dense(
     )
 
 
-def mixture(base: Costs, *, layers: int, experts: int, top_k: int, shared: int, inner: int) -> Costs:
+def mixture(base: TokenCosts, *, layers: int, experts: int, top_k: int, shared: int, inner: int) -> TokenCosts:
     """Experts in so many of a model's layers, which have no other feed-forward layer."""
     one = 3 * base.hidden * inner
     return replace(
@@ -56,12 +56,12 @@ def mixture(base: Costs, *, layers: int, experts: int, top_k: int, shared: int, 
     )
 
 
-def deepseek_v3(*, dense_layers: int = 3, expert_layers: int = 58) -> Costs:
+def deepseek_v3(*, dense_layers: int = 3, expert_layers: int = 58) -> TokenCosts:
     layers = dense_layers + expert_layers
     hidden, heads = 7168, 128
     attention = hidden * 1536 + 1536 * heads * 192 + hidden * 576 + 512 * heads * 256 + heads * 128 * hidden
     first = dense_layers * 3 * hidden * 18432
-    base = Costs(
+    base = TokenCosts(
         layers=layers,
         hidden=hidden,
         matrices=layers * attention + first,
@@ -87,7 +87,7 @@ GROK = mixture(
 )  # fmt: skip
 DEEPSEEK_V3 = deepseek_v3()
 FOUR_LAYERS = deepseek_v3(dense_layers=0, expert_layers=4)
-DEEPSEEK_16B = Costs(
+DEEPSEEK_16B = TokenCosts(
     layers=27, hidden=2048, matrices=2.2416e9, vocabulary=102400, attention=138240, between=3.169e6,
     parameters=15.7065e9, experts=14.3949e9, dispatched=319488, top_k=6,
 )  # fmt: skip
@@ -107,9 +107,9 @@ class Published:
     """Tokens a second of a GPU that somebody has measured."""
 
     source: str
-    model: Costs
-    gpu: Gpu
-    layout: Layout
+    model: TokenCosts
+    gpu: GpuSpec
+    layout: ReplicaLayout
     speed: float
 
     @property
@@ -122,8 +122,8 @@ class Published:
         return self.predicted / self.speed - 1
 
 
-def published(source: str, model: Costs, gpu: Gpu, speed: float, **layout: object) -> Published:
-    return Published(source=source, model=model, gpu=gpu, speed=speed, layout=Layout(**layout))
+def published(source: str, model: TokenCosts, gpu: GpuSpec, speed: float, **layout: object) -> Published:
+    return Published(source=source, model=model, gpu=gpu, speed=speed, layout=ReplicaLayout(**layout))
 
 
 TORCHTITAN = "torchtitan, docs/benchmarks/llama3_h100_202412_torchtitan.md"
@@ -251,7 +251,7 @@ def test_twice_the_hardware_is_twice_as_fast(run):
 
 
 def test_time_of_a_step_is_in_its_parts():
-    one = Layout(ranks=1, sequences=1, seq_len=8192)
+    one = ReplicaLayout(ranks=1, sequences=1, seq_len=8192)
     assert set(step(LLAMA_8B, H100, one)) == {"matrix products", "attention", "memory traffic", "optimizer"}
     assert "FSDP" in step(LLAMA_8B, H100, replace(one, ranks=8))
     piped = step(LLAMA_8B, H100, replace(one, ranks=8, pipeline=8, passes=8))
@@ -262,7 +262,7 @@ def test_time_of_a_step_is_in_its_parts():
 
 @pytest.mark.parametrize(("ranks", "on_other_hosts"), [(8, 0), (16, 1 / 2), (128, 15 / 16)])
 def test_float8_reduce_scatter_goes_through_each_gpus_own_card(ranks, on_other_hosts):
-    ring = Layout(ranks=ranks, sequences=1, seq_len=8192, resharded=False, gathered_bytes=0, reduced_bytes=1)
+    ring = ReplicaLayout(ranks=ranks, sequences=1, seq_len=8192, resharded=False, gathered_bytes=0, reduced_bytes=1)
     ours, shared = (step(LLAMA_8B, H100, replace(ring, reduces_float8=each))["FSDP"] for each in (True, False))
     own_card = LLAMA_8B.parameters * on_other_hosts / 45e9 / 2  # half of it overlaps
     assert ours == pytest.approx(own_card or shared)
@@ -270,7 +270,7 @@ def test_float8_reduce_scatter_goes_through_each_gpus_own_card(ranks, on_other_h
 
 def test_plan_counts_the_all_to_all_of_the_float8_reduce_scatter():
     config = mt.load("llama3_8b_diloco", "monarch.hosts_per_replica=4", "float8_comm.reduce_scatter=true")
-    assert plan_of(config, gpu=None, hosts=None, assumed=Assumptions()).layout.reduces_float8
+    assert plan_of(config, gpu=None, hosts=None, assumed=PlanAssumptions()).layout.reduces_float8
 
 
 @pytest.mark.slow
@@ -284,7 +284,7 @@ def test_plan_counts_the_copy_after_each_outer_step(capsys, option, steps):
 def test_exchange_of_replicas_takes_what_its_bytes_take():
     def seconds(float8):
         exchange = count_exchange("nccl", int(8.03e9 / 8), replicas=2, float8=float8)
-        return exchange.transfer_seconds(0.1125e9, Rates())
+        return exchange.transfer_seconds(0.1125e9, HardwareRates())
 
     # 8.03e9 parameters on 8 ranks, 4 bytes each, at 0.9 Gbit/s; half of them twice with two replicas.
     assert seconds(False) == pytest.approx(8.03e9 / 8 * (4 + 12 / 4096) / 0.1125e9, rel=1e-4)

@@ -13,10 +13,10 @@ import torch.distributed as dist
 
 from monarch_titan.float8 import collectives, ops
 from monarch_titan.float8.collectives import GroupWire, PairWire, all_reduce, all_reduce_with_feedback
-from monarch_titan.float8.format import BLOCK, Format
+from monarch_titan.float8.format import BLOCK, BlockFormat
 from tests.simulators.wires import Hub, together
 
-E4M3 = Format()
+E4M3 = BlockFormat()
 NUMEL = 40_000
 """Not whole blocks, and not whole segments of any number of ranks here."""
 
@@ -73,14 +73,16 @@ def error(found: torch.Tensor, exact: torch.Tensor) -> float:
     return float((found.double() - exact.double()).norm() / exact.double().norm())
 
 
-def reduce(values: list[torch.Tensor], format: Format = E4M3) -> list[torch.Tensor]:
+def reduce(values: list[torch.Tensor], format: BlockFormat = E4M3) -> list[torch.Tensor]:
     """Return each rank's result."""
     hub, results = Hub(len(values)), [part.clone() for part in values]
     together([lambda rank=rank: all_reduce(results[rank], hub.wire(rank), format) for rank in range(len(values))])
     return results
 
 
-def feed_back(values: list[torch.Tensor], carried: list[torch.Tensor], format: Format = E4M3) -> list[torch.Tensor]:
+def feed_back(
+    values: list[torch.Tensor], carried: list[torch.Tensor], format: BlockFormat = E4M3
+) -> list[torch.Tensor]:
     """Return each rank's result and update the residuals."""
     hub, lost = Hub(len(values)), [part.clone() for part in values]
     results = [torch.empty_like(part) for part in values]
@@ -114,7 +116,7 @@ def test_one_pass(kind):
 
 def test_int8_is_a_third_as_far_off_for_values_of_one_size():
     values = [gaussian(NUMEL, rank) for rank in range(4)]
-    results = reduce(values, Format(element="int8"))
+    results = reduce(values, BlockFormat(element="int8"))
     same_bits(results)
     assert error(results[0], torch.stack(values).double().sum(0)) < 0.042 / 3
 
@@ -134,7 +136,7 @@ def test_all_reduce_is_as_exact_with_32_ranks_as_with_2(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("format", [E4M3, Format(element="int8")], ids=str)
+@pytest.mark.parametrize("format", [E4M3, BlockFormat(element="int8")], ids=str)
 def test_error_feedback_makes_up_for_both_roundings(kind, format):
     """In 50 rounds of one and the same gradient, which plain rounding gets wrong in the same way each time."""
     ranks, rounds, numel = 3, 50, 6_000
@@ -175,7 +177,7 @@ def test_what_adds_nothing_changes_nothing():
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("feedback", [False, True])
-@pytest.mark.parametrize("format", [E4M3, Format(element="int8")], ids=str)
+@pytest.mark.parametrize("format", [E4M3, BlockFormat(element="int8")], ids=str)
 def test_what_is_not_finite_on_one_rank_reaches_all_in_its_block(value, feedback, format):
     values = [gaussian(NUMEL, rank) for rank in range(3)]
     values[1][NUMEL // 2] = value
@@ -191,7 +193,7 @@ def test_what_is_not_finite_on_one_rank_reaches_all_in_its_block(value, feedback
 # Wires
 
 
-Make = Callable[[dist.ProcessGroupGloo, int, int], collectives.Wire]
+Make = Callable[[dist.ProcessGroupGloo, int, int], collectives.ByteTransport]
 
 
 def over_gloo(make: Make, values: list[torch.Tensor]) -> tuple[list[torch.Tensor], list[int]]:

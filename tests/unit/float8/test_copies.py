@@ -6,14 +6,14 @@ import pytest
 import torch
 
 from monarch_titan.float8 import collectives, ops, reference
-from monarch_titan.float8.collectives import Sum
-from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, Format
-from monarch_titan.float8.fsdp import Message
-from monarch_titan.float8.kernels import Library
+from monarch_titan.float8.collectives import QuantizedSum
+from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, BlockFormat
+from monarch_titan.float8.fsdp import MessageLayout
+from monarch_titan.float8.kernels import CpuKernels
 from monarch_titan.float8.regions import RegionalSum
 from tests.simulators.wires import Hub, together
 
-E4M3 = Format()
+E4M3 = BlockFormat()
 RANKS, NUMEL = 8, 1 << 17
 NORMS = [(0, 61), (NUMEL // 2, 64)]
 """The exact columns of a layer. Their bytes need padding."""
@@ -26,7 +26,7 @@ PASSES = {"aten::copy_": 2, "aten::fill_": 1}
 
 ITEM_BYTES = {"unsigned char": 1, "c10::BFloat16": 2, "float": 4}
 
-with_kernels = pytest.mark.skipif(not Library.path.exists(), reason="without the kernels, torch does all the work")
+with_kernels = pytest.mark.skipif(not CpuKernels.path.exists(), reason="without the kernels, torch does all the work")
 
 
 def extra_bytes(call):
@@ -53,7 +53,7 @@ def test_a_copy_within_an_operation_is_counted():
 @with_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_reduce_scatter(dtype):
-    message, gradients = Message(NUMEL, dtype, E4M3, NORMS), values(RANKS, NUMEL, dtype=dtype)
+    message, gradients = MessageLayout(NUMEL, dtype, E4M3, NORMS), values(RANKS, NUMEL, dtype=dtype)
     shard = torch.empty(NUMEL, dtype=dtype)
     by_kernels = gradients.nbytes + 2 * CODE * gradients.numel() + shard.nbytes
     assert extra_bytes(lambda: message.reduce(message.pack(gradients), shard)) / by_kernels < 0.005
@@ -62,7 +62,7 @@ def test_reduce_scatter(dtype):
 @with_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_all_gather(dtype):
-    message, parameters = Message(NUMEL, dtype, E4M3, NORMS), values(RANKS, NUMEL, dtype=dtype)
+    message, parameters = MessageLayout(NUMEL, dtype, E4M3, NORMS), values(RANKS, NUMEL, dtype=dtype)
     wire = message.pack(parameters)
     by_kernels = (RANKS + 1) * NUMEL * (dtype.itemsize + CODE)
     assert extra_bytes(lambda: (message.pack(parameters[:1]), message.unpack(wire, parameters))) / by_kernels < 0.005
@@ -70,7 +70,7 @@ def test_all_gather(dtype):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_every_byte_of_a_message_is_written(dtype, monkeypatch):
-    rows, message = values(3, 301, dtype=dtype), Message(301, dtype, E4M3, [(2, 3), (290, 2)])
+    rows, message = values(3, 301, dtype=dtype), MessageLayout(301, dtype, E4M3, [(2, 3), (290, 2)])
     exact = rows[:, [2, 3, 4, 290, 291]].contiguous().view(torch.uint8)
     wanted = torch.cat([reference.quantize_pack(rows, 3, E4M3), exact, exact.new_zeros(3, -exact.shape[1] % 16)], 1)
     new_empty = torch.Tensor.new_empty
@@ -86,7 +86,7 @@ def test_bfloat16_is_written_in_place_at_any_element():
 
 @with_kernels
 def test_a_regional_sum_is_read_in_place():
-    segment = Sum(format=E4M3, chunks=[ops.quantize_pack(values(NUMEL), 2)], sent=0)
+    segment = QuantizedSum(format=E4M3, chunks=[ops.quantize_pack(values(NUMEL), 2)], sent=0)
     out = torch.empty(4 * NUMEL)
     assert extra_bytes(lambda: RegionalSum(buckets=[[segment] * 4], sent=0).read(out)) == 0
 

@@ -8,15 +8,15 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from monarch_titan.float8.counters import Counter, Total
-from monarch_titan.float8.format import Format
-from monarch_titan.float8.fsdp import Float8ReduceScatter, Message
+from monarch_titan.float8.counters import TrafficCounter, TrafficTotal
+from monarch_titan.float8.format import BlockFormat
+from monarch_titan.float8.fsdp import Float8ReduceScatter, MessageLayout
 from tests.support import ROOT
 
 pytestmark = pytest.mark.slow
 
 RANKS = 4
-NOTHING = Total(messages=0, bytes=0, plain_bytes=0, seconds=0.0)
+NOTHING = TrafficTotal(messages=0, bytes=0, plain_bytes=0, seconds=0.0)
 
 
 @pytest.fixture(scope="module")
@@ -198,7 +198,7 @@ def test_bytes_of_rows(ranks, case, limit):
 @pytest.mark.parametrize("numel", [1, 127, 1000])
 def test_message_without_exact_columns_is_segments(dtype, numel):
     rows = torch.randn(3, numel).to(dtype)
-    message, out = Message(numel, dtype, Format()), torch.empty(3, numel, dtype=dtype)
+    message, out = MessageLayout(numel, dtype, BlockFormat()), torch.empty(3, numel, dtype=dtype)
     wire = message.pack(rows)
     assert wire.shape == (3, message.stride)
     assert torch.equal(wire, torch.ops.monarch_titan.quantize_pack(rows, 3))
@@ -210,7 +210,7 @@ def test_message_without_exact_columns_is_segments(dtype, numel):
 def test_exact_columns(dtype):
     rows, parts = torch.randn(5, 301).to(dtype), [(0, 3), (100, 1), (290, 11)]
     columns = [column for start, count in parts for column in range(start, start + count)]
-    message, out = Message(301, dtype, Format(), parts), torch.empty(5, 301, dtype=dtype)
+    message, out = MessageLayout(301, dtype, BlockFormat(), parts), torch.empty(5, 301, dtype=dtype)
     wire = message.pack(rows)
     rows_then, rows[:] = rows.clone(), 0  # what was packed may be overwritten
     message.unpack(wire, out)
@@ -225,12 +225,12 @@ def test_exact_columns(dtype):
 def test_gradients_are_added_in_the_order_of_ranks():
     big, small = 2.0**20, 2.0**-10  # in another order the small ones would add up to something
     rows = torch.tensor([[big], [small], [-big], [small]]).repeat(1, 128)
-    message, total = Message(128, torch.float32, Format()), torch.empty(128)
+    message, total = MessageLayout(128, torch.float32, BlockFormat()), torch.empty(128)
     message.reduce(message.pack(rows), total)
     assert torch.equal(total, torch.full((128,), small))
 
 
 def test_other_reductions_than_sums_are_refused():
-    reduce = Float8ReduceScatter(None, Counter())
+    reduce = Float8ReduceScatter(None, TrafficCounter())
     with pytest.raises(ValueError, match="only a synchronous sum"):
         reduce(torch.empty(1), torch.empty(4), None, dist.ReduceOp.AVG)

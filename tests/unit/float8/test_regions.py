@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan.float8 import collectives, regions
-from monarch_titan.float8.format import Format
-from monarch_titan.float8.regions import Regions, all_reduce
+from monarch_titan.float8.format import BlockFormat
+from monarch_titan.float8.regions import RegionTransport, all_reduce
 from tests.simulators.wires import together
 
 NUMEL = 40_000
@@ -44,7 +44,7 @@ def reduce(
         connection = dist.TCPStore("127.0.0.1", store.port, is_master=False)
         group = Counted(dist.ProcessGroupGloo(connection, rank, len(values), timedelta(seconds=20)))
         own, before = values[rank].clone(), None if carried is None else carried[rank]
-        total = all_reduce(own, before, Regions(group, rank, regions), Format())
+        total = all_reduce(own, before, RegionTransport(group, rank, regions), BlockFormat())
         assert total.sent == group.sent.total()
         result = torch.empty_like(own)
         total.read(result)

@@ -10,13 +10,13 @@ import torch
 
 from monarch_titan.cli.main import main
 from monarch_titan.float8 import ops, reference
-from monarch_titan.float8.format import Format, Layout
+from monarch_titan.float8.format import BlockFormat, SegmentLayout
 from monarch_titan.gpu_check import devices, float8_kernels
-from monarch_titan.gpu_check.devices import SLOW, Measurement, measure_all, slow
-from monarch_titan.gpu_check.probe_process import ProbeFailed, Prober
+from monarch_titan.gpu_check.devices import SLOW, GpuMeasurement, measure_all, slow
+from monarch_titan.gpu_check.probe_process import ProbeFailed, ProbeProcess
 from monarch_titan.gpu_check.runs import failure_reason
 
-GPU = Measurement(name="H100", memory=2**36, wrong=0, teraflops=600.0, gigabytes=3000.0)
+GPU = GpuMeasurement(name="H100", memory=2**36, wrong=0, teraflops=600.0, gigabytes=3000.0)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_a_host_without_gpus_is_a_one_line_error(capsys):
 
 @pytest.mark.slow
 def test_prober_continues_after_an_exception_a_crash_and_a_hang(tmp_path):
-    with Prober(tmp_path / "log", {"MEANING": "42"}) as prober:
+    with ProbeProcess(tmp_path / "log", {"MEANING": "42"}) as prober:
         assert prober.call(60, os.getenv, "MEANING") == "42"
         with pytest.raises(ProbeFailed, match="ValueError: invalid literal"):
             prober.call(60, int, "x")
@@ -100,13 +100,13 @@ def test_an_operation_that_leaves_its_output_alone_is_found(cpu_as_gpu, monkeypa
 
 def test_the_timed_tensors_exceed_the_cache_and_fit_into_the_memory():
     """An MI300X has 192 GiB and a cache of 256 MiB. The smallest tensor of a call is its wire buffer."""
-    assert Layout(format=Format(), numel=float8_kernels.timed_numel(192 * 2**30)).stride > 256 * 2**20
+    assert SegmentLayout(format=BlockFormat(), numel=float8_kernels.timed_numel(192 * 2**30)).stride > 256 * 2**20
     assert 4 * float8_kernels.timed_numel(16 * 2**30) <= 16 * 2**30 / 64
 
 
 def test_the_timed_calls_are_valid():
     x = torch.linspace(-3, 5, 2 * float8_kernels.COLUMNS)
-    calls = [*float8_kernels.calls(x, Format()), *float8_kernels.sums(x, Format())]
+    calls = [*float8_kernels.calls(x, BlockFormat()), *float8_kernels.sums(x, BlockFormat())]
     assert len({call.operation for call in calls}) == 7
     assert all(call.matches_reference() for call in calls)
 
@@ -129,7 +129,7 @@ def test_training_at_its_time_limit_is_not_wrong(tmp_path, monkeypatch):
 
     monkeypatch.setattr(runs, "RUN_SECONDS", 0)
     finding = report.guarded(
-        "training", lambda: runs.Runner(tmp_path, {})._execute(["/bin/sleep", "60"], tmp_path / "log")
+        "training", lambda: runs.TrialRunner(tmp_path, {})._execute(["/bin/sleep", "60"], tmp_path / "log")
     )
     assert finding.line().split()[:4] == ["training", "NOTE", "not", "finished"]
     assert report.verdict([finding]) == "no check failed, but 1 of 1 did not finish"

@@ -8,7 +8,7 @@ import pytest
 
 from monarch_titan.control.folder import requests
 from monarch_titan.host import job_end
-from monarch_titan.launch.agents.leases import Lease
+from monarch_titan.launch.agents.leases import SessionLease
 from monarch_titan.launch.contracts import CommandFailed
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.slurm_commands import CONTROLLER_NODE, OWNS_JOB, end_request
@@ -67,6 +67,6 @@ def test_job_without_its_controllers_node_is_cancelled_only_after_the_other_host
         lease.renew(busy=False)
         await asyncio.wait_for(ending, 20)
 
-    with (lease := Lease(folder, "c")).held():
+    with (lease := SessionLease(folder, "c")).held():
         asyncio.run(save_meanwhile(lease))
     assert end_request(folder).exists()

@@ -9,8 +9,8 @@ import pytest
 
 from monarch_titan.host.orphans import LocalRanks, follow_agent
 from monarch_titan.host.services import HostServer
-from monarch_titan.launch.agents.leases import Lease
-from monarch_titan.snapshots.store import Store
+from monarch_titan.launch.agents.leases import SessionLease
+from monarch_titan.snapshots.store import SnapshotStore
 
 
 @pytest.mark.parametrize("ends_by", ["saving", "dying"])
@@ -43,10 +43,10 @@ def test_agent_waits_for_an_early_and_a_late_rank(tmp_path, ends_by):
         await saving
         assert not first.done()
 
-    lease = Lease(tmp_path, "session")
+    lease = SessionLease(tmp_path, "session")
     with (
         tempfile.TemporaryDirectory(dir="/tmp") as folder,  # socket paths must be short
-        contextlib.closing(HostServer(folder, Store(shared=False))) as server,
+        contextlib.closing(HostServer(folder, SnapshotStore(shared=False))) as server,
         lease.held(),
     ):
         asyncio.run(asyncio.wait_for(scenario(server, lease), 60))

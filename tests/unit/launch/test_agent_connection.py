@@ -8,7 +8,7 @@ import pytest
 
 from monarch_titan.launch.agents import ready_host
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
-from monarch_titan.launch.agents.ready_host import Host
+from monarch_titan.launch.agents.ready_host import ReadyHost
 
 
 class AgentConnection:
@@ -24,7 +24,7 @@ class AgentConnection:
 def with_host(scenario):
     async def run():
         unused = {"hostname": "", "devices": [], "address": "", "port": 0, "start": [], "probe": None}
-        host = Host(name="n1", connection=AgentConnection(), **unused)
+        host = ReadyHost(name="n1", connection=AgentConnection(), **unused)
         return await scenario(host)
 
     return asyncio.run(run())

@@ -12,9 +12,9 @@ from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.float8 import compiled
 from monarch_titan.launch.contracts import ADDRESS
-from monarch_titan.launch.local import Devices, LocalLauncher
+from monarch_titan.launch.local import LocalLauncher, VisibleDevices
 
-FOUR = Devices("CUDA_VISIBLE_DEVICES", ("0", "1", "2", "3"))
+FOUR = VisibleDevices("CUDA_VISIBLE_DEVICES", ("0", "1", "2", "3"))
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ FOUR = Devices("CUDA_VISIBLE_DEVICES", ("0", "1", "2", "3"))
     ],
 )
 def test_what_users_and_schedulers_have_set_is_respected(environment, count, rocm, variable, names):
-    assert Devices.visible(environment, count, rocm=rocm) == Devices(variable, tuple(names.split()))
+    assert VisibleDevices.visible(environment, count, rocm=rocm) == VisibleDevices(variable, tuple(names.split()))
 
 
 def given(hosts):
@@ -59,7 +59,7 @@ def test_replicas_and_spares_have_devices_of_their_own():
 
 
 def test_parts_of_one_gpu_are_on_different_hosts_to_nccl():
-    parts = Devices("CUDA_VISIBLE_DEVICES", ("MIG-a", "MIG-b"))
+    parts = VisibleDevices("CUDA_VISIBLE_DEVICES", ("MIG-a", "MIG-b"))
     assert parts.environment(("MIG-b",), "replica1") == {"CUDA_VISIBLE_DEVICES": "MIG-b", "NCCL_HOSTID": "replica1"}
 
 

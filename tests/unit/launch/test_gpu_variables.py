@@ -10,10 +10,10 @@ from packaging.specifiers import SpecifierSet
 from monarch_titan.cli.main import main
 from monarch_titan.float8 import compiled
 from monarch_titan.gpu_check.check import rocm_findings, variable_findings
+from monarch_titan.installation import versions
 from monarch_titan.launch import gpu_variables
 from monarch_titan.launch.gpu_variables import CUDA, HIP, ROCR, VARIABLES, set_gpu_environment
-from monarch_titan.launch.local import Devices
-from monarch_titan.upstream import versions
+from monarch_titan.launch.local import VisibleDevices
 from tests.support import ROOT
 from tests.support.interpreter import python
 
@@ -100,7 +100,7 @@ def test_rocm_applies_the_schedulers_list_of_gpus_once(properties, monkeypatch, 
     monkeypatch.setattr("torch.version.rocm", "10.0.0" if rocm else None)
     os.environ.update({ROCR: "4,5", CUDA: cuda})
     set_gpu_environment()
-    assert Devices.visible(os.environ, 2, rocm=rocm) == Devices(*expected)
+    assert VisibleDevices.visible(os.environ, 2, rocm=rocm) == VisibleDevices(*expected)
 
 
 def test_page_lists_every_variable():

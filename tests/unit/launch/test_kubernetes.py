@@ -27,7 +27,7 @@ from monarch_titan.cli.main import main
 from monarch_titan.config.notes import scheduler_notes
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
-from monarch_titan.launch.schedulers.kubernetes import Kubernetes, label
+from monarch_titan.launch.schedulers.kubernetes import KubernetesScheduler, label
 from monarch_titan.launch.schedulers.manifests import render
 from monarch_titan.options.schedulers import Kubernetes as Options
 from monarch_titan.options.sections import Monarch
@@ -46,7 +46,7 @@ def options(tmp_path):
 
 
 def test_a_replica_is_an_indexed_job(options):
-    job = Kubernetes(options, "My run").manifest("replica0", 2, ["python", "-m", "x"])
+    job = KubernetesScheduler(options, "My run").manifest("replica0", 2, ["python", "-m", "x"])
     kubernetes_validate.validate(job, VERSION, strict=True)
     assert job["metadata"]["name"] == "my-run-replica0"
     assert job["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == "research"
@@ -139,14 +139,14 @@ def test_network_policy_covers_only_the_pods_of_its_run(options, monkeypatch):
         selector = run["NetworkPolicy"]["spec"]["podSelector"]["matchLabels"]
         return selector.items() <= job["spec"]["template"]["metadata"]["labels"].items()
 
-    assert covered(run["Job"]) and not covered(Kubernetes(options, "mine").manifest("replica0", 1, []))
+    assert covered(run["Job"]) and not covered(KubernetesScheduler(options, "mine").manifest("replica0", 1, []))
     for variable in run["Job"]["spec"]["template"]["spec"]["containers"][0]["env"]:
         monkeypatch.setenv(variable["name"], variable.get("value", "from a label"))
-    assert covered(Kubernetes(options, "mine").manifest("replica0", 1, []))
+    assert covered(KubernetesScheduler(options, "mine").manifest("replica0", 1, []))
 
 
 def test_bad_nodes_are_avoided_by_their_names(options):
-    job = Kubernetes(options, "run").manifest("replica0", 1, [], exclude=["a", "b"])
+    job = KubernetesScheduler(options, "run").manifest("replica0", 1, [], exclude=["a", "b"])
     kubernetes_validate.validate(job, VERSION, strict=True)
     ((term,),) = job["spec"]["template"]["spec"]["affinity"]["nodeAffinity"].values()
     fields = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in "ab"]
@@ -155,7 +155,7 @@ def test_bad_nodes_are_avoided_by_their_names(options):
 
 def scheduler_with(options, pods=(), events=()):
     """Return a scheduler whose API is a mock with one pending Job."""
-    scheduler, api = Kubernetes(options, "run"), Mock()
+    scheduler, api = KubernetesScheduler(options, "run"), Mock()
     scheduler._api = api, api
     api.read_namespaced_job.return_value = SimpleNamespace(status=None, spec=SimpleNamespace(suspend=False))
     api.list_namespaced_pod.return_value.items, api.list_namespaced_event.return_value.items = pods, events
@@ -203,7 +203,7 @@ def test_reason_is_that_of_the_pod_that_ended_first(options):
 @pytest.mark.parametrize(("queue", "limit"), [("research", "backoffLimit"), ("", "backoffLimitPerIndex")])
 def test_only_with_kueue_a_job_ends_with_any_of_its_pods(options, queue, limit):
     options.kueue_queue = queue
-    spec = Kubernetes(options, "run").manifest("replica0", 16, ["python"])["spec"]
+    spec = KubernetesScheduler(options, "run").manifest("replica0", 16, ["python"])["spec"]
     assert {key: value for key, value in spec.items() if key.startswith("backoff")} == {limit: 0}
 
 
@@ -261,7 +261,10 @@ SETTINGS = (
 def test_template_may_be_a_whole_pod_and_the_controller_takes_no_claims(options, text):
     Path(options.template).write_text(text, encoding="utf-8")
     options.image, options.resources = "", {"nvidia.com/gpu": 8}
-    replica, controller = Kubernetes(options, "run").manifest("replica0", 1, ["python"]), rendered(options)["Job"]
+    replica, controller = (
+        KubernetesScheduler(options, "run").manifest("replica0", 1, ["python"]),
+        rendered(options)["Job"],
+    )
     for job in (replica, controller):
         kubernetes_validate.validate(job, VERSION, strict=True)
         (container,) = job["spec"]["template"]["spec"]["containers"]

@@ -15,24 +15,28 @@ from monarch_titan.control.data_interface import CHOICE_FILE, GLOO_INTERFACE, da
 from monarch_titan.gpu_check.cluster import link_findings
 from monarch_titan.host.probe_server import ProbeServer
 from monarch_titan.launch.agents import host_network
-from monarch_titan.launch.agents.ready_host import Host
-from monarch_titan.launch.network.data_network import Network, fastest
-from monarch_titan.launch.network.interfaces import Interface, NoInterface, initial_interface, is_network
+from monarch_titan.launch.agents.ready_host import ReadyHost
+from monarch_titan.launch.network.data_network import SharedNetwork, fastest
+from monarch_titan.launch.network.interfaces import InterfaceAddress, NoInterface, initial_interface, is_network
 from monarch_titan.launch.network.links import MAX_ROUNDS, LinkReport, LinkTest, hosts_to_exclude, rounds
-from monarch_titan.launch.network.probe import Link, Probe, measure
+from monarch_titan.launch.network.probe import MeasuredLink, ProbeAddress, measure
 from monarch_titan.snapshots.connection import NONCE_BYTES
 
-GOOD, SLOW, LATE = Link(latency=1e-4, rate=1e10), Link(latency=1e-4, rate=1e9), Link(latency=0.02, rate=1e10)
-BROKEN = Link(error="timed out")
+GOOD, SLOW, LATE = (
+    MeasuredLink(latency=1e-4, rate=1e10),
+    MeasuredLink(latency=1e-4, rate=1e9),
+    MeasuredLink(latency=0.02, rate=1e10),
+)
+BROKEN = MeasuredLink(error="timed out")
 
 
 class Fabric:
     """Answers in place of probe servers. Host N has port N, the address eth.N and a faster one, ib.N."""
 
     def __init__(self) -> None:
-        self.bad: dict[int | tuple[int, int], Link] = {}
+        self.bad: dict[int | tuple[int, int], MeasuredLink] = {}
         """Quality of all ib links of a host, or of one direction."""
-        self.once: dict[tuple[int, int], Link] = {}
+        self.once: dict[tuple[int, int], MeasuredLink] = {}
         self.silent: set[int] = set()
         self.chosen: dict[int, str] = {}
 
@@ -47,25 +51,27 @@ class Fabric:
             self.chosen[host] = arguments["interface"].name
         return f"{self.chosen.get(host, 'ib')}.{host}"
 
-    def _link(self, host: int, peer: Probe, timed: bool) -> Link:
+    def _link(self, host: int, peer: ProbeAddress, timed: bool) -> MeasuredLink:
         name, link = peer.address.partition(".")[0], SLOW
         if name == "ib":
             link = next((self.bad[key] for key in (host, peer.port, (host, peer.port)) if key in self.bad), GOOD)
         if timed or link.error:
             return self.once.pop((host, peer.port), link)
-        return Link(local_address=f"{name}.{host}", latency=link.latency)
+        return MeasuredLink(local_address=f"{name}.{host}", latency=link.latency)
 
 
 @pytest.fixture
 def fabric(monkeypatch: pytest.MonkeyPatch) -> Fabric:
     fabric = Fabric()
-    monkeypatch.setattr(Probe, "ask", lambda probe, request, *_, **more: fabric.answer(probe.port, request, **more))
+    monkeypatch.setattr(
+        ProbeAddress, "ask", lambda probe, request, *_, **more: fabric.answer(probe.port, request, **more)
+    )
     monkeypatch.setattr(host_network, "LINK_WATCH_SECONDS", 0)
     return fabric
 
 
-def hosts(count: int) -> dict[Probe, str]:
-    return {Probe(f"eth.{number}", number, ""): f"node{number}" for number in range(count)}
+def hosts(count: int) -> dict[ProbeAddress, str]:
+    return {ProbeAddress(f"eth.{number}", number, ""): f"node{number}" for number in range(count)}
 
 
 def report_of(count: int) -> LinkReport:
@@ -91,7 +97,7 @@ def test_rounds_pair_each_host_at_most_once(count: int) -> None:
 
 @pytest.mark.parametrize("count", [3, 4, 32, 50])
 @pytest.mark.parametrize("link", [SLOW, LATE, BROKEN])
-def test_bad_host_is_named(fabric: Fabric, count: int, link: Link) -> None:
+def test_bad_host_is_named(fabric: Fabric, count: int, link: MeasuredLink) -> None:
     fabric.bad[1] = link
     assert blamed(count) == ["node1"]
 
@@ -122,7 +128,7 @@ def test_other_hosts_show_the_faulty_end_of_a_link(fabric: Fabric, bad: int) -> 
 def supervised(option: str | None) -> tuple[host_network.HostNetwork, list[str]]:
     """Return the network of four hosts, and the list to which it adds excluded hosts."""
     unused: dict[str, Any] = {"hostname": "", "connection": None, "devices": [], "address": "", "port": 0, "start": []}
-    ready = [Host(name=name, probe=probe, **unused) for probe, name in hosts(4).items()]
+    ready = [ReadyHost(name=name, probe=probe, **unused) for probe, name in hosts(4).items()]
     excluded: list[str] = []
     return host_network.HostNetwork(option, lambda: [ready], lambda names, _: excluded.extend(names)), excluded
 
@@ -171,14 +177,14 @@ def test_link_test_after_a_failure_excludes_the_bad_host(fabric: Fabric, option:
 )
 def test_reported_speed_decides_only_between_similar_rates(rate: float, megabits: int, chosen: str) -> None:
     (host,) = hosts(1)
-    ethernet = Network("eth", {host: Interface("eth", "", 25)}, 20)
-    assert fastest([ethernet, Network("ib", {host: Interface("ib", "", megabits)}, rate)]).name == chosen
+    ethernet = SharedNetwork("eth", {host: InterfaceAddress("eth", "", 25)}, 20)
+    assert fastest([ethernet, SharedNetwork("ib", {host: InterfaceAddress("ib", "", megabits)}, rate)]).name == chosen
 
 
 def test_option_names_an_interface_or_a_subnet() -> None:
     assert all(map(is_network, ["ib0", "bond0.12", "10.1.2.3/16", "fd00::/64"]))
     assert not any(map(is_network, ["", "10.1.2.3", "10.1.0.0/40", "ib0,ib1", "ib*", "a" * 16]))
-    interfaces = [Interface("eth0", "10.0.0.1", 1), Interface("ib0", "10.1.0.1", 400)]
+    interfaces = [InterfaceAddress("eth0", "10.0.0.1", 1), InterfaceAddress("ib0", "10.1.0.1", 400)]
     for network, name in {None: "eth0", "ib0": "ib0", "10.0.0.0/16": "eth0", "10.0.0.0/8": "ib0"}.items():
         assert initial_interface(interfaces, network, "10.0.0.1").name == name
     with pytest.raises(NoInterface, match=r"got 'ib1'; this host has eth0 \(10.0.0.1\), ib0"):

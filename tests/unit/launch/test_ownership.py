@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
-from monarch_titan.launch.agents.leases import Lease
+from monarch_titan.launch.agents.leases import SessionLease
 from monarch_titan.launch.agents.ownership import OWNER, claim
-from monarch_titan.launch.schedulers.job_keeper import Record
+from monarch_titan.launch.schedulers.job_keeper import JobRecord
 
 
 @pytest.fixture
@@ -17,14 +17,18 @@ def run(tmp_path):
     (link := tmp_path / "latest").symlink_to("run")
     claim(link)
     ControllerEndpoint(address="a", port=1, token="b", jobs={"replica0": "42"}).write(link)
-    for file in (Record(link, "replica0").job_file, Record(link, "replica0").stage_file, link / "hosts/replica0.log"):
+    for file in (
+        JobRecord(link, "replica0").job_file,
+        JobRecord(link, "replica0").stage_file,
+        link / "hosts/replica0.log",
+    ):
         file.touch()
-    with Lease(link, "session").held():
+    with SessionLease(link, "session").held():
         yield tmp_path / "run"
 
 
 def has_hosts(folder):
-    return ControllerEndpoint.read(folder) is not None, bool(Lease.all(folder))
+    return ControllerEndpoint.read(folder) is not None, bool(SessionLease.all(folder))
 
 
 @pytest.mark.parametrize("then", ["nothing", "the link leads to the copy", "the original is out of sight"])

@@ -14,8 +14,8 @@ from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import HOST_NAME, CommandFailed, JobEnded, poll_interval
 from monarch_titan.launch.schedulers import named_hosts, slurm_commands
 from monarch_titan.launch.schedulers import slurm as slurm_module
-from monarch_titan.launch.schedulers.slurm import Slurm
-from monarch_titan.launch.schedulers.ssh import Ssh
+from monarch_titan.launch.schedulers.slurm import SlurmScheduler
+from monarch_titan.launch.schedulers.ssh import SshScheduler
 from monarch_titan.options import schedulers
 from monarch_titan.options.sections import Monarch
 from tests.simulators.histories.clock import VirtualTime, now
@@ -24,7 +24,7 @@ from tests.simulators.histories.clock import VirtualTime, now
 @pytest.fixture
 def slurm(tmp_path):
     options = schedulers.Slurm(partition="gpu", time="24:00:00", arguments=["--nice"], setup="module load rocm")
-    return Slurm(options, tmp_path)
+    return SlurmScheduler(options, tmp_path)
 
 
 def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, commands, tmp_path, monkeypatch):
@@ -48,7 +48,7 @@ def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, 
 def test_job_that_outlives_its_nodes_has_a_step_for_each(commands, tmp_path):
     (tmp_path / "hosts").mkdir()
     commands("sbatch", f"cat > {tmp_path}/script; echo 42")
-    asyncio.run(Slurm(schedulers.Slurm(), tmp_path, outlives_nodes=True).submit("hosts", 2, ["python"]))
+    asyncio.run(SlurmScheduler(schedulers.Slurm(), tmp_path, outlives_nodes=True).submit("hosts", 2, ["python"]))
     script = (tmp_path / "script").read_text()
     assert "--nodes=1 --ntasks=1" in script and " python &\n" in script
     assert (tmp_path / "hosts/end_job.sh").is_file()
@@ -143,15 +143,15 @@ def test_jobs_request_gpus_exactly_once(commands, tmp_path, options, require_gpu
 
 def test_only_the_default_gpu_request_is_dropped_if_slurm_manages_no_gpus(commands, tmp_path):
     commands("sbatch", 'case "$*" in *--gres*) echo Invalid generic resource >&2; exit 1;; esac; echo 7')
-    slurm = Slurm(schedulers.Slurm(), tmp_path, gpus=4)
+    slurm = SlurmScheduler(schedulers.Slurm(), tmp_path, gpus=4)
     assert asyncio.run(slurm.submit("replica0", 1, ["x"])) == "7" and not slurm.requests_gpus
     with pytest.raises(LaunchError, match="Invalid generic resource"):
-        asyncio.run(Slurm(schedulers.Slurm(gres="gpu:4"), tmp_path, gpus=4).submit("replica0", 1, ["x"]))
+        asyncio.run(SlurmScheduler(schedulers.Slurm(gres="gpu:4"), tmp_path, gpus=4).submit("replica0", 1, ["x"]))
 
 
 def test_bad_nodes_are_added_to_the_users_exclusions(commands, tmp_path):
     commands("sbatch", 'echo "$@"')
-    slurm = Slurm(schedulers.Slurm(arguments=["-x", "n[1-2]"]), tmp_path)
+    slurm = SlurmScheduler(schedulers.Slurm(arguments=["-x", "n[1-2]"]), tmp_path)
     assert asyncio.run(slurm.submit("replica0", 1, ["x"], ["n7"])).endswith(" --exclude=n[1-2],n7")
 
 
@@ -198,7 +198,7 @@ def test_ten_waiting_jobs_share_two_squeue_calls_a_minute(slurm, monkeypatch):
 def test_ssh_host_has_its_configured_name_and_appends_to_the_log(tmp_path):
     (tmp_path / "hosts").mkdir()
     (log := tmp_path / "hosts" / "replica0.log").write_text("earlier\n")
-    hosts = Ssh(schedulers.Ssh(names=["me@10.0.0.7"], ssh=["sh", "-c", 'exec sh -c "$1"']), tmp_path)
+    hosts = SshScheduler(schedulers.Ssh(names=["me@10.0.0.7"], ssh=["sh", "-c", 'exec sh -c "$1"']), tmp_path)
 
     async def scenario():
         assert await hosts.host_addresses() == ["10.0.0.7"]
@@ -218,7 +218,7 @@ def test_machines_of_an_earlier_controller_are_not_free(tmp_path, monkeypatch):
     assert (tmp_path / "hosts.json").stat().st_mode & 0o077 == 0
 
     async def scenario():
-        lent = Ssh(schedulers.Ssh(names=["n0", "n1"], ssh=["true"]), tmp_path)
+        lent = SshScheduler(schedulers.Ssh(names=["n0", "n1"], ssh=["true"]), tmp_path)
         assert await lent.pending_reason("n0") == ""
         assert await lent.submit("replica1", 1, ["x"]) == "n1"
         with pytest.raises(JobEnded, match="1 hosts are needed, and 0 of"):
@@ -259,7 +259,7 @@ def test_dry_run_prints_what_would_be_submitted(tmp_path, capsys):
 def test_only_a_partition_without_gpus_trains_on_cpus(commands, tmp_path, options, default, runs):
     commands("sinfo", f"echo 'main* {default}'; echo 'cpu (null)'; echo 'gpu (null)'; echo 'gpu gpu:4'")
     commands("sbatch", f'case "$*" in *gres=gpu*) echo {slurm_module.NO_SUCH_NODES} >&2; exit 1;; esac; echo 7')
-    submit = Slurm(schedulers.Slurm(**options), tmp_path, gpus=8).submit("replica0", 1, ["x"])
+    submit = SlurmScheduler(schedulers.Slurm(**options), tmp_path, gpus=8).submit("replica0", 1, ["x"])
     if runs:
         assert asyncio.run(submit) == "7"
     else:

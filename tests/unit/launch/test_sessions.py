@@ -8,7 +8,7 @@ from monarch_titan.control.events import ControllerCutOff, ControllerReconnected
 from monarch_titan.launch.agents import host_watch, leases, session
 from monarch_titan.launch.agents.agent_connection import AgentConnection, ConnectionLost
 from monarch_titan.launch.agents.host_watch import HostSession, HostWatch
-from monarch_titan.launch.agents.leases import Lease
+from monarch_titan.launch.agents.leases import SessionLease
 from monarch_titan.launch.agents.session import DISMISSED, AgentSession
 from monarch_titan.runtime.timeouts import CONNECT_SECONDS, LEASE_SECONDS, PROBE_SECONDS, REJOIN_SECONDS
 from tests.simulators.histories.clock import VirtualTime, now
@@ -42,11 +42,11 @@ class Host:
     token = ""
 
     def __init__(self, watch, folder, name):
-        self.watch, self.lease = watch, Lease(folder, name)
+        self.watch, self.lease = watch, SessionLease(folder, name)
         self.up, self.refuses, self.saved_at = True, False, None
         self.orders, self.reports = [], []
         near, far = self.connections()
-        self.controller = HostSession(near, watch, name=name, lease=Lease(folder, name), worker=(self, 0))
+        self.controller = HostSession(near, watch, name=name, lease=SessionLease(folder, name), worker=(self, 0))
         self.agent = AgentSession(far, self, name=name, lease=self.lease, timeout=TIMEOUT, save=self.save)
         self.lost = asyncio.create_task(collect(self.controller, self.reports))
         self.stopped = asyncio.create_task(self.work())
@@ -239,7 +239,7 @@ def test_hosts_save_undisturbed_when_a_cut_outlasts_the_timeout(play, returns, f
 def test_host_saves_when_the_controllers_process_dies(play):
     async def scenario(hosts):
         hosts[0].refuses = True
-        session.Session.close(hosts[0].controller)
+        session.ReliableSession.close(hosts[0].controller)
         hosts[0].lost.cancel()
         assert await hosts[0].stopped == "its process has died"
         assert hosts[0].saved_at < 2 * REJOIN_SECONDS
@@ -251,7 +251,7 @@ def test_new_controller_waits_for_hosts_that_save_but_not_for_dead_ones(play, tm
     async def scenario(hosts):
         set_links(hosts, up=False)
         hosts[0].lose_power()
-        for lease in (found := Lease.all(tmp_path)):
+        for lease in (found := SessionLease.all(tmp_path)):
             lease.request_end()
         await leases.wait_until_over(found)
         assert [host.stopped.result() for host in hosts[1:]] == ["a new controller has started"] * 2

@@ -6,7 +6,7 @@ import pytest
 from rich.console import Console
 
 from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaFailed, ReplicasDiffer, RunStarted
-from monarch_titan.monitor.chaos_verdict import Soak, Verdict, print_verdict
+from monarch_titan.monitor.chaos_verdict import ChaosObserver, ChaosVerdict, print_verdict
 
 WINDOW = 10
 STARTED = RunStarted(
@@ -43,8 +43,8 @@ def failed(time: float, replica: int = 1) -> ReplicaFailed:
     )
 
 
-def verdict(*events) -> Verdict:
-    soak = Soak()
+def verdict(*events) -> ChaosVerdict:
+    soak = ChaosObserver()
     for event in (STARTED, *events):
         soak(event)
     return soak.verdict()

@@ -8,7 +8,7 @@ from rich.console import Console
 
 from monarch_titan.control import events
 from monarch_titan.monitor.history import PageData
-from monarch_titan.monitor.hour_shares import Cause, HourShares
+from monarch_titan.monitor.hour_shares import GpuTimeUse, HourShares
 from monarch_titan.monitor.prometheus import RunMetrics
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView, frame
@@ -134,7 +134,7 @@ def test_kept_jobs_count_until_the_next_start_or_their_limit(next_start, waited)
 
 
 def test_rounded_shares_add_up_to_100():
-    rows = HourShares(seconds=dict.fromkeys(Cause, 1.0), unit="GPU hours", since_step=0).rows()
+    rows = HourShares(seconds=dict.fromkeys(GpuTimeUse, 1.0), unit="GPU hours", since_step=0).rows()
     assert [row[1] for row in rows] == ["11.2%", *["11.1%"] * 8]
 
 

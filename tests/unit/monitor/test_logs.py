@@ -101,8 +101,8 @@ def test_long_log_is_begun_anew_and_read_as_one(run, capsys):
     log = folder / "replica_2" / "rank_0.log"
     write(2, 0, (1, "a line of before\n"))
     program = (
-        "import pathlib, sys; from monarch_titan.runtime.rotation import Log\n"
-        "log = Log(pathlib.Path(sys.argv[1]), 50)\n"
+        "import pathlib, sys; from monarch_titan.runtime.rotation import RotatedLog\n"
+        "log = RotatedLog(pathlib.Path(sys.argv[1]), 50)\n"
         "for n in range(12): print(f'line {n} of many', flush=True); log.rotate_if_large()"
     )
     subprocess.run([sys.executable, "-c", program, str(log)], check=True, timeout=60)

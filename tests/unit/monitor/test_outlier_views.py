@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from monarch_titan.checkpoints.folder.files import manifest_path
+from monarch_titan.checkpoints.folder.step_files import manifest_path
 from monarch_titan.control import events
 from monarch_titan.monitor import history as history_module
 from monarch_titan.monitor.dashboard import as_json, page
 from monarch_titan.monitor.history import MEAN, PageData
-from monarch_titan.monitor.hour_shares import Cause
+from monarch_titan.monitor.hour_shares import GpuTimeUse
 from monarch_titan.monitor.report import print_report
 from tests.support.made_events import START, STARTED, fold, outer
 from tests.support.outlier_run import commits, found, left_out, spike, steps, undone, with_averaged_gradients
@@ -70,7 +70,7 @@ def test_window_that_is_left_out_at_a_stop_is_lost_work():
     started = events.ReplicaStarted(time=START, replica=1, attempt=0, pids={}, actor_pid=1)
     finished = events.ReplicaFinished(time=START + 10, replica=1, step=10, outer_step=0)
     seconds = fold(STARTED, started, *steps(1, 10), found(1, 10, "left out"), finished).all_hours().seconds
-    assert (seconds[Cause.USEFUL], seconds[Cause.LOST_WORK]) == (0, 20)
+    assert (seconds[GpuTimeUse.USEFUL], seconds[GpuTimeUse.LOST_WORK]) == (0, 20)
 
 
 @pytest.mark.parametrize(

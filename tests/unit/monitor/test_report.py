@@ -34,7 +34,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.monitor.report import equal_models, print_report, report
 from monarch_titan.monitor.summary import RunSummary
-from monarch_titan.resume.look import find_run
+from monarch_titan.resume.read_only import find_run
 from monarch_titan.stored.config import with_version
 from tests.support.checkpoints import seal
 from tests.support.faulty_run import run_with_a_fault, until

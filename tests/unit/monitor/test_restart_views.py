@@ -1,8 +1,9 @@
 """What the views make of a run that restarts all its replicas, or whose replicas differ."""
 
 from monarch_titan.control import events
-from monarch_titan.monitor.chaos_verdict import Soak
-from monarch_titan.monitor.summary import RunSummary, State
+from monarch_titan.monitor.chaos_verdict import ChaosObserver
+from monarch_titan.monitor.replica_summary import ReplicaStatus
+from monarch_titan.monitor.summary import RunSummary
 
 STARTED = events.RunStarted(
     dump_folder="run", num_replicas=2, min_replicas=2, ranks_per_replica=1, steps=100, method="diloco", sync_steps=10,
@@ -34,7 +35,10 @@ def fold(view, *all_events):
 def test_summary_returns_to_the_saved_step_and_knows_which_replicas_heal():
     before = [*life(0, 0, 34), *life(1, 0, 34), failure(0), failure(1)]
     summary = fold(RunSummary(), *before, RESTARTED, *life(0, 1, 11), *life(1, 1, 11))
-    assert summary.step == 11 and [each.state for each in summary.replicas.values()] == [State.TRAINING, State.HEALING]
+    assert summary.step == 11 and [each.state for each in summary.replicas.values()] == [
+        ReplicaStatus.TRAINING,
+        ReplicaStatus.HEALING,
+    ]
     assert (
         summary.notes[-1].text == "no replica has the current training state: restarting from the checkpoint of step 10"
     )
@@ -48,4 +52,4 @@ def test_summary_names_replicas_that_differ():
 
 def test_outer_steps_that_a_restart_has_undone_are_not_compared_with_their_repetition():
     undone, repeated = [commit(2, 10, 17), commit(3, 17, 27)], [commit(2, 10, 20), commit(3, 20, 30)]
-    assert fold(Soak(), commit(1, 0, 10), *undone, RESTARTED, *repeated).verdict().healthy
+    assert fold(ChaosObserver(), commit(1, 0, 10), *undone, RESTARTED, *repeated).verdict().healthy

@@ -53,7 +53,7 @@ def observe(starts, folder):
     for events in starts:
         shutil.rmtree(folder / "tb", ignore_errors=True)  # TensorBoard cannot order the files of one second
         metrics = RunMetrics()
-        tracker = trackers.Tracker(configured(), folder)
+        tracker = trackers.TrackerWriter(configured(), folder)
         with contextlib.closing(EventLog(folder / "events.jsonl", 10)) as log:
             for event in events:
                 for observer in (log, metrics, tracker):

@@ -33,7 +33,8 @@ from monarch_titan.control.events import (
     WriteFailed,
     to_json,
 )
-from monarch_titan.monitor.summary import RunSummary, State
+from monarch_titan.monitor.replica_summary import ReplicaStatus
+from monarch_titan.monitor.summary import RunSummary
 from tests.support import faulty_run
 from tests.support.made_events import START, STARTED, failed, fold, outer
 
@@ -87,7 +88,7 @@ def test_a_run_with_a_fault_is_told_in_figures():
     assert (summary.outer_steps, summary.participants) == (3, 3)
     assert [replica.attempts for replica in summary.replicas.values()] == [1, 2, 1]
     assert [replica.outer_steps for replica in summary.replicas.values()] == [3, 3, 3]
-    assert all(replica.state is State.FINISHED for replica in summary.replicas.values())
+    assert all(replica.state is ReplicaStatus.FINISHED for replica in summary.replicas.values())
     assert summary.tokens_per_second == pytest.approx((3 * 60 - 10 + 1) * 1000 / 35)
 
 
@@ -124,7 +125,7 @@ def test_an_outer_step_that_does_not_commit_is_no_recovery():
 def test_an_outer_step_reported_late_by_the_dead_attempt_is_no_recovery():
     summary = fold(STARTED, failed(10), outer(10.1, 1, 1))
     assert summary.failures[0].recovery_seconds is None
-    assert summary.replicas[1].state is State.RESPAWNING
+    assert summary.replicas[1].state is ReplicaStatus.RESPAWNING
 
 
 def test_states_of_a_replica_follow_its_events():
@@ -134,8 +135,15 @@ def test_states_of_a_replica_follow_its_events():
         state = summary.replicas[1].state
         if not states or states[-1] is not state:
             states.append(state)
-    healing = [State.RESPAWNING, State.STARTING, State.HEALING]
-    assert states == [State.STARTING, State.TRAINING, *healing, State.TRAINING, State.WAITING, State.FINISHED]
+    healing = [ReplicaStatus.RESPAWNING, ReplicaStatus.STARTING, ReplicaStatus.HEALING]
+    assert states == [
+        ReplicaStatus.STARTING,
+        ReplicaStatus.TRAINING,
+        *healing,
+        ReplicaStatus.TRAINING,
+        ReplicaStatus.WAITING,
+        ReplicaStatus.FINISHED,
+    ]
 
 
 def test_a_replica_that_has_healed_shows_no_loss_of_another_step():
@@ -148,7 +156,7 @@ def test_a_replica_that_has_healed_shows_no_loss_of_another_step():
         started(4, 1, 1),
         ReplicaBehind(time=START + 5, replica=1),
     ]
-    assert fold(*events).replicas[1].state is State.BEHIND
+    assert fold(*events).replicas[1].state is ReplicaStatus.BEHIND
     assert fold(*events, healed).replicas[1].loss is None
     assert fold(*events, healed, step(10, 1, 21, loss=2.0)).replicas[1].loss == 2.0
 
@@ -156,7 +164,7 @@ def test_a_replica_that_has_healed_shows_no_loss_of_another_step():
 def test_replica_is_back_when_it_rejoins_within_a_window():
     back = ReplicaRejoined(time=START + 5, replica=1, outer_step=0, step=9, source=0)
     replica = fold(STARTED, started(1, 1), failed(3), started(4, 1, 1), back).replicas[1]
-    assert (replica.state, replica.step, replica.failures[0].recovery_seconds) == (State.TRAINING, 9, 2)
+    assert (replica.state, replica.step, replica.failures[0].recovery_seconds) == (ReplicaStatus.TRAINING, 9, 2)
 
 
 def test_a_run_that_went_on_counts_its_own_outer_steps():
@@ -168,7 +176,7 @@ def test_a_run_that_went_on_counts_its_own_outer_steps():
 
 def test_a_finished_replica_that_attends_a_quorum_still_waits_for_its_peers():
     finished = ReplicaFinished(time=START + 30, replica=0, step=60, outer_step=3)
-    assert fold(STARTED, finished, quorum(31, 0), outer(32, 0, 3)).replicas[0].state is State.WAITING
+    assert fold(STARTED, finished, quorum(31, 0), outer(32, 0, 3)).replicas[0].state is ReplicaStatus.WAITING
 
 
 def test_replica_that_fails_in_the_last_validation_is_back_when_it_finishes():
@@ -181,7 +189,11 @@ def test_replica_that_fails_in_the_last_validation_is_back_when_it_finishes():
 
 @pytest.mark.parametrize(
     ("action", "state"),
-    [("respawn", State.RESPAWNING), ("reallocate", State.REALLOCATING), ("give up", State.LOST)],
+    [
+        ("respawn", ReplicaStatus.RESPAWNING),
+        ("reallocate", ReplicaStatus.REALLOCATING),
+        ("give up", ReplicaStatus.LOST),
+    ],
 )
 def test_the_state_after_a_failure_is_what_follows(action, state):
     assert fold(STARTED, failed(10, action=action)).replicas[1].state is state
@@ -191,7 +203,11 @@ def test_a_lost_replica_stays_lost_when_the_run_succeeds():
     lost = ReplicaLost(time=START + 11, replica=1, failures=16, cause="killed by SIGKILL")
     end = RunFinished(time=START + 35, status="succeeded", seconds=35.0)
     summary = fold(STARTED, failed(10, action="give up"), lost, end)
-    assert [replica.state for replica in summary.replicas.values()] == [State.FINISHED, State.LOST, State.FINISHED]
+    assert [replica.state for replica in summary.replicas.values()] == [
+        ReplicaStatus.FINISHED,
+        ReplicaStatus.LOST,
+        ReplicaStatus.FINISHED,
+    ]
     assert "replica 1 lost after 16 failures: killed by SIGKILL" in [note.text for note in summary.notes]
 
 
@@ -298,20 +314,20 @@ def test_loss_is_the_mean_over_replicas_that_share_the_state():
 def test_spares_start_become_ready_and_take_places():
     summary = RunSummary()
     summary(dataclasses.replace(STARTED, spares=1))
-    assert summary.spares == {0: State.STARTING}
+    assert summary.spares == {0: ReplicaStatus.STARTING}
     summary(SpareStarted(time=START + 3, spare=0, pids={0: 5}, actor_pid=6))
     summary(SpareReady(time=START + 5, spare=0))
-    assert summary.spares == {0: State.READY}
+    assert summary.spares == {0: ReplicaStatus.READY}
     summary(failed(17.4))
     summary(dataclasses.replace(started(17.5, 1, attempt=1), spare=0))
-    assert summary.spares == {0: State.STARTING}
-    assert (summary.replicas[1].state, summary.replicas[1].attempts) == (State.STARTING, 2)
+    assert summary.spares == {0: ReplicaStatus.STARTING}
+    assert (summary.replicas[1].state, summary.replicas[1].attempts) == (ReplicaStatus.STARTING, 2)
     assert summary.notes[-1].text == "spare 0 replaces replica 1"
 
 
 @pytest.mark.parametrize(
     ("action", "state", "then"),
-    [("respawn", State.RESPAWNING, "starting another"), ("give up", State.LOST, "giving up")],
+    [("respawn", ReplicaStatus.RESPAWNING, "starting another"), ("give up", ReplicaStatus.LOST, "giving up")],
 )
 def test_spare_that_fails_is_noted(action, state, then):
     summary = RunSummary()
@@ -330,13 +346,13 @@ def test_replicas_that_join_and_leave_are_noted():
     summary(STARTED)
     summary(Scaled(time=START + 5, from_replicas=3, to_replicas=4, reason="a test"))
     assert summary.notes[-1].text == "scaled from 3 to 4 replicas (a test)"
-    assert summary.replicas[3].state is State.STARTING
+    assert summary.replicas[3].state is ReplicaStatus.STARTING
     summary(Scaled(time=START + 9, from_replicas=4, to_replicas=3, reason="a test"))
     summary(ReplicaLeft(time=START + 10, replica=3, attempt=0))
     summary(outer(10.1, 3, 1))
-    assert summary.replicas[3].state is State.LEFT, "last words of a replica that has left"
+    assert summary.replicas[3].state is ReplicaStatus.LEFT, "last words of a replica that has left"
     summary(RunFinished(time=START + 20, status="succeeded", seconds=20.0))
-    assert [summary.replicas[number].state for number in (2, 3)] == [State.FINISHED, State.LEFT]
+    assert [summary.replicas[number].state for number in (2, 3)] == [ReplicaStatus.FINISHED, ReplicaStatus.LEFT]
 
 
 def test_dead_replica_that_is_not_wanted_has_left():
@@ -344,9 +360,9 @@ def test_dead_replica_that_is_not_wanted_has_left():
     summary(STARTED)
     summary(failed(5, 2))
     summary(Scaled(time=START + 6, from_replicas=3, to_replicas=2, reason="a test"))
-    assert summary.replicas[2].state is State.LEFT
+    assert summary.replicas[2].state is ReplicaStatus.LEFT
     summary(Scaled(time=START + 7, from_replicas=2, to_replicas=3, reason="a test"))
-    assert summary.replicas[2].state is State.STARTING
+    assert summary.replicas[2].state is ReplicaStatus.STARTING
 
 
 def test_warning_about_rows_is_shown_unless_the_start_has_shown_it():

@@ -40,8 +40,8 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.contracts import reserved_port
-from monarch_titan.monitor.opentelemetry import Spans
-from monarch_titan.monitor.prometheus import Prometheus
+from monarch_titan.monitor.opentelemetry import SpanSender
+from monarch_titan.monitor.prometheus import PrometheusServer
 from monarch_titan.options.sections import Monarch
 from tests.support import ROOT
 from tests.support.faulty_run import START, run_with_a_fault, until, with_a_repeat
@@ -75,7 +75,7 @@ def after(port):
     """The metrics after some events."""
 
     def serve(events):
-        observer = Prometheus(f"127.0.0.1:{port}")
+        observer = PrometheusServer(f"127.0.0.1:{port}")
         for event in events:
             observer(event)
         values = scraped(port)
@@ -184,9 +184,9 @@ def test_nothing_is_told_before_the_run_starts(after):
 
 
 def test_the_next_run_of_a_process_gets_the_port_at_once(port):
-    Prometheus(f"127.0.0.1:{port}")  # of a run that something else kept from starting
+    PrometheusServer(f"127.0.0.1:{port}")  # of a run that something else kept from starting
     for _ in range(2):
-        observer = Prometheus(f"127.0.0.1:{port}")
+        observer = PrometheusServer(f"127.0.0.1:{port}")
         assert scraped(port) == {}
         for event in run_with_a_fault():
             observer(event)
@@ -195,7 +195,7 @@ def test_the_next_run_of_a_process_gets_the_port_at_once(port):
 
 def test_the_port_is_free_soon_after_the_end(port, monkeypatch):
     monkeypatch.setattr("monarch_titan.monitor.prometheus.LAST_VALUES_SECONDS", 0.1)
-    observer = Prometheus(f"127.0.0.1:{port}")
+    observer = PrometheusServer(f"127.0.0.1:{port}")
     for event in run_with_a_fault():
         observer(event)
     deadline = time.monotonic() + 20
@@ -210,7 +210,7 @@ def test_the_port_is_free_soon_after_the_end(port, monkeypatch):
 @pytest.mark.parametrize(("address", "host"), [("[::1]:", "[::1]"), (":", "127.0.0.1"), ("localhost:", "localhost")])
 def test_addresses(address, host, port):
     try:
-        observer = Prometheus(f"{address}{port}")
+        observer = PrometheusServer(f"{address}{port}")
     except ConfigError as error:
         if "::1" in address and "assign" in str(error):
             pytest.skip("this machine has no IPv6")
@@ -225,17 +225,17 @@ def test_addresses(address, host, port):
 )
 def test_what_is_no_address_is_refused(address):
     with pytest.raises(ConfigError) as error:
-        Prometheus(address)
+        PrometheusServer(address)
     rule = 'must be HOST:PORT, such as "127.0.0.1:9400"'
     assert str(error.value) == f'monarch.telemetry.prometheus {rule}, got "{address}".'
 
 
 def test_a_port_in_use_is_refused(port):
     """By a run of this process, or by whoever else."""
-    running = Prometheus(address := f"127.0.0.1:{port}")
+    running = PrometheusServer(address := f"127.0.0.1:{port}")
     running(next(run_with_a_fault()))
     with pytest.raises(ConfigError) as error:
-        Prometheus(address)
+        PrometheusServer(address)
     running(RunFinished(status="succeeded", seconds=1.0))
     rule = "must be a free address on this host"
     assert str(error.value) == f'monarch.telemetry.prometheus {rule}, got "{address}": Address already in use.'
@@ -244,7 +244,7 @@ def test_a_port_in_use_is_refused(port):
 def test_without_the_client_a_line_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     with pytest.raises(ConfigError, match=r"^monarch\.telemetry\.prometheus needs .*: pip install prometheus-client$"):
-        Prometheus("127.0.0.1:9400")
+        PrometheusServer("127.0.0.1:9400")
 
 
 # Documents ---------------------------------------------------------------------------------------------------------
@@ -253,7 +253,7 @@ def test_without_the_client_a_line_says_what_to_install(monkeypatch):
 @pytest.fixture
 def metrics(port):
     """Families that a run has, by the name of their samples."""
-    observer = Prometheus(f"127.0.0.1:{port}")
+    observer = PrometheusServer(f"127.0.0.1:{port}")
     for event in run_with_a_fault():
         observer(event)
     observer(Resumed(step=40, outer_step=2, replicas=[0], ignored=[]))
@@ -434,7 +434,7 @@ def test_alerts_fire_when_they_should(tmp_path):
 
 def spans_of(events):
     exporter = InMemorySpanExporter()
-    observer = Spans(exporter)
+    observer = SpanSender(exporter)
     for event in events:
         observer(event)
     return exporter.get_finished_spans()
@@ -518,7 +518,7 @@ def test_spans_arrive_at_an_endpoint(monkeypatch):
         threading.Thread(target=server.serve_forever, daemon=True).start()
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
         monkeypatch.setenv("OTEL_SERVICE_NAME", "my-job")
-        observer = Spans()
+        observer = SpanSender()
         for event in run_with_a_fault():
             observer(event)
         server.shutdown()
@@ -534,7 +534,7 @@ def test_a_dead_endpoint_costs_the_end_of_a_run_a_moment_and_one_line(listens, m
             endpoint.listen()
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "120")
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{endpoint.getsockname()[1]}")
-        observer = Spans()
+        observer = SpanSender()
         *events, last = run_with_a_fault()
         for event in events:
             observer(event)
@@ -547,7 +547,7 @@ def test_a_dead_endpoint_costs_the_end_of_a_run_a_moment_and_one_line(listens, m
 def test_a_variable_that_the_sdk_refuses_is_a_users_mistake(monkeypatch):
     monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "2")
     with pytest.raises(ConfigError, match=r"^monarch\.telemetry\.opentelemetry must .*max_queue_size\.$"):
-        Spans()
+        SpanSender()
 
 
 def test_request_for_grpc_gets_a_note(monkeypatch):
@@ -565,5 +565,5 @@ def test_last_values_outlast_two_default_scrapes(monkeypatch):
     monkeypatch.setattr("prometheus_client.start_http_server", lambda *_: (Mock(), None))
     monkeypatch.setattr("monarch_titan.monitor.prometheus._idle", {})
     monkeypatch.setattr("monarch_titan.monitor.prometheus.threading.Timer", timer)
-    Prometheus("127.0.0.1:9400")(RunFinished(status="failed", seconds=1.0, reason=""))
+    PrometheusServer("127.0.0.1:9400")(RunFinished(status="failed", seconds=1.0, reason=""))
     assert timer.call_args.args[0] > 2 * 60

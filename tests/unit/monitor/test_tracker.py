@@ -23,8 +23,8 @@ from monarch_titan.control.events import (
     to_json,
 )
 from monarch_titan.control.folder.event_log import ObserverWarning
-from monarch_titan.monitor.trackers import LOSS, Tracker
-from monarch_titan.training.adapter import Rank
+from monarch_titan.monitor.trackers import LOSS, TrackerWriter
+from monarch_titan.training.rank_adapter import RankAdapter
 from tests.support.faulty_run import START, run_with_a_fault, with_a_repeat
 from tests.support.outlier_run import left_out, undone, with_averaged_gradients
 from tests.support.trackers import configured, curves
@@ -67,7 +67,7 @@ def init(mode=None, **named):
 def track(folder, events, **options):
     """What a run does: its events go to the file, and to the tracker. Returns its warnings."""
     warnings = []
-    tracker = Tracker(configured(**options), folder)
+    tracker = TrackerWriter(configured(**options), folder)
     with (folder / "events.jsonl").open("a") as file:
         for event in events:
             print(to_json(event), file=file, flush=True)
@@ -279,7 +279,7 @@ def test_trainer_logs_numbers_of_its_own():
 
     told = []
     logger = SimpleNamespace(log=lambda values, step: told.append((values, step)))
-    Rank.log(SimpleNamespace(logger=logger, step=3), hours=0.5)
+    RankAdapter.log(SimpleNamespace(logger=logger, step=3), hours=0.5)
     assert told == [({"hours": 0.5}, 3)]
 
 

@@ -14,7 +14,7 @@ from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.monitor.report import print_report, report
 from monarch_titan.monitor.summary import RunSummary
-from monarch_titan.runtime.shared_files import Unreadable
+from monarch_titan.runtime.shared_files import UnreadablePath
 from tests.support.threads.actions import kill, kill_for
 from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
@@ -144,7 +144,7 @@ def test_status_knows_whether_the_run_is_alive(run, capsys):
 
 def test_reader_who_cannot_ask_a_controller_on_another_host_is_not_told_that_it_was_killed(run, monkeypatch, capsys):
     def refuse(folder):
-        raise Unreadable(errno.EACCES, "Permission denied", folder)
+        raise UnreadablePath(errno.EACCES, "Permission denied", folder)
 
     trained(run, CHECKPOINTS, ends=False)
     monkeypatch.setattr(requests.lock, "has_ended", lambda folder: False)

@@ -9,7 +9,7 @@ import pytest
 from monarch_titan.config.loader import load
 from monarch_titan.control import events, signals
 from monarch_titan.plugin.size_changes import SizeChanges
-from monarch_titan.plugin.sizes import Sizes
+from monarch_titan.plugin.sizes import ReplicaSizes
 from tests.simulators.histories.clock import VirtualTime, now
 from tests.support.made_events import fold, outer
 
@@ -23,7 +23,7 @@ class Run:
     def __init__(self, *options, sizes=(8, 7), full_disk_until=0):
         self.config = load("llama3_debug", *JOB, *options)
         self.changes = SizeChanges()
-        self.changes.begin(self.config, Sizes(dict.fromkeys(sizes, 1.0)))
+        self.changes.begin(self.config, ReplicaSizes(dict.fromkeys(sizes, 1.0)))
         self.full_disk_until = full_disk_until
         self.logged = []
         self.is_training = True

@@ -8,7 +8,7 @@ import sys
 import pytest
 import yaml
 
-from monarch_titan.upstream.titan_releases import DEFAULT, RELEASES
+from monarch_titan.installation.titan_releases import DEFAULT, RELEASES
 from tests.support import ROOT
 from tests.support.selection import EXPECTED_SKIPS
 from tests.support.shell_blocks import write_program

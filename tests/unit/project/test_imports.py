@@ -241,7 +241,7 @@ def torchtitan_keys(module: Module) -> list[str]:
 
 
 def questions_about_the_release(module: Module) -> list[str]:
-    """Uses of the functions that tell which release is installed. ``upstream/versions.py`` defines them."""
+    """Uses of the functions that tell which release is installed. ``installation/versions.py`` defines them."""
     attributes = (ast.unparse(node) for node in module.nodes if isinstance(node, ast.Attribute))
     asks = r"(versions\.torchtitan|titan\.moves|(titan|installed)\.version$)"
     return [name for name in (*attributes, *module.imports()) if re.search(asks, name)]

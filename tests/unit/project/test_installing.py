@@ -12,7 +12,7 @@ import zipfile
 
 import pytest
 
-from monarch_titan.upstream.titan_releases import RELEASES
+from monarch_titan.installation.titan_releases import RELEASES
 from tests.support import ROOT
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ def home(tmp_path_factory):
     home = tmp_path_factory.mktemp("installing")
     (home / "clone/monarch_titan").mkdir(parents=True)
     shutil.copytree(ROOT / "kernels", home / "clone/kernels")
-    for name in ("setup.py", "README.md", "LICENSE", "monarch_titan/upstream/titan_releases.py"):
+    for name in ("setup.py", "README.md", "LICENSE", "monarch_titan/installation/titan_releases.py"):
         shutil.copy(ROOT / name, home / "clone" / name)
     project = re.sub(r'(?s)  "torchft==.*?\n]', "]", (ROOT / "pyproject.toml").read_text(), count=1)
     (home / "clone/pyproject.toml").write_text(re.sub(r'  "argcomplete.*', "", project))

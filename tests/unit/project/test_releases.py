@@ -8,8 +8,8 @@ import tomllib
 
 import pytest
 
-from monarch_titan.upstream import stock, versions
-from monarch_titan.upstream.titan_releases import RELEASES, titan_requirement
+from monarch_titan.installation import stock, versions
+from monarch_titan.installation.titan_releases import RELEASES, titan_requirement
 from tests.support import ROOT
 from tests.tools.titan_release import record
 

@@ -47,9 +47,9 @@ def writes(*prefixes):
 
 
 def test_only_the_clock_moves_the_step_and_the_end():
-    assert {name for name, _, field in writes(*TRAINER) if field in ("step", "last_step")} == {"rank/clock.py"}
+    assert {name for name, _, field in writes(*TRAINER) if field in ("step", "last_step")} == {"rank/step_clock.py"}
     assert {name for name, owner, field in writes(*TRAINER) if "options" in owner and field == "steps"} == {
-        "rank/clock.py"
+        "rank/step_clock.py"
     }
 
 

@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from monarch_titan.control.events import CopyRestored, FallbackUsed, OuterStep, ReplicaFailed
-from monarch_titan.diloco.state import OuterState
+from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.errors import ConfigError
-from monarch_titan.quorum.comparison import HAS_CHANGED, StateDamaged
+from monarch_titan.quorum.replica_comparison import HAS_CHANGED, StateDamaged
 from monarch_titan.snapshots.slots import RankSlots
 from monarch_titan.training.recovery import snapshot_sizes
 from monarch_titan.training.trainer import rank_of

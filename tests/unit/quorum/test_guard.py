@@ -284,7 +284,7 @@ def test_damage_reaches_no_copy(run):
 
 
 def test_damage_right_before_a_checkpoint_does_not_reach_it(run, monkeypatch):
-    monkeypatch.setattr("monarch_titan.training.saving.files.SHARE_WAIT_SECONDS", 0)
+    monkeypatch.setattr("monarch_titan.training.saving.rank_files.SHARE_WAIT_SECONDS", 0)
     run.after(step=2, replica=1, do=scale_weights())
     run.train(SHORT_WINDOWS, CHECKPOINTS, "checkpoint.interval=2", "training.steps=4")
     assert run.events(WriteFailed, "replica", "step") == [(1, 2)]

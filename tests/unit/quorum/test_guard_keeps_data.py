@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from monarch_titan.control.events import BatchesCleared, BatchesSkipped, OutlierFound, ReplicaFailed, WriteFailed
-from monarch_titan.quorum.comparison import StateDamaged
+from monarch_titan.quorum.replica_comparison import StateDamaged
 from tests.support.buckets import steps_in
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.threads.actions import scale_gradients, scale_second_moments, scale_weights

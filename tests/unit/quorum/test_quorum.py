@@ -12,9 +12,10 @@ import pytest
 import torch
 import torchft
 
+from monarch_titan import upstream
 from monarch_titan.control.events import Quorum
 from monarch_titan.control.reports import QuorumFormed, QuorumRequested
-from monarch_titan.control.sources import NextQuorum, Sources
+from monarch_titan.control.sources import NextQuorum, RecoverySources
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.quorum.manager import (
     NEEDS_STATE,
@@ -114,7 +115,9 @@ def manager(script):
             hostname="host",
             dump_folder="replica_1",
             report=reports.append,
-            sources=Sources((NextQuorum(),)) if (attempt > 0 if heals is None else heals) else Sources(),
+            sources=RecoverySources((NextQuorum(),))
+            if (attempt > 0 if heals is None else heals)
+            else RecoverySources(),
         )
         monarch = Monarch(**{"num_replicas": 4, **replicas}, max_quorum_wait_seconds=max_quorum_wait_seconds)
         monarch.recovery.commit_retries = commit_retries
@@ -261,7 +264,7 @@ def test_replica_with_a_state_survives_the_failure_of_its_source_unless_some_ran
 @pytest.fixture
 def two_ranks(manager, monkeypatch):
     store = torch.distributed.HashStore()
-    monkeypatch.setattr(manager.upstream, "replica_store", lambda: store)
+    monkeypatch.setattr(upstream, "replica_store", lambda: store)
     monkeypatch.setattr(manager, "GIVE_UP_POLL_SECONDS", 0.01)
     monkeypatch.setattr(torchft.Manager, "shutdown", lambda self, wait: self.reports.append("left"))
     return manager(rank=0), manager(rank=1)

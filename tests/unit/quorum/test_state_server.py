@@ -12,8 +12,8 @@ from monarch_titan.options.sections import Monarch
 from monarch_titan.quorum.state_server import StateServer
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.connection import Refused
-from monarch_titan.snapshots.memory import Memory
+from monarch_titan.snapshots.connection import PeerRefused
+from monarch_titan.snapshots.memory import WriterMemory
 from tests.support.stores import context_of, memory_bytes, until
 
 SECONDS = timedelta(seconds=30)
@@ -101,7 +101,7 @@ def test_peer_that_has_not_begun_to_serve_is_waited_for_even_if_it_has_served_th
 def test_peer_that_has_trained_on_is_not_waited_for(new_server):
     give(server := new_server(), {})
     server.disallow_checkpoint()
-    with pytest.raises(Refused, match="continued training"):
+    with pytest.raises(PeerRefused, match="continued training"):
         take(new_server(1), server, limit=timedelta(seconds=600))
 
 
@@ -109,8 +109,8 @@ def test_peer_that_has_trained_on_is_not_waited_for(new_server):
 def test_slow_healer_gets_the_state_whatever_its_source_does(new_server, monkeypatch, then):
     server, healer, weight = new_server(), new_server(1), torch.randn(2**20)
     give(server, {"weight": weight})
-    begun, goes_on, view = threading.Event(), threading.Event(), Memory.view
-    monkeypatch.setattr(Memory, "view", lambda *each: (begun.set(), goes_on.wait(60), view(*each))[-1])
+    begun, goes_on, view = threading.Event(), threading.Event(), WriterMemory.view
+    monkeypatch.setattr(WriterMemory, "view", lambda *each: (begun.set(), goes_on.wait(60), view(*each))[-1])
     taken = tasks.start(lambda: take(healer, server))
     assert begun.wait(60)
     if then == "dies":
@@ -127,8 +127,8 @@ def test_slow_healer_gets_the_state_whatever_its_source_does(new_server, monkeyp
 
 def test_replica_that_fails_does_not_wait_for_a_transfer_of_its_server(new_server, monkeypatch):
     give(server := new_server(), {"weight": torch.ones(2**20)})
-    begun, may_end, view = threading.Event(), threading.Event(), Memory.view
-    monkeypatch.setattr(Memory, "view", lambda *each: (begun.set(), may_end.wait(120), view(*each))[-1])
+    begun, may_end, view = threading.Event(), threading.Event(), WriterMemory.view
+    monkeypatch.setattr(WriterMemory, "view", lambda *each: (begun.set(), may_end.wait(120), view(*each))[-1])
     taken = tasks.start(lambda: take(new_server(1), server))
     assert begun.wait(60)
     tasks.start(lambda: server.shutdown(wait=False)).result(60)
@@ -145,5 +145,5 @@ def test_rank_of_another_run_gets_nothing(new_server):
 def test_another_rank_on_a_reused_port_is_not_taken_for_the_peer(new_server):
     old, new = new_server(), new_server()
     assert old.status_of(new.address) is None
-    with pytest.raises(Refused, match="another rank has this address"):
+    with pytest.raises(PeerRefused, match="another rank has this address"):
         old.status_of(" ".join([*new.address.split()[:2], old.address.split()[2]]))

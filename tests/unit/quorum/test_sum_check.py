@@ -8,8 +8,8 @@ import torch
 
 from monarch_titan.options.sections import Float8Comm
 from monarch_titan.quorum import sum_check
+from monarch_titan.quorum.all_reduce import QuorumAllReduce, has_error_feedback
 from monarch_titan.quorum.buffer import SumBuffer
-from monarch_titan.quorum.exchange import Exchange, has_error_feedback
 from monarch_titan.quorum.sum_check import BLOCK
 from tests.support.float8_exchange import Peers
 
@@ -36,7 +36,7 @@ def summed(float8, members, values=VALUES["normal"]):
     """Return each member's buffer after two sums. The managers assert that these are right."""
 
     def member(manager):
-        exchange = Exchange(manager, float8)
+        exchange = QuorumAllReduce(manager, float8)
         residual = torch.zeros(NUMEL) if float8 and has_error_feedback(float8, NUMEL) else None
         noise = torch.randn(NUMEL, generator=torch.Generator().manual_seed(manager.rank))
         for scale in (1.0, 1e-4):  # the second sum is mostly the residual of the first

@@ -16,11 +16,11 @@ import torch
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan.config.loader import load
-from monarch_titan.control.contracts import Launch, PeerGone
+from monarch_titan.control.contracts import LaunchSettings, PeerGone
 from monarch_titan.control.events import Event, Step, WriteFailed
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.rank.context import Assignment, ReplicaContext
-from monarch_titan.rank.progress import Phase, Progress
+from monarch_titan.rank.context import ReplicaAssignment, ReplicaContext
+from monarch_titan.rank.progress import ProgressTracker, TrainingPhase
 from monarch_titan.replica.rank_runner import RankRunner, cause_of
 from monarch_titan.titan.base_adapter import sharded_loader
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
@@ -45,19 +45,19 @@ def context(replica: int) -> ReplicaContext:
 
 
 def test_spare_waits_for_its_place_and_is_known_to_wait():
-    place = Assignment(Progress(RecoveryPolicy()))
+    place = ReplicaAssignment(ProgressTracker(RecoveryPolicy()))
     got: list[ReplicaContext] = []
     spare = threading.Thread(target=lambda: got.append(place.wait()))
     spare.start()
     assert place.awaited.wait(10)
     assert not place.given and not got
     deadline = time.monotonic() + 10
-    while place.progress.heartbeat().phase is not Phase.PEERS:
+    while place.progress.heartbeat().phase is not TrainingPhase.PEERS:
         assert time.monotonic() < deadline
     place.give(given := context(2))
     spare.join(10)
     assert got == [given] and place.given
-    assert place.progress.heartbeat().phase is not Phase.PEERS, "from here on a hang is its own"
+    assert place.progress.heartbeat().phase is not TrainingPhase.PEERS, "from here on a hang is its own"
 
 
 def test_each_replica_is_one_run_of_wandb_through_all_its_lives(tmp_path):
@@ -74,7 +74,7 @@ def test_each_replica_is_one_run_of_wandb_through_all_its_lives(tmp_path):
 
 
 def test_replica_has_its_place_at_once():
-    place = Assignment(Progress(RecoveryPolicy()))
+    place = ReplicaAssignment(ProgressTracker(RecoveryPolicy()))
     place.give(given := context(1))
     assert place.given
     assert place.wait() is given
@@ -164,7 +164,7 @@ def test_what_is_no_exception_to_its_library_is_told_all_the_same():
 
 def test_rank_that_still_loads_its_libraries_remembers_the_end_of_a_peer():
     fields = {"lighthouse": "http://lighthouse:1", "hostname": "host", "dump_folder": "replica_0"}
-    launch = Launch(replica=0, attempt=1, action=Action.RESPAWN, positions={}, lighthouse_attempt=0)
+    launch = LaunchSettings(replica=0, attempt=1, action=Action.RESPAWN, positions={}, lighthouse_attempt=0)
     runner = RankRunner(0, launch, print, lambda _: fields)
     asyncio.run(runner.tell(PeerGone(1, 0)))
     runner.place_for(load(CONFIG))

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.rank.data_position import AWAY_OUTER_STEPS, KEPT_STATES, Batches, CommittedBatches, Shards
+from monarch_titan.rank.data_position import AWAY_OUTER_STEPS, KEPT_STATES, CommittedBatches, ShardBatches, ShardReader
 from tests.support.numbers import Numbers, load, shards
 
 
@@ -20,20 +20,20 @@ def draw(batches, count):
 
 
 def test_batches_are_counted():
-    batches = Batches(Numbers())
+    batches = ShardBatches(Numbers())
     assert draw(batches, 3) == [0, 1, 2]
     assert batches.drawn == 3
 
 
 @pytest.mark.parametrize("mark", [{}, {"dp_rank_2": b""}])
 def test_mark_without_the_readers_position_is_an_error(mark):
-    batches = Batches(Mock(state_dict=lambda: {"dp_rank_1": b""}), loader_states={4: mark})
+    batches = ShardBatches(Mock(state_dict=lambda: {"dp_rank_1": b""}), loader_states={4: mark})
     with pytest.raises(RuntimeError, match="must be that of data rank 1"):
         batches.seek(4)
 
 
 def test_a_replica_that_has_read_too_far_goes_back():
-    batches = Batches(Numbers())
+    batches = ShardBatches(Numbers())
     draw(batches, 4)
     batches.remember(batches.position())
     draw(batches, 3)
@@ -43,25 +43,25 @@ def test_a_replica_that_has_read_too_far_goes_back():
 
 def test_a_relaunched_replica_leaves_out_what_was_seen_after_its_last_known_position():
     loader = Numbers()
-    batches = Batches(loader, loader_states={4: 4, 8: 8})
+    batches = ShardBatches(loader, loader_states={4: 4, 8: 8})
     batches.seek(10)
     assert (batches.drawn, draw(batches, 2)) == (10, [10, 11])
 
 
 def test_a_relaunched_replica_takes_an_earlier_position_where_the_newest_was_seen_by_nobody():
-    batches = Batches(Numbers(), loader_states={4: 4, 8: 8})
+    batches = ShardBatches(Numbers(), loader_states={4: 4, 8: 8})
     batches.seek(4)
     assert draw(batches, 1) == [4]
 
 
 def test_replay_jumps_to_a_position_that_arrives_late():
-    batches = Batches(Numbers())
+    batches = ShardBatches(Numbers())
     batches.seek(1000, lambda: {999: 5999, 1001: 0} if batches.drawn >= 3 else {})
     assert (batches.drawn, draw(batches, 1)) == (1000, [6000])
 
 
 def test_the_beginning_of_the_shard_is_always_a_position():
-    batches = Batches(Numbers(), loader_states={8: 8})
+    batches = ShardBatches(Numbers(), loader_states={8: 8})
     batches.seek(2)
     assert draw(batches, 1) == [2]
 
@@ -69,7 +69,7 @@ def test_the_beginning_of_the_shard_is_always_a_position():
 def test_a_dataloader_that_resumed_is_counted_from_there():
     loader = Numbers()
     loader.load_state_dict(6)
-    batches = Batches(loader, 6)
+    batches = ShardBatches(loader, 6)
     draw(batches, 2)
     batches.seek(6)
     assert draw(batches, 1) == [6]
@@ -79,7 +79,7 @@ def test_a_dataloader_that_resumed_is_counted_from_there():
 
 def test_nothing_happens_where_we_already_are():
     made = []
-    batches = Batches(Numbers(), iterate=lambda loader: made.append(loader) or iter(loader))
+    batches = ShardBatches(Numbers(), iterate=lambda loader: made.append(loader) or iter(loader))
     draw(batches, 2)
     batches.seek(2)
     assert draw(batches, 1) == [2] and len(made) == 1
@@ -92,7 +92,7 @@ def test_an_iterator_is_made_anew_after_a_jump():
         made.append(loader.next)
         return iter(loader)
 
-    batches = Batches(loader, loader_states={5: 5}, iterate=make)
+    batches = ShardBatches(loader, loader_states={5: 5}, iterate=make)
     draw(batches, 2)
     batches.seek(5)
     draw(batches, 1)
@@ -100,13 +100,13 @@ def test_an_iterator_is_made_anew_after_a_jump():
 
 
 def test_what_an_earlier_life_knew_of_later_batches_is_not_where_this_one_stands():
-    batches = Batches(Numbers(), loader_states={4: 4, 8: 8})
+    batches = ShardBatches(Numbers(), loader_states={4: 4, 8: 8})
     batches.seek(5)
     assert batches.loader_states == {0: 0, 4: 4, 5: 5}
 
 
 def test_memory_does_not_grow_with_the_run():
-    batches = Batches(Numbers())
+    batches = ShardBatches(Numbers())
     for _ in range(50):
         draw(batches, 1)
         batches.remember(batches.position())
@@ -114,7 +114,7 @@ def test_memory_does_not_grow_with_the_run():
 
 
 def test_the_end_of_the_data_is_the_end():
-    batches = Batches(Numbers(end=2))
+    batches = ShardBatches(Numbers(end=2))
     draw(batches, 2)
     with pytest.raises(StopIteration):
         next(batches)
@@ -236,7 +236,7 @@ def test_one_that_is_back_reads_its_own():
 def test_one_that_was_cut_off_goes_on_behind_what_others_have_read_for_it():
     seen = CommittedBatches(3, 2)
     positions = KnownPositions()
-    data = Shards(Batches(Numbers(), shard=2), seen, None, positions)
+    data = ShardReader(ShardBatches(Numbers(), shard=2), seen, None, positions)
     draw(data, 3)
     seen.load_state_dict(committed(*AWAY).state_dict() | {"counts": [40, 40, 1000]})
     positions.learn({2: {998: 998}})
@@ -270,7 +270,7 @@ def test_window_of_what_others_have_left_is_resumed_in_its_middle():
     data.own.seek(40)
     data.begin_window()
     assert draw(data, 4) == [10, 11, 12, 13]
-    loader_states, again = data.loader_states(), Shards(Batches(Numbers(), 40, shard=0), seen, load, {})
+    loader_states, again = data.loader_states(), ShardReader(ShardBatches(Numbers(), 40, shard=0), seen, load, {})
     again._positions.learn(loader_states)
     again.resume(loader_states)
     assert (again.present.began, draw(again, 1)) == (10, [14])
@@ -304,9 +304,9 @@ def test_loaded_state_continues_every_shard_after_the_batches_of_a_sync_delay(so
         if source == "copy":
             (again := shards(loaded)).load_state_dict(saved.state_dict())
         else:
-            own = Batches(Numbers(), shard=0)
+            own = ShardBatches(Numbers(), shard=0)
             own.seek(saved.own.drawn)
-            (again := Shards(own, loaded, load, KnownPositions(saved.loader_states()))).resume(
+            (again := ShardReader(own, loaded, load, KnownPositions(saved.loader_states()))).resume(
                 saved.loader_states(), saved.trained()
             )
     assert delayed_windows(again, loaded, 6) == delayed_windows(data, seen, 6)
@@ -389,13 +389,13 @@ def test_run_ends_with_its_last_shard_even_after_healing():
 def test_ended_shard_is_not_chosen_although_it_is_the_least_read():
     seen = CommittedBatches(2, 0, finite=True)
     seen.load_state_dict(seen.state_dict() | {"counts": [0, 9], "readers": [0, 0], "ended": [True, False]})
-    data = Shards(Batches(Numbers()), seen, load)
+    data = ShardReader(ShardBatches(Numbers()), seen, load)
     data.begin_window()
     assert (data.present.shard, data.present.drawn) == (1, 9)
 
 
 def test_end_of_a_shard_drops_the_partial_step_and_is_undone_by_seeking_back():
-    batches = Batches(Numbers())
+    batches = ShardBatches(Numbers())
     draw(batches, 4)
     start = batches.position()
     draw(batches, 1)

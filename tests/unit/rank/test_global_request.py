@@ -65,7 +65,7 @@ def test_controller_tells_those_that_want_to_know():
 def test_ranks_without_peers_end_together_when_one_has_had_enough(run, monkeypatch):
     """Each may go by a clock of its own, and would wait for the others for ever."""
     monkeypatch.setattr(MonarchTrainer, "should_continue_training", lambda _: True)
-    monkeypatch.setattr("monarch_titan.training.adapter.on_all_ranks", lambda *_: run.replicas[0].trainer.step < 3)
+    monkeypatch.setattr("monarch_titan.training.rank_adapter.on_all_ranks", lambda *_: run.replicas[0].trainer.step < 3)
     run.train(*WITHOUT_PEERS, CHECKPOINTS)
     assert len(run.inputs) == 3
     assert run.checkpoint(3).exists()

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.rank.progress import RECENT_STEPS, SILENCE_FACTOR, Heartbeat, Phase, Progress
+from monarch_titan.rank.progress import RECENT_STEPS, SILENCE_FACTOR, Heartbeat, ProgressTracker, TrainingPhase
 from monarch_titan.replica import hangs
 from monarch_titan.replica.hangs import hung_rank
 
@@ -42,7 +42,7 @@ def take_steps(made, clock, *seconds):
 
 def warm(clock):
     """Progress of a rank that has taken its first step."""
-    made = Progress(POLICY)
+    made = ProgressTracker(POLICY)
     take_steps(made, clock, 300.0)
     return made
 
@@ -64,18 +64,20 @@ def test_sum_that_waits_for_a_peer_holds_back_the_limit_of_the_step(clock):
 
 
 def test_nothing_is_usual_before_a_step_after_the_first_has_ended(clock):
-    made = Progress(POLICY)
+    made = ProgressTracker(POLICY)
     clock.now += 5
-    assert made.heartbeat() == Heartbeat(seconds=5, limit=600, silence=30, phase=Phase.PAUSE, longest=None)
+    assert made.heartbeat() == Heartbeat(seconds=5, limit=600, silence=30, phase=TrainingPhase.PAUSE, longest=None)
     for _ in range(2):
         with made.step():
             clock.now += 7
-            assert made.heartbeat() == Heartbeat(seconds=7, limit=600, silence=30, phase=Phase.STEP, longest=None)
+            assert made.heartbeat() == Heartbeat(
+                seconds=7, limit=600, silence=30, phase=TrainingPhase.STEP, longest=None
+            )
     assert made.heartbeat().longest == 7
 
 
 def test_step_that_compiles_is_a_pause_with_the_limit_of_the_first_step(clock):
-    made = Progress(POLICY, 1800)
+    made = ProgressTracker(POLICY, 1800)
     take_steps(made, clock, 300, 1)
     announced = []
     made.announce_with(lambda: announced.append(made.heartbeat().silence))
@@ -83,7 +85,9 @@ def test_step_that_compiles_is_a_pause_with_the_limit_of_the_first_step(clock):
         for _ in range(2):
             made.note_compilation()
             clock.now += 1700
-            assert made.heartbeat() == Heartbeat(seconds=1700, limit=1800, silence=1800, phase=Phase.PAUSE, longest=1)
+            assert made.heartbeat() == Heartbeat(
+                seconds=1700, limit=1800, silence=1800, phase=TrainingPhase.PAUSE, longest=1
+            )
         clock.now += 101
         assert made.heartbeat().late, "a compiler can hang too"
     assert announced == [1800]
@@ -93,7 +97,7 @@ def test_rank_that_compiles_in_an_outer_step_may_be_silent_as_long(clock):
     made = warm(clock)
     with made.step(), made.waiting():
         made.note_compilation()
-        assert made.heartbeat().phase is Phase.PEERS
+        assert made.heartbeat().phase is TrainingPhase.PEERS
         assert made.heartbeat().silence == 600
 
 
@@ -106,12 +110,12 @@ def test_compilation_changes_no_limit_of_a_later_step(clock):
     take_steps(made, clock, 1)
     made.note_compilation()  # as in a validation
     with made.step():
-        assert made.heartbeat() == Heartbeat(seconds=0, limit=20, silence=20, phase=Phase.STEP, longest=1)
+        assert made.heartbeat() == Heartbeat(seconds=0, limit=20, silence=20, phase=TrainingPhase.STEP, longest=1)
 
 
 @pytest.mark.parametrize(("init", "limit"), [(1800, 1800), (300, 600)])
 def test_until_a_step_is_measured_the_limit_is_at_least_the_init_timeout(clock, init, limit):
-    made = Progress(POLICY, init)
+    made = ProgressTracker(POLICY, init)
     for _ in range(2):
         assert made.heartbeat().limit == limit, "a spare compiles outside a step"
         with made.step():
@@ -129,7 +133,7 @@ def test_a_step_is_measured_by_the_longest_recent_one(clock, steps, limit):
     with made.step():
         clock.now += 3
         assert made.heartbeat() == Heartbeat(
-            seconds=3, limit=limit, silence=limit, phase=Phase.STEP, longest=pytest.approx(max(steps))
+            seconds=3, limit=limit, silence=limit, phase=TrainingPhase.STEP, longest=pytest.approx(max(steps))
         )
 
 
@@ -146,9 +150,9 @@ def test_waits_for_peers_are_not_of_the_steps_length(clock):
         clock.now += 2
         with made.waiting():
             clock.now += 300
-            assert made.heartbeat().phase is Phase.PEERS
+            assert made.heartbeat().phase is TrainingPhase.PEERS
         clock.now += 1
-        assert made.heartbeat().phase is Phase.STEP
+        assert made.heartbeat().phase is TrainingPhase.STEP
         assert made.heartbeat().seconds == 1
     assert made.heartbeat().longest == 3
 
@@ -160,7 +164,7 @@ def test_a_batch_may_be_late_and_counts_as_training(clock):
 
     def batches():
         clock.now += 7
-        assert made.heartbeat().phase is Phase.DATA
+        assert made.heartbeat().phase is TrainingPhase.DATA
         assert (made.heartbeat().limit, made.heartbeat().silence) == (600, 20)
         yield "batch"
 
@@ -184,7 +188,7 @@ def test_one_that_waits_has_to_answer_all_the_same(clock):
 
 
 def test_a_step_that_failed_is_no_measure(clock):
-    made = Progress(POLICY)
+    made = ProgressTracker(POLICY)
     with pytest.raises(ValueError), made.step():
         clock.now += 50
         raise ValueError
@@ -255,13 +259,20 @@ def hung(*answers, then=None, within=30.0, silence=0.05, stands_still=0.0):
     return asyncio.run(wait())
 
 
-def heartbeat(seconds=0.0, limit=10.0, phase=Phase.STEP, longest=0.5):
+def heartbeat(seconds=0.0, limit=10.0, phase=TrainingPhase.STEP, longest=0.5):
     return Heartbeat(seconds=seconds, limit=limit, silence=limit, phase=phase, longest=longest)
 
 
 def test_ranks_that_get_on_are_left_alone():
     assert (
-        hung(heartbeat(3), heartbeat(0), "loading", heartbeat(500, limit=10, phase=Phase.PEERS), within=0.2, silence=5)
+        hung(
+            heartbeat(3),
+            heartbeat(0),
+            "loading",
+            heartbeat(500, limit=10, phase=TrainingPhase.PEERS),
+            within=0.2,
+            silence=5,
+        )
         is None
     )
 
@@ -278,7 +289,7 @@ def test_a_step_that_does_not_end_has_hung():
     assert hung(heartbeat(12), heartbeat(3)) == (None, "it hung: 12 s in a step; the longest recent one took 0.5 s")
 
 
-@pytest.mark.parametrize("phase", [Phase.DATA, Phase.PAUSE])
+@pytest.mark.parametrize("phase", [TrainingPhase.DATA, TrainingPhase.PAUSE])
 @pytest.mark.slow
 def test_a_step_that_waits_for_a_rank_that_loads_data_or_saves_has_not_hung(phase):
     assert hung(heartbeat(12), heartbeat(12, limit=600, phase=phase), within=1.0) is None
@@ -304,7 +315,7 @@ def test_a_dead_process_has_not_hung():
 
 
 def test_time_trained_leaves_out_waits_and_what_is_between_steps(clock):
-    made = Progress(POLICY)
+    made = ProgressTracker(POLICY)
     with made.step():
         clock.now += 2
         with made.waiting():
@@ -317,7 +328,7 @@ def test_time_trained_leaves_out_waits_and_what_is_between_steps(clock):
 
 
 def test_silence_has_a_limit_before_there_is_a_step_to_measure_it_by(clock):
-    made = Progress(POLICY)
+    made = ProgressTracker(POLICY)
     assert (made.heartbeat().limit, made.heartbeat().silence) == (
         POLICY.stall_timeout_seconds,
         SILENCE_FACTOR * POLICY.hang_timeout_seconds,
@@ -330,7 +341,7 @@ def test_silence_has_a_limit_before_there_is_a_step_to_measure_it_by(clock):
 
 
 def test_time_trained_counts_up_to_a_wait(clock):
-    made = Progress(POLICY)
+    made = ProgressTracker(POLICY)
     with made.step():
         clock.now += 2
         with made.waiting():
@@ -340,5 +351,5 @@ def test_time_trained_counts_up_to_a_wait(clock):
 def test_replica_actor_reads_a_heartbeat_without_loading_torch():
     code = "import monarch_titan.replica.replica, pickle, sys; pickle.load(sys.stdin.buffer);"
     code += "print('torch' in sys.modules)"
-    heartbeat = pickle.dumps(Progress(POLICY).heartbeat())
+    heartbeat = pickle.dumps(ProgressTracker(POLICY).heartbeat())
     assert subprocess.check_output([sys.executable, "-c", code], input=heartbeat, timeout=120).split()[-1] == b"False"

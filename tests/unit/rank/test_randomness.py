@@ -6,8 +6,8 @@ import numpy
 import pytest
 import torch
 
-from monarch_titan.rank.parts import StateTable, Use
-from monarch_titan.rank.randomness import Randomness, random_state, set_random_state
+from monarch_titan.rank.randomness import RandomState, random_state, set_random_state
+from monarch_titan.rank.state_parts import StateScope, StateTable
 from monarch_titan.training.user_loop.shared_draws import SharedDraws
 
 
@@ -27,8 +27,8 @@ def draw():
 def started(replica, step=0, state=None, *, seed=0):
     for seeding in (torch.manual_seed, random.seed, numpy.random.seed):
         seeding(seed)
-    table = StateTable((randomness := Randomness()).parts())
-    table.load(Use.OWN_COPY, state or {})
+    table = StateTable((randomness := RandomState()).parts())
+    table.load(StateScope.OWN_COPY, state or {})
     randomness.begin(replica, step)
     return table
 
@@ -53,12 +53,12 @@ def test_first_replica_keeps_torchtitans_numbers():
 def test_loaded_state_is_not_reseeded():
     table = started(1)
     draw()
-    state, expected = table.save(Use.OWN_COPY), draw()
+    state, expected = table.save(StateScope.OWN_COPY), draw()
     assert first_draw(1, 7, state) == expected
 
 
 def test_checkpoint_from_before_the_first_step_leads_to_the_replicas_own_seed():
-    state = StateTable(Randomness().parts()).save(Use.CHECKPOINT)
+    state = StateTable(RandomState().parts()).save(StateScope.CHECKPOINT)
     assert first_draw(1, 20, state) == first_draw(1, 20)
 
 
@@ -68,10 +68,10 @@ def test_states_of_another_number_of_ranks_are_not_loaded():
 
 
 def test_first_iterator_after_a_resume_draws_no_number():
-    state = started(0).save(Use.OWN_COPY)
+    state = started(0).save(StateScope.OWN_COPY)
     expected = draw()
-    randomness = Randomness()
-    StateTable(randomness.parts()).load(Use.OWN_COPY, state)
+    randomness = RandomState()
+    StateTable(randomness.parts()).load(StateScope.OWN_COPY, state)
     randomness.begin(0, 5)
     randomness.iterator(torch.utils.data.DataLoader(range(3)).__iter__)
     assert draw() == expected
@@ -82,11 +82,11 @@ def test_replicas_share_numbers_for_a_while_and_then_go_on_with_their_own():
     for replica in (0, 1):
         expected = first_draw(replica)
         started(replica)
-        table = StateTable((randomness := Randomness()).parts())
+        table = StateTable((randomness := RandomState()).parts())
         randomness.begin(0, 0)
         randomness.share("seed")
         shared.add(draw())
-        saved = table.save(Use.OWN_COPY)
+        saved = table.save(StateScope.OWN_COPY)
         randomness.unshare()
         assert draw() == expected == first_draw(replica, 20, saved)
     assert len(shared) == 1
@@ -97,7 +97,7 @@ def test_seed_that_a_user_chooses_while_numbers_are_shared_stays_in_its_generato
     expected = list(first_draw(1))
     expected[chosen] = first_draw(0, seed=5)[chosen]
     started(1)
-    (randomness := Randomness()).share("seed")
+    (randomness := RandomState()).share("seed")
     (torch.manual_seed, random.seed, numpy.random.seed)[chosen](5)
     randomness.unshare()
     assert list(draw()) == expected
@@ -109,7 +109,7 @@ GENERATORS = {"torch": lambda: torch.rand(1).item(), "Python": random.random, "N
 def steps_of(replica, program, *, has_batches, steps=range(1, 7), randomness=None):
     """Return (step, place) -> the numbers of the generators that a program names for that step and place."""
     started(replica)
-    draws = SharedDraws(randomness or Randomness(), 7)
+    draws = SharedDraws(randomness or RandomState(), 7)
     drawn = {}
 
     def run(step, place):
@@ -163,9 +163,9 @@ def test_resumed_trainer_knows_which_numbers_are_for_its_data(monkeypatch):
         return ["torch"] * (place == "batch")
 
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
-    (before := Randomness()).begin(0, 0)
+    (before := RandomState()).begin(0, 0)
     steps_of(1, program, has_batches=True, randomness=before)
-    (resumed := Randomness())._load(before._save())
+    (resumed := RandomState())._load(before._save())
     resumed.begin(1, 6)
     first_step = steps_of(1, program, has_batches=True, steps=[7], randomness=resumed)
     assert first_step[7, "batch"] == [first_draw(1)[0]]

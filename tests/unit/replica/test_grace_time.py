@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from monarch_titan.checkpoints.folder.files import RankManifest, step_folder
+from monarch_titan.checkpoints.folder.step_files import RankManifest, step_folder
 from monarch_titan.control.contracts import EndEarly, SaveNow
 from monarch_titan.replica import grace_time
 from monarch_titan.replica.grace_time import GraceTime

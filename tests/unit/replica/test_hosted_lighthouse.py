@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from monarch_titan.replica.lighthouse_hosts import HostedLighthouse
-from monarch_titan.replica.relay import Relay
+from monarch_titan.replica.relay import TcpRelay
 from monarch_titan.runtime.tasks import cancel
 
 
@@ -65,7 +65,7 @@ def test_relay_waits_for_a_target_and_drops_connections_when_it_changes():
         writer.close()
 
     async def scenario():
-        relay, server = Relay(), await asyncio.start_server(echo, "127.0.0.1", 0)
+        relay, server = TcpRelay(), await asyncio.start_server(echo, "127.0.0.1", 0)
         port = await relay.listen("127.0.0.1")
         for drop in (lambda: relay.route(None), relay.close):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)

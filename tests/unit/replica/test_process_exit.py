@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from monarch_titan.control.causes import Kind
+from monarch_titan.control.causes import FailureKind
 from monarch_titan.host import processes
 from monarch_titan.host.processes import HUNG, LAST_BYTES, LAST_LINES, MemoryKills, last_lines, out_of_memory_kills
 from monarch_titan.replica import process_exit
@@ -100,7 +100,7 @@ def test_cause_comes_from_the_best_source(monkeypatch, facts, server, hosts, rep
         ({"cause": "ValueError: bad batch"}, False),
         ({"cause": "DistBackendError: connection reset"}, True),
         ({"cause": "DistBackendError: connection reset", "trained": True}, False),
-        ({"cause": "in any words", "kind": Kind.HANG}, True),
+        ({"cause": "in any words", "kind": FailureKind.HANG}, True),
         ({"cause": DeadProcess(pid=7, exit_code=-6)}, True),
         ({"cause": DeadProcess(pid=7, exit_code=HUNG)}, True),
         ({"cause": DeadProcess(pid=7, exit_code=-9)}, False),

@@ -8,9 +8,9 @@ import pytest
 import torch.distributed.checkpoint as dcp
 
 from monarch_titan import ConfigError
-from monarch_titan.checkpoints.folder.files import is_large, read_manifest, read_positions, write_positions
+from monarch_titan.checkpoints.folder.step_files import is_large, read_manifest, read_positions, write_positions
 from monarch_titan.config.loader import load
-from monarch_titan.resume.files import SavedFiles
+from monarch_titan.resume.damaged_files import SavedFiles
 from monarch_titan.resume.previous import saved_run
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.training.saving.rank_layout import RankLayout

@@ -9,10 +9,10 @@ import pytest
 from safetensors.torch import load_file, save_file
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import RankManifest, write_options
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.folder.history import RunHistory
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import RankManifest, write_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import load
@@ -72,7 +72,7 @@ def test_run_of_0_1_0_keeps_its_tokenization_and_a_new_one_has_that_of_transform
 
 def left(run, saving, keep=2):
     folder = run / "replica_0/checkpoint"
-    for path in retire(folder, saving, keep, lambda _: keep, History()):
+    for path in retire(folder, saving, keep, lambda _: keep, RunHistory()):
         shutil.rmtree(path)
     return sorted(path.name for path in folder.iterdir())
 

@@ -9,12 +9,12 @@ import pytest
 
 from monarch_titan.checkpoints.bucket import objects, owner
 from monarch_titan.checkpoints.bucket.download import download_weights
-from monarch_titan.checkpoints.bucket.layout import Index, read_history
-from monarch_titan.checkpoints.bucket.objects import Bucket, File
+from monarch_titan.checkpoints.bucket.layout import StepIndex, read_history
+from monarch_titan.checkpoints.bucket.objects import Bucket, StoredFile
 from monarch_titan.checkpoints.bucket.run_bucket import require_no_run
-from monarch_titan.checkpoints.folder.files import verified
+from monarch_titan.checkpoints.folder.step_files import verified
 from monarch_titan.errors import ConfigError
-from monarch_titan.resume.look import look
+from monarch_titan.resume.read_only import look
 from monarch_titan.resume.run import SavedRun
 from tests.support.buckets import Folder, damage, name_of, steps_in, unreachable
 from tests.support.checkpoints import save
@@ -91,7 +91,7 @@ def test_earlier_step_abandons_the_later_ones_and_the_first_folder_keeps_them(he
         here.start()
     assert Folder(here.path, Bucket("s3://runs/b")).start().step == 10
     assert here.files(10) == own
-    assert Index.read(bucket, abandoned) is not None
+    assert StepIndex.read(bucket, abandoned) is not None
 
 
 def test_folder_takes_no_step_of_another_folder(here, elsewhere):
@@ -282,9 +282,9 @@ def test_outage_stops_only_a_start_without_a_checkpoint(here, elsewhere, store, 
 
 @pytest.mark.parametrize(("name", "sha256"), [("../a", "0"), ("a", "../0")])
 def test_index_with_a_path_counts_as_damaged(bucket, name, sha256):
-    part = {name: File(size=1, sha256=sha256, shared=False)}
-    Index(parts={0: part}, outer_step=1, within_window=False).write(bucket, "step")
-    assert Index.read(bucket, "step") is None
+    part = {name: StoredFile(size=1, sha256=sha256, shared=False)}
+    StepIndex(parts={0: part}, outer_step=1, within_window=False).write(bucket, "step")
+    assert StepIndex.read(bucket, "step") is None
 
 
 def test_export_takes_one_intact_part_that_has_the_global_weights(here, bucket, tmp_path):

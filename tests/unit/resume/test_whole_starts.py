@@ -10,8 +10,8 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from monarch_titan.checkpoints.folder import files as checkpoint_files
-from monarch_titan.checkpoints.folder.files import FileDamaged, read_manifest, read_manifests, verified
+from monarch_titan.checkpoints.folder import step_files as checkpoint_files
+from monarch_titan.checkpoints.folder.step_files import FileDamaged, read_manifest, read_manifests, verified
 from monarch_titan.cli.main import main
 from monarch_titan.control.events import (
     CheckpointDamaged,

@@ -10,7 +10,7 @@ from tests.support import ROOT
 
 RANK = """
 import pathlib, sys, zlib
-from monarch_titan.runtime.frozen_sources import Sources
+from monarch_titan.runtime.frozen_sources import FrozenSources
 home = pathlib.Path.cwd()
 late = zlib.compress(b"VALUE = 'old'")
 files = {str(home / "mine.py"): zlib.compress((home / "mine.py").read_bytes())}

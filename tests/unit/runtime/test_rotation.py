@@ -7,7 +7,7 @@ from monarch_titan.runtime.rotation import rotate_shared
 
 WITH_A_WORKER = """
 import os, pathlib, sys
-from monarch_titan.runtime.rotation import Log
+from monarch_titan.runtime.rotation import RotatedLog
 
 result = os.dup(1)
 log = Log(pathlib.Path(sys.argv[1]), 100)

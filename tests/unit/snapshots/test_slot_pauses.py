@@ -15,12 +15,12 @@ import torch
 
 from monarch_titan.host.services import HostServer
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.slots import Place
+from monarch_titan.snapshots.slots import SnapshotPlace
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.snapshots.store import Label, Store
+from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
 from tests.support.stores import slots_in
 
-LABEL = Label(1, 0, "", "writer", 0)
+LABEL = SnapshotLabel(1, 0, "", "writer", 0)
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def store() -> Iterator[HostServer]:
     sys.setswitchinterval(1e-4)  # far below the pauses, even with a small slot
     with (
         tempfile.TemporaryDirectory(dir="/tmp") as folder,  # socket paths must be short
-        contextlib.closing(HostServer(folder, Store(shared=False, available=lambda: 2**40))) as copies,
+        contextlib.closing(HostServer(folder, SnapshotStore(shared=False, available=lambda: 2**40))) as copies,
     ):
         yield copies
     sys.setswitchinterval(interval)
@@ -51,7 +51,7 @@ def paused_share(work: Callable[[], object]) -> float:
 
 
 def paused_shares(store: HostServer, state: torch.Tensor) -> dict[str, float]:
-    held, place = [slots_in(store)], Place(store=store.path, replica=0, label=LABEL)
+    held, place = [slots_in(store)], SnapshotPlace(store=store.path, replica=0, label=LABEL)
 
     def read() -> None:
         with held[0].read(place) as received:

@@ -18,11 +18,11 @@ import torch
 from monarch_titan.control.copies import StoreAddress
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots import memory, rdma, transfer
-from monarch_titan.snapshots.connection import NONCE_BYTES, Refused, connect
+from monarch_titan.snapshots.connection import NONCE_BYTES, PeerRefused, connect
 from monarch_titan.snapshots.host_memory import cgroup_headroom
-from monarch_titan.snapshots.slots import Place
+from monarch_titan.snapshots.slots import SnapshotPlace
 from monarch_titan.snapshots.snapshot import VERSION, Snapshot, identity
-from monarch_titan.snapshots.store import Label
+from monarch_titan.snapshots.store import SnapshotLabel
 from monarch_titan.upstream import LOOPBACK
 from tests.support.stores import SECRET, Line, memory_bytes, slots_in, until
 
@@ -30,7 +30,7 @@ MIB = 2**20
 
 
 def label(step, writer="writer"):
-    return Label(step, 0, "", writer, step % 2)
+    return SnapshotLabel(step, 0, "", writer, step % 2)
 
 
 def write(slots, step, elements=5, **options):
@@ -48,7 +48,9 @@ def stored(slots, *stores, replica=0):
 
 def far(writer, step, port=None):
     """Return the place of a snapshot for a rank on another host."""
-    return Place(store=StoreAddress(LOOPBACK, port or writer.address().port), replica=writer.replica, label=label(step))
+    return SnapshotPlace(
+        store=StoreAddress(LOOPBACK, port or writer.address().port), replica=writer.replica, label=label(step)
+    )
 
 
 @pytest.fixture
@@ -233,7 +235,10 @@ def test_kill_during_a_copy_leaves_the_previous_one(new_store):
     write(slots, 2)
     writer = subprocess.run([sys.executable, "-c", KILLED_WRITER, store.path], check=False, timeout=120)
     assert writer.returncode == -signal.SIGKILL and stored(slots) == {2: [2]}
-    with pytest.raises(Refused, match="step 1 is gone"), slots.read(Place(store=store.path, replica=0, label=label(1))):
+    with (
+        pytest.raises(PeerRefused, match="step 1 is gone"),
+        slots.read(SnapshotPlace(store=store.path, replica=0, label=label(1))),
+    ):
         pass
     until(lambda: not store.store._files[0, 0].writing)
     write(slots, 3)
@@ -285,11 +290,11 @@ def test_without_copies_the_memory_goes_with_the_last_snapshot(new_store):
 
 def test_room_is_refused_for_the_size_of_all_ranks_and_replicas(new_store):
     store = new_store(shared=True, free=100 * MIB)
-    with pytest.raises(Refused, match=r"they need 0\.06 GiB on .*, more than 50% of its free 0\.10 GiB"):
+    with pytest.raises(PeerRefused, match=r"they need 0\.06 GiB on .*, more than 50% of its free 0\.10 GiB"):
         slots_in(store).reserve(15 * MIB, ranks=4)
     for rank in range(2):
         slots_in(store, rank=rank).reserve(15 * MIB, ranks=2)
-    with pytest.raises(Refused):
+    with pytest.raises(PeerRefused):
         slots_in(store, replica=1).reserve(15 * MIB, ranks=2)
     store.store._available = lambda: 0
     slots_in(store, replica=1).reserve(0)  # a replica can always give its room back
@@ -372,7 +377,7 @@ def test_copy_with_a_wrong_checksum_is_not_kept(new_store):
         connection.send(ranges=[(0, 8)])
         connection.stream.sendall(bytes(8))
         connection.send(checksum=1)
-        with pytest.raises(Refused, match="corrupted"):
+        with pytest.raises(PeerRefused, match="corrupted"):
             connection.receive()
     assert stored(slots) == {}
 
@@ -433,10 +438,10 @@ def test_memory_of_a_failed_rdma_read_is_never_used_again(ends, monkeypatch):
     monkeypatch.setattr(rdma, "PIECE_BYTES", 6000)
     monkeypatch.setattr(rdma, "LANES", 1)
     monkeypatch.setattr(rdma, "_abandoned", late := [])
-    monkeypatch.setattr(rdma.Rdma, "_passes_probe", lambda _: True)
-    monkeypatch.setattr(rdma.Rdma, "_call", Mock(side_effect=TimeoutError))
+    monkeypatch.setattr(rdma.RdmaTransport, "_passes_probe", lambda _: True)
+    monkeypatch.setattr(rdma.RdmaTransport, "_call", Mock(side_effect=TimeoutError))
     monkeypatch.setitem(sys.modules, "monarch", Mock())
-    reader.rdma = rdma.Rdma("rdma", None, print)
+    reader.rdma = rdma.RdmaTransport("rdma", None, print)
 
     def wake_up():
         for view in late:
@@ -492,14 +497,14 @@ def test_other_hosts_can_only_read_and_mirror(ends):
     write(writer, 1)
     with connect(writer.address(), SECRET) as connection:
         connection.send(verb="drop", replica=0, rank=0)
-        with pytest.raises(Refused, match="no such request"):
+        with pytest.raises(PeerRefused, match="no such request"):
             connection.receive()
     assert stored(writer) == {1: [1]}
 
 
 def test_memory_that_cannot_be_pinned_is_used_with_a_warning(new_store, monkeypatch):
-    pin = memory.Memory.pin
-    monkeypatch.setattr(memory.Memory, "pin", lambda self, offset, _: pin(self, offset, torch.device("cuda")))
+    pin = memory.WriterMemory.pin
+    monkeypatch.setattr(memory.WriterMemory, "pin", lambda self, offset, _: pin(self, offset, torch.device("cuda")))
     monkeypatch.setattr(memory.upstream, "pin_memory", lambda *_: "the driver's error 2")
     warnings = {}
     slots = slots_in(new_store(), warn=warnings.__setitem__)

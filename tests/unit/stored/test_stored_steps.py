@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 from monarch_titan.checkpoints.folder.choice import for_replicas, writer
-from monarch_titan.checkpoints.folder.files import FINGERPRINTS, PACKAGE_VERSION
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import FINGERPRINTS, PACKAGE_VERSION
 from monarch_titan.config.loader import load
 from monarch_titan.config.resolve import resolving
 from monarch_titan.config.writer import to_toml

@@ -7,15 +7,15 @@ import pytest
 import torch
 from torch.distributed import ReduceOp
 
-from monarch_titan.quorum import comparison
-from monarch_titan.quorum.sync import StepTokens
+from monarch_titan.quorum import replica_comparison
+from monarch_titan.quorum.replica_sync import StepTokens
 from monarch_titan.rank import tensors
 from monarch_titan.rank.data_position import COLUMNS, CommittedBatches
 from monarch_titan.rank.global_request import GlobalRequest
-from monarch_titan.rank.missed_steps import Work
+from monarch_titan.rank.missed_steps import MemberWork
 from monarch_titan.rank.tensors import digest
 from monarch_titan.synchronous.gradients import GradientSync, StepSuperseded
-from monarch_titan.training.adapter import share
+from monarch_titan.training.rank_adapter import share
 from tests.support.numbers import shards
 from tests.support.outer_steps import DESCRIPTION, NO_CLOCK
 
@@ -74,7 +74,7 @@ class Manager:
 
 REPLICAS = 2
 FULL = StepTokens(8, 8)
-ROWS = (COLUMNS + comparison.COLUMNS + len(Work._fields)) * REPLICAS + 4 + 3
+ROWS = (COLUMNS + replica_comparison.COLUMNS + len(MemberWork._fields)) * REPLICAS + 4 + 3
 """The counts and the fingerprints, a flag for each of 4 parameters, the contributors, "outdated" and the members."""
 TAIL = 4 * 2 * ROWS + 2 * DESCRIPTION
 

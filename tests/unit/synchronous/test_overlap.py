@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from monarch_titan.control.events import OuterStep
-from monarch_titan.quorum import headroom
-from monarch_titan.quorum.sync import StepTokens
+from monarch_titan.quorum import memory_headroom
+from monarch_titan.quorum.replica_sync import StepTokens
 from monarch_titan.rank.data_position import CommittedBatches
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.synchronous import buckets
@@ -165,8 +165,8 @@ def test_gpu_needs_room_for_the_buckets_beside_the_optimizer_and_the_passes(monk
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda: next(allocated))
     monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda: 60)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(total_memory=100))
-    monkeypatch.setattr(headroom, "on_all_ranks", lambda holds, device: holds)
-    room = headroom.Headroom(torch.device("cuda"))
+    monkeypatch.setattr(memory_headroom, "on_all_ranks", lambda holds, device: holds)
+    room = memory_headroom.MemoryHeadroom(torch.device("cuda"))
     assert not room.allows_overlap(0)
     for _ in range(2):
         room.note_passes()

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from monarch_titan.quorum.sync import NO_TOKENS, StepTokens
+from monarch_titan.quorum.replica_sync import NO_TOKENS, StepTokens
 from monarch_titan.rank.data_position import CommittedBatches
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.synchronous.gradients import GradientSync

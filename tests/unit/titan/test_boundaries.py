@@ -7,7 +7,7 @@ import numpy
 import pytest
 import transformers
 
-from monarch_titan.checkpoints.folder.files import PACKAGE_VERSION, write_options
+from monarch_titan.checkpoints.folder.step_files import PACKAGE_VERSION, write_options
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.data.formats import token_formats

@@ -9,12 +9,12 @@ import torch.distributed.checkpoint as dcp
 import transformers
 
 import monarch_titan as mt
-from monarch_titan.checkpoints.folder.files import write_options
+from monarch_titan.checkpoints.folder.step_files import write_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.checks.weight_checks import check_resumed, check_weights
-from monarch_titan.titan.export import Export
+from monarch_titan.titan.export import CheckpointExport
 from monarch_titan.titan.model_record import RECORD, model_record
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from tests.support import ROOT
@@ -115,7 +115,7 @@ def test_head_that_a_program_has_untied_is_exported_and_never_tied_by_a_resume(m
         check_resumed(configured(model), step)
     check_resumed(untied(configured(model)), step)
 
-    export = Export.of(installed.meta_model(configured(model)).config, step, tmp_path / "export")
+    export = CheckpointExport.of(installed.meta_model(configured(model)).config, step, tmp_path / "export")
     assert export.obstacle() == ""
     export.begin()
     export.write()

@@ -15,17 +15,17 @@ from safetensors.torch import load_file, save
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder import files as checkpoint_files
+from monarch_titan.checkpoints.folder import step_files as checkpoint_files
 from monarch_titan.checkpoints.folder.choice import newest_step_dir
-from monarch_titan.checkpoints.folder.files import step_folder
-from monarch_titan.checkpoints.folder.history import History
+from monarch_titan.checkpoints.folder.history import RunHistory
 from monarch_titan.checkpoints.folder.retention import retire
+from monarch_titan.checkpoints.folder.step_files import step_folder
 from monarch_titan.cli.main import main
 from monarch_titan.config import writer
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import export, installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.export import Export, require_exportable
+from monarch_titan.titan.export import CheckpointExport, require_exportable
 from monarch_titan.titan.hf.hugging_face import find_experts, for_transformers
 from monarch_titan.titan.hf.safetensors_writer import write_safetensors
 from tests.support import RELEASED_RUNS
@@ -48,7 +48,7 @@ def write(folder, state, adapter, model=None, dtype="float32", ranks=1):
     """Save a state as TorchTitan does, beside an optimizer's, and export it; the weights by name, and their files."""
     optimizer = {f"state.{name}": torch.ones(2) for name in state}
     dcp.save({**state, "optimizer": optimizer}, checkpoint_id=folder / "step-1", no_dist=True)
-    made = Export(
+    made = CheckpointExport(
         checkpoint=folder / "step-1", folder=folder / "model", model=model, adapter=adapter, tokenizer=ByteTokenizer(),
         assets="none", dtype=dtype,
     )  # fmt: skip
@@ -102,7 +102,7 @@ def test_all_ranks_hear_of_one_that_cannot_write(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
     monkeypatch.setattr(torch.distributed, "all_gather_object", gather)
-    model = Export(
+    model = CheckpointExport(
         checkpoint=tmp_path, folder=tmp_path / "model", model=None, adapter=None, tokenizer=None, assets="", dtype=""
     )
     with pytest.raises(CheckpointException) as failure:
@@ -205,7 +205,7 @@ def test_only_files_with_weights_are_verified_and_the_step_stays_meanwhile(share
     def note(path, sha256=checkpoint_files._sha256):
         if path.suffix == ".distcp":
             read.add(path.name)
-            assert retire(path.parents[1], 99, 1, lambda _: 1, History()) == []
+            assert retire(path.parents[1], 99, 1, lambda _: 1, RunHistory()) == []
         return sha256(path)
 
     read = set()

@@ -6,7 +6,7 @@ from monarch_titan.config.loader import base_config
 from monarch_titan.float8.counters import counter
 from monarch_titan.options.sections import Base, Float8Comm
 from monarch_titan.titan import installed
-from monarch_titan.training.metrics import Traffic
+from monarch_titan.training.metrics import Float8Traffic
 
 
 def config(**options):
@@ -36,7 +36,7 @@ def test_nothing_is_swapped_without_dispatch():
 
 def test_traffic_is_what_came_since_the_last_question():
     counter.cache_clear()
-    traffic, gathered = Traffic(), counter("all_gather")
+    traffic, gathered = Float8Traffic(), counter("all_gather")
     assert traffic.since() == {}
     for sent, plain in ((132, 512), (264, 1024)):
         gathered.add(sent, plain)
@@ -51,5 +51,5 @@ def test_traffic_is_what_came_since_the_last_question():
 def test_traffic_before_the_first_question_counts_too():
     counter.cache_clear()
     counter("dispatch").add(1, 2)
-    assert Traffic().since()["dispatch"]["bytes"] == 1
+    assert Float8Traffic().since()["dispatch"]["bytes"] == 1
     counter.cache_clear()

@@ -13,12 +13,12 @@ from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.plan import Assumptions, plan
+from monarch_titan.estimate.plan import PlanAssumptions, plan
 from monarch_titan.plugin.prepare import prepare
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.compat import owner, transformers_unpatched
-from monarch_titan.titan.export import NO_EXPORT, Export, is_exportable
+from monarch_titan.titan.export import NO_EXPORT, CheckpointExport, is_exportable
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS
 from monarch_titan.titan.user_code.inspection import builds_stock
 from tests.support import own_models
@@ -44,7 +44,7 @@ def configured(function, *options):
 def exported(config, model):
     """Save a model, and export it as the end of a run does."""
     dcp.save(model.state_dict(), checkpoint_id="step-1", no_dist=True)
-    export = Export.at_end(config, Path("step-1"), Path("model"), ByteTokenizer())
+    export = CheckpointExport.at_end(config, Path("step-1"), Path("model"), ByteTokenizer())
     assert export.obstacle() == ""
     export.begin()
     export.write()
@@ -75,7 +75,7 @@ def test_failed_estimate_is_a_note_of_validate_and_the_answer_of_plan(function):
     assert result.errors == []
     assert result.host_error == ""
     with pytest.raises(ConfigError, match=r"\Athe memory cannot be estimated: .*\Z") as refusal:
-        plan(result.config, gpu="MI325X", hosts=None, assumed=Assumptions())
+        plan(result.config, gpu="MI325X", hosts=None, assumed=PlanAssumptions())
     assert str(refusal.value) in result.notes
 
 

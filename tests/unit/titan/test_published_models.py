@@ -14,7 +14,7 @@ from monarch_titan.config.loader import find, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.weight_checks import first_weights
-from monarch_titan.titan.export import Export
+from monarch_titan.titan.export import CheckpointExport
 from monarch_titan.titan.hf.hub import INDEX
 from tests.support import published
 from tests.support.published import MODELS, edit_config, reference_logits, save_model, titan_logits, titan_model
@@ -33,7 +33,7 @@ def configured(folder, *overrides):
 
 def exported(config, model, folder):
     dcp.save(model.state_dict(), checkpoint_id=folder / "step", no_dist=True)
-    export = Export.of(installed.meta_model(config).config, folder / "step", folder / "export")
+    export = CheckpointExport.of(installed.meta_model(config).config, folder / "step", folder / "export")
     export.begin()
     export.write()
     assert export.finish()

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from monarch_titan.checkpoints.folder.files import write_options
+from monarch_titan.checkpoints.folder.step_files import write_options
 from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import find, load

@@ -26,7 +26,7 @@ from monarch_titan.runtime.late_sources import LateSources
 from monarch_titan.titan import compat, installed
 from monarch_titan.titan.rank_setup import unpack
 from monarch_titan.titan.user_code import packing
-from monarch_titan.titan.user_code.agreement import OwnValues, RankValues, Value
+from monarch_titan.titan.user_code.agreement import ConfigValue, OwnValues, RankValues
 from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_replica, from_entry_point
 from monarch_titan.titan.user_code.settings import torch_settings
 from monarch_titan.titan.user_code.source_files import freeze
@@ -83,7 +83,7 @@ class Project:
         to_toml(config)  # a start calls the function again
         packing.require_packable(config)
         self.values = RankValues(drawn_paths(config))
-        return packing.pack(config, packing.Program.running(config))
+        return packing.pack(config, packing.ProgramState.running(config))
 
     def _agree(self, report):
         answers = []
@@ -158,7 +158,7 @@ def test_own_files_for_each_rank_are_refused_where_the_run_divides_them(project)
     for rank in "01":
         (project.folder / f"{rank}.txt").write_text("text")
     body = f"""
-        from monarch_titan.titan import LocalTextDataLoader
+        from monarch_titan.titan.text_loader import LocalTextDataLoader
         config.dataloader = LocalTextDataLoader.Config(dataset_path=f"{project.folder}/{{os.getenv('RANK', 0)}}.txt")
     """
     with pytest.raises(ConfigError, match=r"gives each rank its own dataloader\.dataset_path"):
@@ -296,7 +296,7 @@ def test_patch_that_cannot_be_sent_is_refused_before_the_start(project, monkeypa
     config = project.load("pass")
     in_main(monkeypatch, "Trainer.close = lambda self: lock", Trainer=Trainer, lock=threading.Lock())
     with pytest.raises(ConfigError, match=r"change to torchtitan\.trainer\.Trainer\.close cannot be sent.*lock"):
-        packing.require_packable_patches(config, packing.Program.running(config))
+        packing.require_packable_patches(config, packing.ProgramState.running(config))
 
 
 MODEL = """
@@ -399,7 +399,7 @@ def test_one_of_torchs_functions_in_place_of_another_reaches_the_rank(project, m
 def test_program_that_changes_nothing_has_no_patches(project):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(packing, "LIBRARIES", ("torchtitan", "torch.nn"))
-        patches = packing.Program.running(project.load("pass")).patches
+        patches = packing.ProgramState.running(project.load("pass")).patches
     assert [each for each in patches if not each.module.startswith(("tests", "own_"))] == []
 
 
@@ -486,7 +486,9 @@ def test_rank_gets_no_answer_before_rank_0_has_shown_what_is_drawn():
     answers = {}
     for rank, paths in ((1, ["seed", "shard"]), (0, ["seed"])):
         assert answers == {}
-        report = OwnValues(rank=rank, values={(path,): Value(path, b"") for path in paths}, repeats_controller=True)
+        report = OwnValues(
+            rank=rank, values={(path,): ConfigValue(path, b"") for path in paths}, repeats_controller=True
+        )
         values.ask(report, lambda answer, rank=rank: answers.update({rank: list(answer)}))
     assert answers == {0: [], 1: [("shard",)]}
 

@@ -11,14 +11,14 @@ import transformers
 from safetensors.torch import load_file, save_file
 from torchtitan.components.checkpointer import CheckpointManager, ModelWrapper
 
-from monarch_titan.checkpoints.folder.files import write_options
+from monarch_titan.checkpoints.folder.step_files import write_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import REPLACED, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed, moves
 from monarch_titan.titan.checks.weight_checks import check_resumed, check_weights, model_notes
 from monarch_titan.titan.configuration.rope import set_llama_factor
-from monarch_titan.titan.export import Export, is_exportable
+from monarch_titan.titan.export import CheckpointExport, is_exportable
 from monarch_titan.titan.hf.transformers_config import moe_of
 from monarch_titan.titan.model.lora import check_lora
 from monarch_titan.titan.model.precision import keep_precision
@@ -126,7 +126,7 @@ def exported(config, folder, stock=None):
     write_options(
         step, installed.checkpoint_format(meta).extra_records() | model_record(installed.checkpoint_format(meta).model)
     )
-    return model, Export.of(installed.meta_model(stock or config).config, step, folder / "export")
+    return model, CheckpointExport.of(installed.meta_model(stock or config).config, step, folder / "export")
 
 
 def written(export):
@@ -317,7 +317,7 @@ def test_file_that_config_json_names_is_read(tmp_path):
 def test_routing_bias_that_transformers_lacks_is_refused(tmp_path):
     options = ["torchtitan.module=gpt_oss", "torchtitan.config=gpt_oss_debugmodel", "hf_assets_path=byte_tokenizer"]
     config = installed.meta_model(load_given(find(None, options)).config).config
-    obstacle = Export.of(config, tmp_path, tmp_path).obstacle(saved=False)
+    obstacle = CheckpointExport.of(config, tmp_path, tmp_path).obstacle(saved=False)
     assert obstacle.startswith("transformers has no place for the trained tensor layers.0.") and "bias" in obstacle
 
 

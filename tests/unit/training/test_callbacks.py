@@ -12,7 +12,7 @@ from monarch_titan.control.events import CodeWarning, Metrics, ReplicaFailed, Re
 from monarch_titan.errors import CallbackFailed, ConfigError, RunFailed
 from monarch_titan.replica.rank_runner import cause_of
 from monarch_titan.training.callbacks import call
-from monarch_titan.training.recovery.erased import erased, values_of
+from monarch_titan.training.recovery.erased_state import erased, values_of
 from monarch_titan.training.trainer import rank_of
 from tests.support.threads.actions import kill, kill_for, scale_weights, wait_until
 from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS

@@ -5,9 +5,9 @@ import torch
 
 from monarch_titan.control.events import WRONG_SUM, CopyRestored, OuterStep, OutlierFound, ReplicaFailed, WriteFailed
 from monarch_titan.float8 import ops
-from monarch_titan.quorum.comparison import StateDamaged
-from monarch_titan.quorum.frozen import Frozen
+from monarch_titan.quorum.frozen_parameters import FrozenParameters
 from monarch_titan.quorum.manager import TooManyFailedCommits
+from monarch_titan.quorum.replica_comparison import StateDamaged
 from monarch_titan.training.trainer import rank_of
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.runs.harness import load_checkpoint
@@ -158,7 +158,7 @@ def test_users_code_may_change_frozen_weights_where_no_outer_step_follows(run, m
 @pytest.mark.parametrize("factor", [0.0, -4.0, 0.5])
 def test_without_users_code_any_change_of_a_frozen_matrix_is_damage(factor):
     small = torch.linspace(0.01, 0.08, 1024)
-    frozen = Frozen([small, torch.ones(1)], has_user_code=False)
+    frozen = FrozenParameters([small, torch.ones(1)], has_user_code=False)
     frozen.note_step()
     small *= factor
     assert not frozen.are_intact(user_may_change=True)

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from monarch_titan.checkpoints.folder.files import DATA_LAYOUT, read_options
+from monarch_titan.checkpoints.folder.step_files import DATA_LAYOUT, read_options
 from monarch_titan.control.events import BatchesSkipped, DataEnded, Step
 from monarch_titan.control.reports import (
     ShardOpened,

@@ -24,12 +24,12 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.recovery import Action
 from monarch_titan.controller.end_barrier import EndBarrier
-from monarch_titan.controller.restart import Restart
+from monarch_titan.controller.full_restart import FullRestart
 from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.quorum.outlier_guard import OutlierGuard
-from monarch_titan.quorum.outliers.response import Response
-from monarch_titan.rank.data_position import Batches, Shards
+from monarch_titan.quorum.outliers.response import OutlierResponse
+from monarch_titan.rank.data_position import ShardBatches, ShardReader
 from monarch_titan.rank.missed_steps import MissedSteps
 from monarch_titan.rank.process_groups import QuorumPeers, member_numbers
 from tests.simulators.histories.generate import draw
@@ -305,7 +305,7 @@ def test_healed_replica_has_its_full_weight_from_the_next_window_on(step):
 
 def keep_local_weights_of_the_peer(monkeypatch):
     monkeypatch.setattr(Fragment, "heal", Fragment.load_state_dict)
-    monkeypatch.setattr("monarch_titan.diloco.diloco.OuterSync._stand_ins", lambda _: {})
+    monkeypatch.setattr("monarch_titan.diloco.diloco.DiLoCo._stand_ins", lambda _: {})
 
 
 def apply_each_delay(monkeypatch):
@@ -313,19 +313,19 @@ def apply_each_delay(monkeypatch):
 
 
 def never_go_back_in_the_data(monkeypatch):
-    monkeypatch.setattr(Batches, "return_to", lambda *_: None)
+    monkeypatch.setattr(ShardBatches, "return_to", lambda *_: None)
 
 
 def stay_at_the_start_of_the_shard(monkeypatch):
-    monkeypatch.setattr(Shards, "_seek", lambda *_: None)
+    monkeypatch.setattr(ShardReader, "_seek", lambda *_: None)
 
 
 def commit_any_batches(monkeypatch):
-    monkeypatch.setattr("monarch_titan.diloco.diloco.OuterSync._can_commit_batches", lambda _: True)
+    monkeypatch.setattr("monarch_titan.diloco.diloco.DiLoCo._can_commit_batches", lambda _: True)
 
 
 def ignore_newer_checkpoints(monkeypatch):
-    monkeypatch.setattr(Restart, "_setback", lambda _: None)
+    monkeypatch.setattr(FullRestart, "_setback", lambda _: None)
 
 
 def write_into_complete_checkpoints(monkeypatch):
@@ -460,9 +460,9 @@ def test_cause_that_passes_ends_nothing(history):
 @pytest.mark.parametrize(
     ("name", "mistake", "history", "kind"),
     [
-        ("incidents.Repeat.is_due", True, TWO_KILLS_AT_A_STEP, "run failed"),
+        ("incidents.RepeatedFailure.is_due", True, TWO_KILLS_AT_A_STEP, "run failed"),
         ("incidents.REPEAT_SECONDS", 600, an_hour_old(Plant("step", 22, seconds=1800)), "needless end"),
-        ("incidents.Incident.patience", 7200, an_hour_old(Plant("step", 22)), "late verdict"),
+        ("incidents.FailureIncident.patience", 7200, an_hour_old(Plant("step", 22)), "late verdict"),
         (
             "decision._is_excused",
             lambda *_: False,
@@ -478,7 +478,7 @@ def test_cause_that_passes_ends_nothing(history):
 )
 @pytest.mark.not_in_ci
 def test_oracle_notices_a_wrong_end(monkeypatch, name, mistake, history, kind):
-    monkeypatch.setattr(f"monarch_titan.control.{name}", mistake)
+    monkeypatch.setattr(f"monarch_titan.controller.failures.{name}", mistake)
     assert kind in play(history).broken
 
 
@@ -552,7 +552,10 @@ def test_kills_that_pile_up_may_end_a_young_run(history, place):
         pytest.param({"incidents.SHORTEST_REPEAT_SECONDS": 280}, kills_at_step_2(3, start=143.0), id="290 seconds"),
         pytest.param({"incidents.REPEAT_SECONDS": 850}, kills_at_step_2(4, start=290.0, age=900), id="before its age"),
         pytest.param(
-            {"decision._with_hosts": lambda *_: Action.RESPAWN, "incidents.Repeat.has_tried_other_hosts": True},
+            {
+                "decision._with_hosts": lambda *_: Action.RESPAWN,
+                "incidents.RepeatedFailure.has_tried_other_hosts": True,
+            },
             kills_at_step_2(5, is_local=False),
             id="a step on one host",
         ),
@@ -571,13 +574,13 @@ def test_kills_that_pile_up_may_end_a_young_run(history, place):
             dataclasses.replace(kills_at_step_2(0, start=500.0, age=900, is_local=False), faults=[FIRST_STEP] * 3),
             id="the first step on new hosts",
         ),
-        pytest.param({"incidents.Incident.place": lambda *_: "step 3"}, kills_at_step_2(5), id="another step"),
+        pytest.param({"incidents.FailureIncident.place": lambda *_: "step 3"}, kills_at_step_2(5), id="another step"),
     ],
 )
 @pytest.mark.ci(case="four tries")
 def test_oracle_notices_an_end_just_before_kills_have_piled_up(monkeypatch, mistakes, history):
     for name, mistake in mistakes.items():
-        monkeypatch.setattr(f"monarch_titan.control.{name}", mistake)
+        monkeypatch.setattr(f"monarch_titan.controller.failures.{name}", mistake)
     assert "fails each time" in play(history).broken["run failed"]
 
 
@@ -592,7 +595,9 @@ def test_window_that_all_undo_at_a_stop_may_leave_batches_in_one_fragment():
 
 def test_oracle_notices_that_a_healthy_replica_undoes_its_window_too(monkeypatch):
     respond = OutlierGuard._respond
-    monkeypatch.setattr(OutlierGuard, "_respond", lambda guard: Response(drops_window=bool(respond(guard).left_out)))
+    monkeypatch.setattr(
+        OutlierGuard, "_respond", lambda guard: OutlierResponse(drops_window=bool(respond(guard).left_out))
+    )
     assert list(play(damage_before_a_stop((0,))).broken) == ["in a part of the model"]
 
 

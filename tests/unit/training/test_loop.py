@@ -20,8 +20,8 @@ from monarch_titan.control.events import (
 from monarch_titan.control.reports import OuterStepCommitted, TrainerFinished, WindowTimed
 from monarch_titan.errors import ConfigError
 from monarch_titan.rank.global_request import GlobalRequest
-from monarch_titan.training.adapter import Rank
-from monarch_titan.training.loop import Loop
+from monarch_titan.training.loop import TrainLoop
+from monarch_titan.training.rank_adapter import RankAdapter
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.threads.actions import kill_for, request
@@ -166,14 +166,14 @@ def test_shards_of_the_validation_follow_the_quorum(run):
 
 def test_fixed_global_batch_of_a_model_without_tokens_counts_micro_batches(run, monkeypatch):
     sizes = []
-    after_backward = Loop.after_backward
+    after_backward = TrainLoop.after_backward
 
     def note_size(loop, tokens, *arguments, **keywords):
         sizes.append(tokens)
         after_backward(loop, tokens, *arguments, **keywords)
 
-    monkeypatch.setattr(Loop, "after_backward", note_size)
-    monkeypatch.setattr(Rank, "loss_tokens", property(lambda _: None, lambda *_: None), raising=False)
+    monkeypatch.setattr(TrainLoop, "after_backward", note_size)
+    monkeypatch.setattr(RankAdapter, "loss_tokens", property(lambda _: None, lambda *_: None), raising=False)
     run.before(step=1, replica=1, do=kill_for(outer_steps=1))
     run.train(SYNCHRONOUS, "monarch.global_batch=fixed", "training.steps=2")
     assert sizes == [(2, 1), (1, 1), (1, 1)]
@@ -182,7 +182,7 @@ def test_fixed_global_batch_of_a_model_without_tokens_counts_micro_batches(run, 
 def test_further_replica_gets_its_own_seed_and_all_get_the_timeouts_of_training(run, monkeypatch):
     calls = []
     monkeypatch.setattr("monarch_titan.rank.randomness._reseed", lambda *place: calls.append(place))
-    monkeypatch.setattr(Rank, "use_training_timeouts", lambda trainer: calls.append(trainer.step))
+    monkeypatch.setattr(RankAdapter, "use_training_timeouts", lambda trainer: calls.append(trainer.step))
     run.train("training.steps=2")
     assert Counter(calls) == {(1, 0): 1, 1: 2}
 

@@ -3,8 +3,8 @@
 import pytest
 
 from monarch_titan import Callback
-from monarch_titan.checkpoints.folder.files import read_options
 from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.step_files import read_options
 from monarch_titan.control.events import CheckpointSaved, OutlierFound, ReplicaFailed, ReplicaFinished
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.plugin.finished import AlreadyFinished

@@ -10,15 +10,15 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan.diloco.fragments import Fragment
-from monarch_titan.diloco.state import OuterState
-from monarch_titan.quorum.outliers.meter import Drift, Meter, StepLoss
+from monarch_titan.diloco.outer_state import OuterState
+from monarch_titan.quorum.outliers.meter import StepLoss, WeightDrift, WindowMeter
 from monarch_titan.quorum.outliers.rule import WindowStats
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.titan import bases
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.data_shards import LockstepBatches
-from monarch_titan.training.batches.validation import NotValidated, Validations
+from monarch_titan.training.batches.validation import NotValidated, ValidationBatches
 from tests.simulators.wires import Hub, together
 from tests.support.outer_steps import pseudo_gradient
 
@@ -54,8 +54,8 @@ def on_two_ranks(monkeypatch):
     monkeypatch.setattr(dist, "is_initialized", lambda: True)
     monkeypatch.setattr(dist, "get_world_size", lambda: 2)
     monkeypatch.setattr(dist, "get_rank", lambda: thread.wire.rank)
-    for module in ("outliers.meter", "sync.outer.fragments"):  # plain tensors stand for shards
-        monkeypatch.setattr(f"monarch_titan.training.{module}.ranks_per_shard", lambda tensor: 1)
+    for module in ("quorum.outliers.meter", "diloco.fragments"):  # plain tensors stand for shards
+        monkeypatch.setattr(f"monarch_titan.{module}.ranks_per_shard", lambda tensor: 1)
     return lambda function: together([functools.partial(as_rank, function, rank) for rank in (0, 1)])
 
 
@@ -77,7 +77,7 @@ class TextAdapter(bases.Adapter):
 def validated(path, rank):
     """Return the labels of each of a rank's batches in a validation, and the replica's count of tokens."""
     options: Any = SimpleNamespace(pp=1, tp=1, cp=1, validation_steps=-1)
-    validations = Validations(TextAdapter(SimpleNamespace(), is_plain=False), options, CPU, has_tokens=True)
+    validations = ValidationBatches(TextAdapter(SimpleNamespace(), is_plain=False), options, CPU, has_tokens=True)
     loader = LocalTextDataLoader.Config(dataset_path=str(path))
     setattr(loader, "infinite" if hasattr(loader, "infinite") else "repeat", False)
     sizes = {"seq_len": 8, "local_batch_size": 2, "max_context_length": 8, "num_tokens_per_microbatch": 16}
@@ -113,14 +113,14 @@ def test_figures_and_the_norm_of_the_update_cover_all_shards(on_two_ranks):
         weight = torch.nn.Parameter(torch.zeros(1))
         optimizer = torch.optim.SGD([weight], lr=2, momentum=0.5)
         fragment = Fragment(OuterState([("weight", weight)], torch.optim.SGD, CPU))
-        meter = Meter([optimizer], CPU, sync_steps=1)
+        meter = WindowMeter([optimizer], CPU, sync_steps=1)
         weight.grad = torch.tensor([3.0 + rank])
         meter.note_step(StepLoss(torch.tensor(1.0 + rank), 100))
         optimizer.step()
         assert fragment.norm(pseudo_gradient(fragment)) == 10
         assert meter.stats(None).largest_weight == 8
-        assert meter.stats(Drift(fragment.distance, 3, has_gaps=True)).whole_steps == 0
-        return meter.stats(Drift(fragment.distance, 3))
+        assert meter.stats(WeightDrift(fragment.distance, 3, has_gaps=True)).whole_steps == 0
+        return meter.stats(WeightDrift(fragment.distance, 3))
 
     expected = WindowStats(
         loss=3, gradient_norm=5, optimizer_norm=5, largest_update=8, tokens=100, whole_steps=3, update_bound=12

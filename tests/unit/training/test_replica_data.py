@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from monarch_titan.rank.data_position import CommittedBatches
-from monarch_titan.rank.parts import StateTable, Use
+from monarch_titan.rank.state_parts import StateScope, StateTable
 from monarch_titan.training.batches.replica_data import ReplicaData, SharedData
 from tests.support.checkpoints import save
 from tests.support.numbers import Numbers, load
@@ -65,9 +65,9 @@ def test_copy_has_already_skipped_the_data():
     loader = Numbers()
     data = ReplicaData(loader, SimpleNamespace(skip=lambda batches, count, *_: islice(batches, count)))
     table = StateTable(data.parts())
-    copy = table.save(Use.OWN_COPY)
+    copy = table.save(StateScope.OWN_COPY)
     data.skip(5)
-    table.load(Use.OWN_COPY, copy)
+    table.load(StateScope.OWN_COPY, copy)
     data.train(next, iter(loader))
     assert loader.next == 1
 
@@ -105,7 +105,7 @@ def test_resumed_window_commits_the_batches_in_the_weights(tmp_path, one_rank, h
     list(islice(saved.batches, batches))
 
     data = reader_of_both_shards()
-    StateTable(data.parts()).load(Use.CHECKPOINT, StateTable(saved.parts()).save(Use.CHECKPOINT))
+    StateTable(data.parts()).load(StateScope.CHECKPOINT, StateTable(saved.parts()).save(StateScope.CHECKPOINT))
     if takes_over:
         data.take_over_checkpoint(within_window=True)
     data.resume(save(tmp_path, 5, positions=saved.loader_states()), outer_step=1, within_window=True)

@@ -18,9 +18,9 @@ from torch.distributed.tensor.experimental._context_parallel._attention import _
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from monarch_titan import upstream
+from monarch_titan.installation import versions
+from monarch_titan.installation.titan_releases import RELEASES
 from monarch_titan.titan.compat import fake_ranks
-from monarch_titan.upstream import versions
-from monarch_titan.upstream.titan_releases import RELEASES
 
 
 def test_context_parallel_masks_come_in_blocks():

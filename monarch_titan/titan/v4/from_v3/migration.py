@@ -36,7 +36,7 @@ from torchtitan.models.common.moe import MoE, RoutedExperts
 from torchtitan.models.common.rope import RoPE
 
 from monarch_titan.titan.configuration.rope import scaling_of, set_llama_factor
-from monarch_titan.titan.saving.checkpoint_reader import Reader
+from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader
 
 # The models ----------------------------------------------------------------------------------------------------------
 
@@ -197,7 +197,7 @@ def changes_of(model_parts: Iterable[torch.nn.Module]) -> Changes:
 # The reader ----------------------------------------------------------------------------------------------------------
 
 
-class MigratingReader(Reader):
+class MigratingReader(CheckpointReader):
     """A reader that presents a checkpoint of TorchTitan 0.3 as one of 0.4, and one of 0.4 as it is.
 
     Args:

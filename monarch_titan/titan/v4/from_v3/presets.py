@@ -15,7 +15,7 @@ from monarch_titan.titan.configuration.registry import nearest
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Preset:
+class FunctionPreset:
     """The values of one function. The defaults are TorchTitan 0.3's, and each table holds a section's options."""
 
     flavor: str = ""
@@ -42,7 +42,7 @@ class Preset:
 INTERLEAVED = {"pipeline_parallel_schedule": "Interleaved1F1B"}
 COSINE = {"warmup_steps": 2000, "decay_ratio": 0.8, "decay_type": "cosine", "min_lr_factor": 0.1}
 
-DEBUG = Preset(
+DEBUG = FunctionPreset(
     flavor="debugmodel",
     steps=10,
     schedule={"warmup_steps": 2, "decay_ratio": 0.8},
@@ -50,7 +50,7 @@ DEBUG = Preset(
     checkpointer={"interval": 10, "last_save_model_only": False},
 )
 LLAMA_DEBUG = replace(DEBUG, parallelism=INTERLEAVED, validator={"freq": 5, "steps": 10})
-LLAMA = Preset(
+LLAMA = FunctionPreset(
     dataset="c4",
     seq_len=8192,
     steps=1000,
@@ -59,7 +59,7 @@ LLAMA = Preset(
     validator={"freq": 500, "steps": 1200},
 )
 LLAMA_LARGE = replace(LLAMA, remat="full", parallelism={"tensor_parallel_degree": 8})
-DEEPSEEK = Preset(
+DEEPSEEK = FunctionPreset(
     flavor="671B",
     assets="DeepSeek-V3.1-Base",
     dataset="c4",
@@ -70,14 +70,14 @@ DEEPSEEK = Preset(
     schedule=COSINE,
     parallelism=INTERLEAVED | {"expert_parallel_degree": 2},
 )
-QWEN = Preset(
+QWEN = FunctionPreset(
     dataset="c4", batch=4, seq_len=4096, checkpointer={"last_save_model_only": False, "export_dtype": "float16"}
 )
 QWEN_SMALL = replace(QWEN, lr=3e-4, steps=10, schedule={"warmup_steps": 2}, metrics={"log_freq": 1})
 QWEN_MOE_DEBUG = replace(QWEN_SMALL, flavor="debugmodel_moe", dataset="c4_test")
 QWEN_LARGE = replace(QWEN, steps=3000, remat="full", schedule={"warmup_steps": 600})
 GPT_OSS_DEBUG = replace(DEBUG, remat="none", validator=LLAMA_DEBUG.validator)
-GPT_OSS = Preset(dataset="c4", batch=1, seq_len=8192, remat="full", schedule=COSINE)
+GPT_OSS = FunctionPreset(dataset="c4", batch=1, seq_len=8192, remat="full", schedule=COSINE)
 
 PRESETS = {
     "llama3": {
@@ -156,13 +156,13 @@ def short_name(module: str) -> str:
     return module.removeprefix("torchtitan.models.").removesuffix(".config_registry")
 
 
-def preset_of(base: Base) -> Preset | None:
+def preset_of(base: Base) -> FunctionPreset | None:
     """Return the preset that ``base`` names in 0.3's way, or None for any other module.
 
     Raises ConfigError if the module has no such function here.
     """
     if base.model:
-        return Preset()  # a published model has the same defaults in every version
+        return FunctionPreset()  # a published model has the same defaults in every version
     module = short_name(base.module)
     if module not in PRESETS:
         return None
@@ -172,14 +172,14 @@ def preset_of(base: Base) -> Preset | None:
             f"{module} has no function {base.config!r} on {moves.release().name}, whose own are in the "
             f'module "torchtitan_recipes.tests.models.{module}"{nearest(base.config, PRESETS[module])}',
         )
-    preset = PRESETS[module].get(base.config, Preset())
+    preset = PRESETS[module].get(base.config, FunctionPreset())
     if base.flavor:
         return replace(preset, flavor=base.flavor, attn_backend="", moe_comm_backend="", converters={})
     return preset
 
 
-def defaults_of_0_3(base: Base) -> Preset | None:
+def defaults_of_0_3(base: Base) -> FunctionPreset | None:
     """Return the defaults of the checkpointer and the validator, which a configuration lacks while they are off."""
     if short_name(base.module) == "monarch_titan":
-        return Preset(validator=LLAMA_DEBUG.validator if base.config.startswith("llama3") else {})
+        return FunctionPreset(validator=LLAMA_DEBUG.validator if base.config.startswith("llama3") else {})
     return preset_of(base)

@@ -164,11 +164,11 @@ def test_everything_comes_inside_the_wheel():
     shipped = {path for pattern in patterns["monarch_titan"] for path in package.glob(pattern)}
     files = {
         path
-        for folder in ("configs", "kernels", "recipes", "monitor", "titan")
+        for folder in ("configs", "kernels", "recipes", "monitor", "titan", "installation")
         for path in (package / folder).rglob("*.*")
     }
     files = {path for path in files if path.suffix not in (".py", ".pyc")}
-    assert (files | set(package.glob("*.json"))) - {package / "kernels" / "README.md"} == shipped
+    assert files - {package / "kernels" / "README.md"} == shipped
     assert (package / "recipes").resolve() == ROOT / "recipes"
 
 

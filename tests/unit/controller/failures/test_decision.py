@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from monarch_titan.control.causes import Kind
+from monarch_titan.control.causes import FailureKind
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.controller.failures.decision import Situation, decide
-from monarch_titan.controller.failures.incidents import Blame, Incident
+from monarch_titan.controller.failures.decision import FailureContext, decide
+from monarch_titan.controller.failures.incidents import FailureBlame, FailureIncident
 
 POLICY = RecoveryPolicy()
 HOUR = 3600
@@ -17,7 +17,7 @@ PEERS_TRAIN = {"peers_with_state": frozenset({"peer"}), "has_healthy_peer": True
 
 def at(step, hosts, *, trained=0, batch=None, owner="a", rank=0, **fields):
     """Return a failure. Each letter of ``hosts`` is a host with one rank, and a step of None is a start."""
-    return Incident(
+    return FailureIncident(
         owner=owner,
         hosts=tuple(hosts),
         rank=rank,
@@ -44,7 +44,7 @@ def decisions(*failures, minutes=1, age=24 * HOUR, **situation):
         counts = {"failures": len(own) + 1, "counted": sum(result.counts for _, result in own)}
         fields = {"policy": POLICY, "is_cluster": True, "has_trained": True, **counts, **situation}
         has_own_limit = fields["policy"].max_failures != POLICY.max_failures
-        run = Situation(advice=fields["policy"].next(fields["failures"]), has_own_limit=has_own_limit, **fields)
+        run = FailureContext(advice=fields["policy"].next(fields["failures"]), has_own_limit=has_own_limit, **fields)
         results.append(result := decide(failure, tuple(earlier), run))
         moved = result.action is Action.REALLOCATE
         earlier.append(replace(failure, counted=result.counts, moved=moved, awaited_peer=result.awaits_peer))
@@ -72,11 +72,11 @@ LOCAL = {"is_cluster": False}
 RESUMED = {"has_trained": False, "resumes": True}
 
 
-@pytest.mark.parametrize("kind", [kind for kind in Kind if not kind.is_external])
+@pytest.mark.parametrize("kind", [kind for kind in FailureKind if not kind.is_external])
 def test_step_is_named_at_its_first_repeat_and_blamed_after_an_hour_whatever_the_error(kind):
     results = decisions(*[replace(AT_STEP, kind=kind)] * 61, **LOCAL)
     assert [each.repeat and each.repeat.place for each in results[:2]] == [None, "step 741"]
-    assert first(Blame.CODE, results) == first(Action.GIVE_UP, results) == 60
+    assert first(FailureBlame.CODE, results) == first(Action.GIVE_UP, results) == 60
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_step_is_named_at_its_first_repeat_and_blamed_after_an_hour_whatever_the
     ],
 )
 def test_time_is_shorter(situation, number):
-    assert first(Blame.CODE, decisions(*[AT_STEP] * 30, **LOCAL, **situation)) == number
+    assert first(FailureBlame.CODE, decisions(*[AT_STEP] * 30, **LOCAL, **situation)) == number
 
 
 @pytest.mark.parametrize(
@@ -99,8 +99,8 @@ def test_time_is_shorter(situation, number):
         pytest.param(in_all(741, "abc", trained=740), id="all at one moment"),
         pytest.param([AT_STEP, at(740, "a", trained=239)], id="another step"),
         pytest.param([replace(AT_STEP, step_passed=True), AT_STEP], id="passed since"),
-        pytest.param([replace(AT_STEP, kind=Kind.NO_HOSTS)] * 9, id="lost hosts"),
-        pytest.param([replace(AT_STEP, kind=Kind.OUTAGE)] * 9, id="an error of storage"),
+        pytest.param([replace(AT_STEP, kind=FailureKind.NO_HOSTS)] * 9, id="lost hosts"),
+        pytest.param([replace(AT_STEP, kind=FailureKind.OUTAGE)] * 9, id="an error of storage"),
         pytest.param([replace(AT_STEP, fault=StateFault.DIFFERS)] * 9, id="a wrong state"),
         pytest.param([at(501, "a", had_worked=True)] * 9, id="a step that has worked"),
     ],
@@ -110,7 +110,7 @@ def test_no_repeat(failures):
 
 
 def test_hang_counts_from_the_begin_of_its_step():
-    assert blames(*[replace(AT_STEP, kind=Kind.HANG, began=-600)] * 3, minutes=65, **LOCAL) == "..c"
+    assert blames(*[replace(AT_STEP, kind=FailureKind.HANG, began=-600)] * 3, minutes=65, **LOCAL) == "..c"
 
 
 def test_each_peer_with_a_state_must_have_failed_twice():
@@ -125,13 +125,13 @@ def test_each_peer_with_a_state_must_have_failed_twice():
 def test_only_replica_tries_other_hosts_in_time(minutes, move, verdict):
     """There are none, so it gets the same again."""
     results = decisions(*[AT_STEP] * 61, minutes=minutes)
-    assert (first(Action.REALLOCATE, results), first(Blame.CODE, results)) == (move, verdict)
+    assert (first(Action.REALLOCATE, results), first(FailureBlame.CODE, results)) == (move, verdict)
 
 
 @pytest.mark.parametrize(("hosts", "verdict"), [("abbbbb", 4), ("aaaaaa", 4), ("abcccc", 2)])
 def test_gpus_that_report_their_own_faults_get_three_sets_of_hosts_or_six_hours(hosts, verdict):
-    failures = [at(741, host, kind=Kind.GPU_FAULT) for host in hosts]
-    assert first(Blame.CODE, decisions(*failures, minutes=100)) == verdict
+    failures = [at(741, host, kind=FailureKind.GPU_FAULT) for host in hosts]
+    assert first(FailureBlame.CODE, decisions(*failures, minutes=100)) == verdict
 
 
 @pytest.mark.parametrize(
@@ -140,13 +140,13 @@ def test_gpus_that_report_their_own_faults_get_three_sets_of_hosts_or_six_hours(
         pytest.param({}, {}, 3, id="an unclear error"),
         pytest.param({}, {"policy": RecoveryPolicy(max_outage_seconds=60)}, 3, id="with a short limit"),
         pytest.param({"trained": 5}, {}, 2, id="after other steps"),
-        pytest.param({"kind": Kind.MISTAKE}, {}, 2, id="a KeyError"),
+        pytest.param({"kind": FailureKind.MISTAKE}, {}, 2, id="a KeyError"),
         pytest.param({}, {"age": 0}, 2, id="a new job"),
     ],
 )
 def test_first_step_after_a_long_queue_gets_a_second_try(on_new_hosts, situation, verdict):
     failures = [at(741, "a")] * 2 + [at(741, "b", **on_new_hosts)] * 3
-    assert first(Blame.CODE, decisions(*failures, minutes=120, **situation)) == verdict
+    assert first(FailureBlame.CODE, decisions(*failures, minutes=120, **situation)) == verdict
 
 
 @pytest.mark.parametrize(("hosts", "trained", "moves"), [("ab", 240, False), ("abc", 0, False), ("ab", 0, True)])
@@ -157,7 +157,7 @@ def test_replicas_keep_their_hosts_if_others_fail_alike(hosts, trained, moves):
 @pytest.mark.parametrize("limit", [3, 20])
 def test_users_limit_of_failures_does_not_wait_for_the_hour_and_still_saves_the_copy(limit):
     results = decisions(*[AT_STEP] * 30, policy=RecoveryPolicy(max_failures=limit, respawns=3), has_last_copy=True)
-    assert first(Blame.CODE, results) == limit - 1 and results[limit - 1].saves_only
+    assert first(FailureBlame.CODE, results) == limit - 1 and results[limit - 1].saves_only
 
 
 @pytest.mark.parametrize(("age", "seconds"), [(24 * HOUR, 3540), (600, 540), (100, 0)])
@@ -167,13 +167,13 @@ def test_time_that_is_left_at_the_first_repeat(age, seconds):
 
 @pytest.mark.parametrize(("age", "number"), [(0, 15), (24 * HOUR, 60)])
 def test_default_limit_waits_for_the_hour_also_without_a_step(age, number):
-    mistake = at(None, "a", kind=Kind.MISTAKE, had_worked=False)
+    mistake = at(None, "a", kind=FailureKind.MISTAKE, had_worked=False)
     assert first(Action.GIVE_UP, decisions(*[mistake] * 70, age=age)) == number
 
 
 def test_lost_host_after_that_hour_gives_no_replica_up():
-    mistake = at(None, "a", kind=Kind.MISTAKE, had_worked=False)
-    assert first(Action.GIVE_UP, decisions(*[mistake] * 59, *[replace(mistake, kind=Kind.NO_HOSTS)] * 9)) is None
+    mistake = at(None, "a", kind=FailureKind.MISTAKE, had_worked=False)
+    assert first(Action.GIVE_UP, decisions(*[mistake] * 59, *[replace(mistake, kind=FailureKind.NO_HOSTS)] * 9)) is None
 
 
 @pytest.mark.parametrize("saves", [True, False])
@@ -185,7 +185,10 @@ def test_verdict_restarts_a_replica_only_to_save_its_copy(saves):
 
 def test_stop_saves_the_copy_before_a_step_that_keeps_failing():
     results = decisions(AT_STEP, AT_STEP, has_last_copy=True, is_stopping=True, is_ending=True)
-    assert [(each.saves_only, each.blame) for each in results] == [(False, Blame.UNKNOWN), (True, Blame.UNKNOWN)]
+    assert [(each.saves_only, each.blame) for each in results] == [
+        (False, FailureBlame.UNKNOWN),
+        (True, FailureBlame.UNKNOWN),
+    ]
 
 
 # The data
@@ -201,27 +204,34 @@ def test_batch_is_named_at_once_and_a_peer_tries_it_after_an_hour():
     results = decisions(*at_batch("aaaabbb"), by_peer, minutes=10, **PEERS_TRAIN)
     assert results[1].repeat.place == "batch 28 of shard 0"
     assert [each.awaits_peer for each in results] == [False] * 6 + [True, False]
-    assert first(Blame.DATA, results) == 7
+    assert first(FailureBlame.DATA, results) == 7
 
 
-@pytest.mark.parametrize(("kind", "hours"), [(Kind.UNCLEAR, 1), (Kind.MISTAKE, 1), (Kind.HANG, 6), (Kind.OUTAGE, 6)])
+@pytest.mark.parametrize(
+    ("kind", "hours"),
+    [(FailureKind.UNCLEAR, 1), (FailureKind.MISTAKE, 1), (FailureKind.HANG, 6), (FailureKind.OUTAGE, 6)],
+)
 def test_batch_that_no_peer_takes_over_is_blamed_at_the_next_try(kind, hours):
     results = decisions(*at_batch("aaaa" + "b" * 76, kind=kind), minutes=5, **PEERS_TRAIN)
-    assert first(Blame.DATA, results) == first(Action.GIVE_UP, results) == 12 * hours + 1
+    assert first(FailureBlame.DATA, results) == first(Action.GIVE_UP, results) == 12 * hours + 1
 
 
 def test_batch_that_has_failed_on_one_gpu_alone_is_not_blamed():
     results = decisions(*at_batch("a" * 80), **LOCAL, **PEERS_TRAIN)
-    assert first(Blame.DATA, results) is None and first(Action.GIVE_UP, results) == 61
+    assert first(FailureBlame.DATA, results) is None and first(Action.GIVE_UP, results) == 61
 
 
 def test_batch_that_has_also_stopped_the_last_peer_stays_the_place():
-    by_peer = at(130, "p", owner="peer", trained=3, batch=28, kind=Kind.HANG)
-    results = decisions(*at_batch("aa", kind=Kind.HANG), *[by_peer] * 9, minutes=10)
-    assert {each.repeat.place for each in results[2:]} == {"batch 28 of shard 0"} and first(Blame.CODE, results) is None
+    by_peer = at(130, "p", owner="peer", trained=3, batch=28, kind=FailureKind.HANG)
+    results = decisions(*at_batch("aa", kind=FailureKind.HANG), *[by_peer] * 9, minutes=10)
+    assert {each.repeat.place for each in results[2:]} == {"batch 28 of shard 0"} and first(
+        FailureBlame.CODE, results
+    ) is None
 
 
-@pytest.mark.parametrize("fields", [{"batch_passed": True}, {"kind": Kind.NO_HOSTS}], ids=["trained", "lost hosts"])
+@pytest.mark.parametrize(
+    "fields", [{"batch_passed": True}, {"kind": FailureKind.NO_HOSTS}], ids=["trained", "lost hosts"]
+)
 def test_batch_is_not_blamed(fields):
     assert not any(each.repeat for each in decisions(*at_batch("abcdef", **fields), minutes=90, **PEERS_TRAIN))
 
@@ -241,19 +251,19 @@ def test_other_rank_on_a_replica_that_has_kept_most_of_its_hosts_does_not_clear_
 
 def test_starts_that_fail_everywhere_are_an_outage_that_costs_no_host_and_no_copy():
     results = decisions(*in_all(None, "abc") * 20)
-    assert {each.blame for each in results[1:]} == {Blame.OUTAGE}
+    assert {each.blame for each in results[1:]} == {FailureBlame.OUTAGE}
     assert {(each.action, each.counts, each.doubts_copy) for each in results[1:]} == {(Action.RESPAWN, False, False)}
 
 
 def test_only_replica_tries_other_hosts_before_it_stays():
     results = decisions(*(at(None, host) for host in "aaaabbbbcccccccc"), is_single=True)
     assert [each.suspects for each in results if each.action is Action.REALLOCATE] == [{"a"}, {"b"}]
-    assert [each.blame for each in results] == [Blame.UNKNOWN] * 4 + [Blame.OUTAGE] * 12
+    assert [each.blame for each in results] == [FailureBlame.UNKNOWN] * 4 + [FailureBlame.OUTAGE] * 12
 
 
 @pytest.mark.parametrize("situation", [{"has_trained": False}, {"is_ending": True}])
 def test_nothing_is_excused_before_the_first_step_or_at_the_end(situation):
-    assert all(each.counts for each in decisions(*in_all(None, "abc", kind=Kind.OUTAGE), **situation))
+    assert all(each.counts for each in decisions(*in_all(None, "abc", kind=FailureKind.OUTAGE), **situation))
 
 
 def test_replica_that_starts_on_no_hosts_beside_training_peers_is_given_up_after_an_outages_time():
@@ -277,7 +287,7 @@ def spread(hosts, **fields):
 
 def test_host_that_keeps_failing_is_excluded_whatever_progress_lies_between():
     results = decisions(*spread(["ab"] * 4, rank=1), failures=1)
-    assert [each.blame for each in results] == [Blame.UNKNOWN] * 3 + [Blame.HOST]
+    assert [each.blame for each in results] == [FailureBlame.UNKNOWN] * 3 + [FailureBlame.HOST]
     assert (results[-1].action, results[-1].suspects) == (Action.REALLOCATE, {"b"})
 
 
@@ -303,7 +313,7 @@ def test_lead_is_no_evidence_if_most_hosts_fail_often():
 
 @pytest.mark.parametrize(
     "failures",
-    [spread("abababababab"), spread("aaaaaa", kind=Kind.OUTAGE), [at(n, "a", batch=7) for n in range(6)]],
+    [spread("abababababab"), spread("aaaaaa", kind=FailureKind.OUTAGE), [at(n, "a", batch=7) for n in range(6)]],
     ids=["all hosts fail alike", "errors of storage", "one batch"],
 )
 def test_host_needs_different_batches_and_others_that_fail_less(failures):
@@ -327,8 +337,8 @@ def test_respawns_exclude_the_host_of_most_failures(ranks, suspects):
         pytest.param(AT_STEP, RESUMED, 9, id="a resumed run, at a step"),
         pytest.param(at(None, "a"), RESUMED, 9, id="or at its start, by a host"),
         pytest.param(at(None, "a"), RESUMED | LOCAL, 0, id="which a local run cannot change"),
-        pytest.param(at(None, "a", kind=Kind.OUTAGE), RESUMED | LOCAL, 9, id="or by its storage"),
-        pytest.param(at(None, "a", kind=Kind.MISTAKE, had_worked=False), RESUMED, 0, id="or by a bug"),
+        pytest.param(at(None, "a", kind=FailureKind.OUTAGE), RESUMED | LOCAL, 9, id="or by its storage"),
+        pytest.param(at(None, "a", kind=FailureKind.MISTAKE, had_worked=False), RESUMED, 0, id="or by a bug"),
         pytest.param(AT_STEP, {"is_stopping": True}, 1, id="a stop"),
     ],
 )
@@ -353,7 +363,7 @@ def test_failures_without_a_fixed_step_end_the_run_after_some_returns(situation,
 def test_decision_changes_no_argument():
     failures = [at(741, "a", trained=240) for _ in range(2)]
     before = repr(failures)
-    decide(failures[1], failures[:1], Situation(policy=POLICY, advice=Action.RESPAWN, failures=2))
+    decide(failures[1], failures[:1], FailureContext(policy=POLICY, advice=Action.RESPAWN, failures=2))
     assert repr(failures) == before
 
 
@@ -361,17 +371,17 @@ def test_decision_changes_no_argument():
 
 
 def test_import_that_fails_in_a_new_job_blames_no_host():
-    results = decisions(*16 * [at(None, "a", kind=Kind.IMPORT, had_worked=False)], age=0, has_trained=False)
+    results = decisions(*16 * [at(None, "a", kind=FailureKind.IMPORT, had_worked=False)], age=0, has_trained=False)
     assert [each.action for each in results] == [*15 * [Action.RESPAWN], Action.GIVE_UP]
     assert not any(each.suspects for each in results)
 
 
 @pytest.mark.parametrize("situation", [RESUMED, PEERS_TRAIN])
 def test_import_that_has_worked_elsewhere_moves_the_replica(situation):
-    results = decisions(*4 * [at(None, "a", kind=Kind.IMPORT, had_worked=False)], **situation)
+    results = decisions(*4 * [at(None, "a", kind=FailureKind.IMPORT, had_worked=False)], **situation)
     assert (results[-1].action, results[-1].suspects) == (Action.REALLOCATE, {"a"})
 
 
 def test_import_that_fails_on_the_next_host_too_moves_no_further():
-    failures = [at(None, host, kind=Kind.IMPORT, had_worked=False) for host in 4 * "a" + 8 * "b"]
+    failures = [at(None, host, kind=FailureKind.IMPORT, had_worked=False) for host in 4 * "a" + 8 * "b"]
     assert [each.suspects for each in decisions(*failures, **RESUMED) if each.suspects] == [{"a"}]

@@ -14,8 +14,8 @@ from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import CheckpointSaved, RepeatEnded, ReplicaFailed, RunEnding
 from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.reports import CopyKept
-from monarch_titan.controller.failures.incidents import Blame, Incident
-from monarch_titan.controller.failures.verdict import SavedBatches, Verdict
+from monarch_titan.controller.failures.incidents import FailureBlame, FailureIncident
+from monarch_titan.controller.failures.verdict import FatalFailure, SavedBatches
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE
@@ -200,7 +200,7 @@ def test_steps_to_skip_count_from_the_checkpoints_last_outer_step(committed, ski
     saved = SavedBatches(skip_data)
     for step, counts in committed.items():
         saved.note_committed(step, counts)
-    verdict = Verdict(Blame.CODE, Incident(owner="replica0", step=15, batches=batches))
+    verdict = FatalFailure(FailureBlame.CODE, FailureIncident(owner="replica0", step=15, batches=batches))
     assert saved.steps_to_skip(verdict, 14, is_single=True) == steps
 
 
@@ -266,7 +266,7 @@ def test_retry_is_refused_after_two_starts_have_ended_at_one_place(steps, is_ref
         last = LastFailure.read(folder.last_failure)
         _require_no_retry(last, folder)
         plan = SimpleNamespace(last_failure=last, job="7", saved=SimpleNamespace(folder=folder))
-        _store_failure(plan, Verdict(Blame.CODE, Incident(owner="replica0", step=step)), "it broke")
+        _store_failure(plan, FatalFailure(FailureBlame.CODE, FailureIncident(owner="replica0", step=step)), "it broke")
     with pytest.raises(ConfigError, match="last two starts") if is_refused else contextlib.nullcontext():
         _require_no_retry(LastFailure.read(folder.last_failure), folder)
 

@@ -6,19 +6,19 @@ import random
 import pytest
 import torch
 
-from monarch_titan.quorum.outliers.meter import HUGE, Drift, Meter, StepLoss
-from monarch_titan.quorum.outliers.rows import Role, Row
+from monarch_titan.quorum.outliers.meter import HUGE, StepLoss, WeightDrift, WindowMeter
+from monarch_titan.quorum.outliers.rows import MemberRole, MemberRow
 from monarch_titan.quorum.outliers.rule import (
     LIMITS,
     WEIGHT_STATS,
-    Baseline,
-    Window,
+    HealthyBaseline,
+    WindowStatistics,
     WindowStats,
     damage,
     excess,
     judge,
 )
-from monarch_titan.quorum.outliers.suspects import Suspect, Suspects
+from monarch_titan.quorum.outliers.suspects import SuspectShards, SuspectWindow
 from monarch_titan.rank.data_position import CommittedBatches
 from monarch_titan.rank.tensors import largest_distance
 
@@ -35,15 +35,15 @@ USUAL = WindowStats(
 
 
 def drift(pairs, steps, **more):
-    return Drift(lambda: largest_distance(pairs), steps, **more)
+    return WeightDrift(lambda: largest_distance(pairs), steps, **more)
 
 
 def windows(*changes):
-    return {number: Window(number, USUAL._replace(**change)) for number, change in enumerate(changes)}
+    return {number: WindowStatistics(number, USUAL._replace(**change)) for number, change in enumerate(changes)}
 
 
 def verdict(*changes, baseline=({},) * 4, has_user_code=False):
-    history = Baseline()
+    history = HealthyBaseline()
     history.add(windows(*baseline).values(), 20, 20)
     history.note_losses(windows(*baseline).values())
     found = judge(windows(*changes), {}, history, has_user_code=has_user_code)
@@ -78,7 +78,7 @@ def test_users_code_may_change_a_weight_by_10():
 
 @pytest.mark.parametrize(("age", "period"), [(0, 20), (400, 100), (40_000, 1000)])
 def test_figure_stays_in_the_past_for_its_period_and_the_next(age, period):
-    baseline = Baseline(steps=age)
+    baseline = HealthyBaseline(steps=age)
     baseline.add(windows({"loss": 9}).values(), 20, 20)
     assert baseline.period_ends == age + period
     while baseline.steps <= age + period:
@@ -88,7 +88,7 @@ def test_figure_stays_in_the_past_for_its_period_and_the_next(age, period):
 
 def test_replica_that_has_not_trained_is_judged_but_is_no_evidence():
     usual, wrong = windows({}, {"optimizer_norm": 9}).values()
-    baseline = Baseline(periods=[USUAL])
+    baseline = HealthyBaseline(periods=[USUAL])
     assert list(judge({0: usual}, {1: wrong}, baseline, has_user_code=False).outliers) == [1]
     assert judge({1: wrong}, {0: usual}, baseline, has_user_code=False).is_spike
     assert not judge({}, {0: usual}, baseline, has_user_code=False).is_spike
@@ -149,7 +149,7 @@ def test_peers_with_fewer_steps_and_the_lowest_statistics_hide_no_witness(name, 
 @pytest.mark.parametrize("has_user_code", [False, True])
 def test_verdict_is_that_of_a_comparison_with_every_peer(has_user_code):
     generator = random.Random(0)
-    baseline = Baseline()
+    baseline = HealthyBaseline()
     baseline.add(windows({}).values(), 20, 20)
 
     def member():
@@ -167,7 +167,7 @@ def test_verdict_is_that_of_a_comparison_with_every_peer(has_user_code):
 
 
 def test_past_forgets_early_figures_but_not_a_hard_shard():
-    baseline = Baseline()
+    baseline = HealthyBaseline()
     baseline.add(windows({"loss": 9}, {"loss": 9}).values(), 20, 20)
     baseline.note_losses(windows({}, {"loss": 9}).values())
     for _ in range(10_000):
@@ -182,13 +182,13 @@ def test_past_forgets_early_figures_but_not_a_hard_shard():
 
 
 def test_past_keeps_the_reach_that_belongs_to_its_largest_update():
-    baseline = Baseline()
+    baseline = HealthyBaseline()
     baseline.add(windows({"largest_update": 0.5}, {"update_bound": 9}).values(), 20, 20)
     assert baseline.periods == [USUAL._replace(largest_update=0.5)]
 
 
 def test_shard_keeps_its_difficulty_while_it_is_not_read_or_its_loss_is_unknown():
-    baseline = Baseline(losses={0: 7, 1: 8, 2: 9})
+    baseline = HealthyBaseline(losses={0: 7, 1: 8, 2: 9})
     baseline.note_losses(windows({"loss": 3}, {"loss": 0}).values())
     assert baseline.losses == {0: 3, 1: 8, 2: 9}
 
@@ -196,7 +196,7 @@ def test_shard_keeps_its_difficulty_while_it_is_not_read_or_its_loss_is_unknown(
 def adam(**options):
     weight = torch.nn.Parameter(torch.zeros(4))
     optimizer = torch.optim.Adam([weight], lr=0.1, **options)
-    return weight, optimizer, Meter([optimizer], weight.device, 20)
+    return weight, optimizer, WindowMeter([optimizer], weight.device, 20)
 
 
 @pytest.mark.parametrize("betas", [(0.9, 0.95), (0.9, 0.999)])
@@ -254,24 +254,28 @@ def test_unusual_optimizer_and_a_plain_count_of_tokens_are_measured():
 
 
 def test_suspect_shard_goes_to_a_peer_with_data_until_all_its_batches_are_trained():
-    consumed, suspects = CommittedBatches(3, 0, finite=True), Suspects()
+    consumed, suspects = CommittedBatches(3, 0, finite=True), SuspectShards()
     consumed.ended[0] = True
-    suspects.note_left_out(1, Suspect(1, 40))
+    suspects.note_left_out(1, SuspectWindow(1, 40))
     suspects.swap_shards(consumed, [0, 2])
     assert consumed.owners.by_shard == [0, 2, 1]
-    assert [suspects.note_trained(Window(1, USUAL), end) for end in (30, 40, 60)] == [None, Suspect(1, 40), None]
+    assert [suspects.note_trained(WindowStatistics(1, USUAL), end) for end in (30, 40, 60)] == [
+        None,
+        SuspectWindow(1, 40),
+        None,
+    ]
 
 
 def test_end_of_bad_data_blames_no_host():
-    suspects = Suspects()
-    suspects.note_left_out(1, Suspect(0, 40))
+    suspects = SuspectShards()
+    suspects.note_left_out(1, SuspectWindow(0, 40))
     suspects.note_skipped(1)
-    assert not suspects.note_trained(Window(1, USUAL), 60) and suspects == Suspects()
+    assert not suspects.note_trained(WindowStatistics(1, USUAL), 60) and suspects == SuspectShards()
 
 
 def test_two_suspect_shards_go_to_two_peers_that_are_not_suspect():
     consumed = CommittedBatches(4, 0)
-    Suspects(readers={0: Suspect(0, 40), 1: Suspect(1, 40)}).swap_shards(consumed, [1, 2, 3])
+    SuspectShards(readers={0: SuspectWindow(0, 40), 1: SuspectWindow(1, 40)}).swap_shards(consumed, [1, 2, 3])
     assert consumed.owners.by_shard == [2, 3, 0, 1]
 
 
@@ -284,20 +288,20 @@ def test_suspect_shard_is_not_swapped(readers, ended):
     consumed = CommittedBatches(3, 0, finite=True)
     consumed.owners.by_shard = list(readers)
     consumed.ended[0] = ended
-    Suspects(readers={0: Suspect(0, 40)}).swap_shards(consumed, [1])
+    SuspectShards(readers={0: SuspectWindow(0, 40)}).swap_shards(consumed, [1])
     assert consumed.owners.by_shard == readers
 
 
 @pytest.mark.parametrize(("peers_loss", "cause"), [(4.13, "data"), (2.2, "data"), (2.0, "hosts")])
 def test_strike_needs_a_peer_far_below_the_outlier_on_the_same_batches(peers_loss, cause):
-    suspects = Suspects()
-    suspects.note_left_out(1, Suspect(1, 40, (("loss", 4.14),)))
-    suspect = suspects.note_trained(Window(1, USUAL._replace(loss=peers_loss)), 40)
-    assert suspect.cause({1: Row(Role.LEFT_OUT, 20, Window(0, USUAL))}) == cause
+    suspects = SuspectShards()
+    suspects.note_left_out(1, SuspectWindow(1, 40, (("loss", 4.14),)))
+    suspect = suspects.note_trained(WindowStatistics(1, USUAL._replace(loss=peers_loss)), 40)
+    assert suspect.cause({1: MemberRow(MemberRole.LEFT_OUT, 20, WindowStatistics(0, USUAL))}) == cause
 
 
 def test_weights_that_a_long_step_has_moved_are_no_damage():
     found = {"largest_weight": (5.0, 3.5)}
-    assert damage(found, USUAL, Baseline()) == found
-    assert damage(found, USUAL._replace(update_bound=3), Baseline()) == {}
-    assert damage(found, USUAL, Baseline(periods=[WindowStats(update_bound=3)])) == {}
+    assert damage(found, USUAL, HealthyBaseline()) == found
+    assert damage(found, USUAL._replace(update_bound=3), HealthyBaseline()) == {}
+    assert damage(found, USUAL, HealthyBaseline(periods=[WindowStats(update_bound=3)])) == {}

@@ -9,8 +9,8 @@ from safetensors.torch import load_file
 from torchtitan.components.optim import EMA
 
 from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.files import read_options, write_options
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.step_files import read_options, write_options
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import load_for_export, to_toml

@@ -18,7 +18,7 @@ from torchtitan.models.common.linear import GroupedLinear
 
 from monarch_titan.config.loader import load
 from monarch_titan.estimate.job import measure
-from monarch_titan.estimate.plan import Assumptions, layout, plan
+from monarch_titan.estimate.plan import PlanAssumptions, layout, plan
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.model_size import costs
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
@@ -148,7 +148,7 @@ def test_plan_counts_a_micro_batch_that_is_shorter_than_the_context():
 
 
 def test_plan_of_the_largest_recipe_has_the_speed_that_it_has_on_torchtitan_3():
-    job = plan(load("deepseek_v3_671b_float8_1024"), gpu=None, hosts=None, assumed=Assumptions())
+    job = plan(load("deepseek_v3_671b_float8_1024"), gpu=None, hosts=None, assumed=PlanAssumptions())
     assert job.speed == pytest.approx(670, rel=0.02)
 
 

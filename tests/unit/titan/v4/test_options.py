@@ -19,12 +19,12 @@ from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
+from monarch_titan.installation.titan_releases import RELEASES
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.configuration.names import MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH, option_name
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
 from monarch_titan.titan.v4.models import CONTEXT
-from monarch_titan.upstream.titan_releases import RELEASES
 from tests.tools.titan_release import record
 
 pytestmark = pytest.mark.slow

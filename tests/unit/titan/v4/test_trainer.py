@@ -15,7 +15,7 @@ from monarch_titan import ConfigError, MonarchTrainer
 from monarch_titan.config.loader import load
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.rank.data_position import Batches
+from monarch_titan.rank.data_position import ShardBatches
 from monarch_titan.titan import installed, moves
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
@@ -110,7 +110,7 @@ def test_microbatch_consists_of_the_samples_of_local_text(texts):
 def test_positions_are_exact_despite_prefetching(texts, kind):
     config = LocalTextDataLoader.Config(dataset_path=texts, num_workers=int(kind == "workers"))
     config = own_engine.grain_loader(texts) if kind == "grain" else config
-    batches, labels, states = Batches(build(config)), [], []
+    batches, labels, states = ShardBatches(build(config)), [], []
     for _ in range(30):  # more than an epoch
         states.append(batches.position().state)
         labels.append(next(batches).labels)

@@ -11,16 +11,16 @@ import torch
 from monarch_titan.control import events
 from monarch_titan.control.copies import CopyLost, CopySchedule, automatic_interval
 from monarch_titan.control.reports import CopyKept
-from monarch_titan.control.sources import NextQuorum, OwnCopy, Sources
+from monarch_titan.control.sources import NextQuorum, OwnCopy, RecoverySources
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.sections import Monarch
-from monarch_titan.quorum.sync import Sync
-from monarch_titan.rank.data_position import Batches, CommittedBatches, Shards
+from monarch_titan.quorum.replica_sync import ReplicaSync
+from monarch_titan.rank.data_position import CommittedBatches, ShardBatches, ShardReader
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
-from monarch_titan.snapshots.memory import Memory
-from monarch_titan.snapshots.slots import Written
+from monarch_titan.snapshots.memory import WriterMemory
+from monarch_titan.snapshots.slots import WrittenSnapshot
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.training.recovery import copies, recovery
+from monarch_titan.training.recovery import in_memory_checkpoints, recovery
 from tests.support.stores import context_of, memory_bytes
 
 
@@ -31,13 +31,13 @@ class Rank:
         self.monarch = Monarch(num_replicas=2)
         self.monarch.recovery.copy_interval = interval
         self.passes_all_steps = False
-        self.step, self.committed, self.weight, self.sync, self.reports = 0, False, torch.zeros(1), Sync(), []
-        context = context_of(report=self.reports.append, sources=Sources(order) if order else Sources())
+        self.step, self.committed, self.weight, self.sync, self.reports = 0, False, torch.zeros(1), ReplicaSync(), []
+        context = context_of(report=self.reports.append, sources=RecoverySources(order) if order else RecoverySources())
         self.writer = SnapshotWriter(context, self.monarch)
-        self.copies = copies.Copies(
+        self.copies = in_memory_checkpoints.InMemoryCheckpoints(
             context, self.monarch, self, self.sync, self.writer, self, torch.device("meta"), has_user_code=False
         )
-        self.recovery = recovery.Recovery(context, self.monarch, self, self, self.sync, self.writer.slots, rejoin)
+        self.recovery = recovery.StateRecovery(context, self.monarch, self, self, self.sync, self.writer.slots, rejoin)
         self.recovery.load()
 
     def is_healthy(self):
@@ -80,8 +80,8 @@ def host(new_store, monkeypatch):
 
 
 def test_optimizer_step_waits_for_a_slow_copy(host, monkeypatch):
-    fast = Memory.write
-    monkeypatch.setattr(Memory, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
+    fast = WriterMemory.write
+    monkeypatch.setattr(WriterMemory, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
     assert Rank(interval=4).train(8).restarted().step == 5
 
 
@@ -118,7 +118,7 @@ def test_replica_never_starts_from_scratch_instead_of_its_copy(host):
 
 def test_copies_that_do_not_fit_are_turned_off_with_one_line_before_the_first_is_written(host, monkeypatch):
     host(free=2**21 + 2**20)  # enough for one of the two slots
-    monkeypatch.setattr(Memory, "write", lambda *_: pytest.fail("written"))
+    monkeypatch.setattr(WriterMemory, "write", lambda *_: pytest.fail("written"))
     rank, summary = Rank().train(10), RunSummary()
     (off,) = rank.reports
     summary(off)
@@ -129,16 +129,16 @@ def test_copies_that_do_not_fit_are_turned_off_with_one_line_before_the_first_is
 
 def test_copies_that_keep_failing_are_turned_off_and_freed(host, monkeypatch):
     store, rank = host(), Rank().train(3)
-    monkeypatch.setattr(Memory, "write", Mock(side_effect=OSError("no luck")))
+    monkeypatch.setattr(WriterMemory, "write", Mock(side_effect=OSError("no luck")))
     assert rank.train(2).restarted().step == 3, "the complete copy is not overwritten"
     assert rank.train(2).reports[-1].reason == "OSError: no luck" and memory_bytes(store) == 0
 
 
 def test_only_consecutive_failures_turn_copies_off(host, monkeypatch):
     rank = Rank().train(1)
-    for _ in range(copies.TRIES):
+    for _ in range(in_memory_checkpoints.TRIES):
         with monkeypatch.context() as patch:
-            patch.setattr(Memory, "write", Mock(side_effect=OSError))
+            patch.setattr(WriterMemory, "write", Mock(side_effect=OSError))
             rank.train(1)
         rank.train(1)
     assert rank.restarted().step == rank.step
@@ -149,14 +149,14 @@ def test_only_consecutive_failures_turn_copies_off(host, monkeypatch):
 def test_first_copy_of_an_attempt_spares_the_newest_of_the_one_before(host, monkeypatch, steps, restored):
     first = Rank().train(steps)
     second = first.restarted(peer=None if restored else SimpleNamespace(outer_step=1, lineage=""))
-    monkeypatch.setattr(Memory, "write", Mock(side_effect=OSError))
+    monkeypatch.setattr(WriterMemory, "write", Mock(side_effect=OSError))
     assert second.train(1).copied() == []
     assert first.restarted(min_step=steps).step == steps
 
 
 def test_no_copy_is_taken_during_an_exchange_even_for_a_checkpoint(host, monkeypatch):
     rank = Rank().train(2)
-    monkeypatch.setattr(Sync, "exchanging", True)
+    monkeypatch.setattr(ReplicaSync, "exchanging", True)
     rank.train(1).copies.for_checkpoint()[1].result(60)
     assert rank.restarted().step == 2
 
@@ -165,14 +165,14 @@ def test_automatic_interval_follows_the_cost_of_copies(host, monkeypatch):
     rank, taken = Rank(interval=None), []
     rank.capture = lambda: taken.append(rank.step) or Snapshot({"weight": rank.weight})
     rank.writer.take_delay = lambda: 0.0
-    monkeypatch.setattr(copies, "time", SimpleNamespace(monotonic=lambda: rank.step + 0.1 * len(taken)))
+    monkeypatch.setattr(in_memory_checkpoints, "time", SimpleNamespace(monotonic=lambda: rank.step + 0.1 * len(taken)))
     rank.train(100)
     assert taken[-1] - taken[-2] == automatic_interval(0.1, 1) == 15
 
 
 def test_first_outer_step_gets_a_copy_even_if_the_interval_is_longer_than_a_window(host, monkeypatch):
-    monkeypatch.setattr(Sync, "window", 10)
-    monkeypatch.setattr(copies, "automatic_interval", lambda *_: 25)
+    monkeypatch.setattr(ReplicaSync, "window", 10)
+    monkeypatch.setattr(in_memory_checkpoints, "automatic_interval", lambda *_: 25)
     rank = Rank(interval=None)
     for step in range(1, 41):
         rank.committed = step % 10 == 0
@@ -190,8 +190,8 @@ def test_copies_go_on_while_a_checkpoint_is_written_from_one_of_them(host):
 
 
 def test_users_code_after_a_checkpoint_changes_only_the_copy_that_follows(host, monkeypatch):
-    fast, rank = Memory.write, Rank().train(3)
-    monkeypatch.setattr(Memory, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
+    fast, rank = WriterMemory.write, Rank().train(3)
+    monkeypatch.setattr(WriterMemory, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
     for step in (4, 5):  # in either order of the slots
         rank.step, rank.copies._has_user_code = step, True
         rank.weight.fill_(step)
@@ -207,11 +207,14 @@ def test_users_code_after_a_checkpoint_changes_only_the_copy_that_follows(host, 
 
 def test_copies_leave_no_garbage(host):
     gc.collect()
-    of_other_tests = [each for each in gc.get_objects() if type(each) is Written]
+    of_other_tests = [each for each in gc.get_objects() if type(each) is WrittenSnapshot]
     gc.disable()  # as TorchTitan does
     try:
         rank = Rank().train(20)
-        assert sum(type(each) is Written for each in gc.get_objects()) <= len(of_other_tests) + 2 and rank.step == 20
+        assert (
+            sum(type(each) is WrittenSnapshot for each in gc.get_objects()) <= len(of_other_tests) + 2
+            and rank.step == 20
+        )
     finally:
         gc.enable()
 
@@ -249,7 +252,10 @@ class Counter:
 def test_window_in_the_shard_of_an_absent_replica_continues():
     seen = CommittedBatches(2, 0)
     seen.counts, seen.owners.by_shard = [20, 10], [0, 0]
-    old, new = (Shards(Batches(Counter(0)), seen, lambda shard: Batches(Counter(shard), shard=shard)) for _ in range(2))
+    old, new = (
+        ShardReader(ShardBatches(Counter(0)), seen, lambda shard: ShardBatches(Counter(shard), shard=shard))
+        for _ in range(2)
+    )
     old.begin_window()
     assert next(old) == (1, 10)
     new.load_state_dict(old.state_dict())

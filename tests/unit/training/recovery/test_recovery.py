@@ -122,7 +122,7 @@ def test_window_that_only_the_peer_has_committed_is_not_trained_again(run):
 
 
 def test_replica_that_misses_the_last_commit_heals_from_a_finished_peer(run, monkeypatch):
-    monkeypatch.setattr("monarch_titan.training.saving.files.SHARE_WAIT_SECONDS", 0)
+    monkeypatch.setattr("monarch_titan.training.saving.rank_files.SHARE_WAIT_SECONDS", 0)
     run.before(step=1, replica=0, do=request("end_all"))
     run.before(step=4, replica=1, do=lose_sum)
     run.train(CHECKPOINTS)

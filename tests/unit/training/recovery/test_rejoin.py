@@ -15,28 +15,28 @@ import torch
 
 from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import ReplicaRejoined, SourceUsed
-from monarch_titan.control.sources import NextQuorum, PeerCopy, Peers, Sources
+from monarch_titan.control.sources import NextQuorum, PeerCopy, PeerSource, RecoverySources
 from monarch_titan.options.sections import Monarch
-from monarch_titan.quorum import board, state_server
+from monarch_titan.quorum import snapshot_requests, state_server
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.quorum.peer_status import (
-    Activity,
     PeerStatus,
+    WindowActivity,
     newest,
     obstacle,
     slowest,
     snapshot_step,
     step_to_reach,
 )
-from monarch_titan.rank.clock import Clock
-from monarch_titan.rank.parts import Part, StateTable, Use
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.state_parts import StatePart, StateScope, StateTable
+from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import digest
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.connection import Refused
-from monarch_titan.snapshots.memory import Memory
+from monarch_titan.snapshots.connection import PeerRefused
+from monarch_titan.snapshots.memory import WriterMemory
 from monarch_titan.snapshots.snapshot import Snapshot
-from monarch_titan.snapshots.store import Label
+from monarch_titan.snapshots.store import SnapshotLabel
 from monarch_titan.training.recovery import healing, recovery, rejoin
 from tests.simulators.fake_trainer import FakeTrainer
 from tests.support import outer_steps
@@ -44,7 +44,7 @@ from tests.support.stores import context_of, until
 
 WINDOW, SECONDS = 8, 60
 STATUS = PeerStatus(
-    activity=Activity.TRAINING,
+    activity=WindowActivity.TRAINING,
     outer_step=3,
     lineage="",
     step=110,
@@ -63,7 +63,7 @@ STATUS = PeerStatus(
         ({"snapshot": 105}, 105),
         ({"step": 190}, None),
         ({"readers": [0, 0]}, None),
-        ({"activity": Activity.WAITING}, None),
+        ({"activity": WindowActivity.WAITING}, None),
     ],
 )
 def test_snapshot_step(changes, step):
@@ -84,7 +84,7 @@ def test_pace_comes_from_the_slowest_peer_that_skips_no_steps():
 
 def test_peer_that_is_behind_or_has_cut_its_window_sets_no_pace():
     assert newest({0: replace(STATUS, outer_step=2), 1: STATUS}) == {1: STATUS}
-    assert slowest([replace(STATUS, step=101, activity=Activity.WAITING), STATUS]) == STATUS
+    assert slowest([replace(STATUS, step=101, activity=WindowActivity.WAITING), STATUS]) == STATUS
 
 
 def test_no_snapshot_is_ordered_whose_transfer_would_outlast_the_window():
@@ -93,7 +93,7 @@ def test_no_snapshot_is_ordered_whose_transfer_would_outlast_the_window():
 
 
 def test_order_is_fulfilled_once_and_at_its_step():
-    source = board.Board(release=lambda label: None, at_end=lambda: False)
+    source = snapshot_requests.SnapshotRequests(release=lambda label: None, at_end=lambda: False)
     source.publish(STATUS)
     with source.before_step(112) as order:
         assert [source.begin_step(step) for step in (111, 112, 113)] == [None, order, None]
@@ -125,18 +125,20 @@ class Member(outer_steps.Replica):
         self.trainer, self.reports, self.monarch = FakeTrainer(7 if peers or copies else 0), [], Monarch()
         for scheduler in self.trainer.lr_schedulers.schedulers:
             scheduler.lr_lambdas = [lambda step: 1 / (1 + step)] * len(scheduler.lr_lambdas)
-        running = Peers(addresses={peer.context.replica: {0: peer.manager.server.address} for peer in peers})
-        order = Sources((*copies, running, NextQuorum()))
+        running = PeerSource(addresses={peer.context.replica: {0: peer.manager.server.address} for peer in peers})
+        order = RecoverySources((*copies, running, NextQuorum()))
         self.context = context_of(replica, report=self.reports.append, sources=order)
-        clock = self.clock = Clock(self.trainer, SimpleNamespace(steps=100))
+        clock = self.clock = StepClock(self.trainer, SimpleNamespace(steps=100))
         manager, model = Manager(self.context, self.monarch, clock), torch.nn.ModuleList(self.trainer.model_parts)
         super().__init__(manager, model, sync_steps=WINDOW, clock=clock)
-        readers = Part("batches", Use.SHARED, lambda: {"readers": self.seen.owners.by_shard}, lambda _: None)
+        readers = StatePart(
+            "batches", StateScope.SHARED, lambda: {"readers": self.seen.owners.by_shard}, lambda _: None
+        )
         table = self.table = StateTable([*self.trainer.parts(), readers, *self.sync.parts()])
         self.source, self.writer = manager.server.board, manager.server.writer
         self.writer.before_update()
-        self.rejoin = rejoin.Rejoin(manager, clock, self.sync, table, self.batches, self.seen, 600)
-        self.recovery = recovery.Recovery(
+        self.rejoin = rejoin.WindowRejoin(manager, clock, self.sync, table, self.batches, self.seen, 600)
+        self.recovery = recovery.StateRecovery(
             self.context, self.monarch, clock, table, self.sync, self.writer.slots, self.rejoin
         )
 
@@ -147,8 +149,8 @@ class Member(outer_steps.Replica):
 
     def copy(self, **fields):
         """Write a copy, and return it as a source for peers."""
-        label = Label(self.trainer.step, self.manager.step, self.seen.lineage, "writer", 0)
-        self.writer.start(Snapshot(self.table.save(Use.OWN_COPY)), label).result(SECONDS)
+        label = SnapshotLabel(self.trainer.step, self.manager.step, self.seen.lineage, "writer", 0)
+        self.writer.start(Snapshot(self.table.save(StateScope.OWN_COPY)), label).result(SECONDS)
         location = CopyLocation(writer="writer", stores=(self.writer.slots.address(),))
         return PeerCopy(replica=self.context.replica, location=location, **fields)
 
@@ -196,7 +198,7 @@ def member(monkeypatch, new_store):
     """
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
-    monkeypatch.setattr(board, "statistics", SimpleNamespace(median=lambda _: 1000.0))
+    monkeypatch.setattr(snapshot_requests, "statistics", SimpleNamespace(median=lambda _: 1000.0))
     monkeypatch.setattr(state_server, "PEER_STATUS_SECONDS", SECONDS)
     numbers = itertools.count(1)
     with contextlib.ExitStack() as servers:
@@ -215,8 +217,8 @@ def member(monkeypatch, new_store):
 
 
 def test_healed_replica_has_the_global_parameters_and_the_moments_of_one_step(member, monkeypatch):
-    write = Memory.write
-    monkeypatch.setattr(Memory, "write", lambda *each: time.sleep(0.005) or write(*each))
+    write = WriterMemory.write
+    monkeypatch.setattr(WriterMemory, "write", lambda *each: time.sleep(0.005) or write(*each))
     peer = member()
     back, moments, mean = member(peer), peer.moments(), peer.model[0].mean.clone()
     assert peer.serve(back.heal)
@@ -229,8 +231,8 @@ def test_healed_replica_has_the_global_parameters_and_the_moments_of_one_step(me
 
 
 def test_peer_trains_while_its_state_is_on_its_way(member, monkeypatch):
-    view, trained = Memory.view, threading.Event()
-    monkeypatch.setattr(Memory, "view", lambda *each: trained.wait(SECONDS) and view(*each))
+    view, trained = WriterMemory.view, threading.Event()
+    monkeypatch.setattr(WriterMemory, "view", lambda *each: trained.wait(SECONDS) and view(*each))
     peer = member()
     back, moments = member(peer), peer.moments()
     healed = tasks.start(back.heal)
@@ -351,11 +353,11 @@ def test_fixed_global_batch_is_not_exceeded_after_a_missed_quorum(member):
 def test_rank_refuses_a_past_step_and_a_second_snapshot(member):
     peer = member()
     step = peer.trainer.step
-    with pytest.raises(Refused), peer.source.before_step(step):
+    with pytest.raises(PeerRefused), peer.source.before_step(step):
         pass
     with peer.source.before_step(step + 1) as order, peer.source.before_step(step + 1) as same:
         assert order is same
-        with pytest.raises(Refused), peer.source.before_step(step + 2):
+        with pytest.raises(PeerRefused), peer.source.before_step(step + 2):
             pass
 
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch.distributed.checkpoint import FileSystemReader
 
-from monarch_titan.checkpoints.folder.files import RankManifest, read_manifest, read_positions, verified
+from monarch_titan.checkpoints.folder.step_files import RankManifest, read_manifest, read_positions, verified
 from monarch_titan.control.events import CheckpointSaved, Resumed, Step, WriteFailed
 from monarch_titan.control.reports import OuterStepCommitted, SaveStarted, TrainerFinished
 from monarch_titan.errors import ConfigError, RunFailed

@@ -6,17 +6,17 @@ import stat
 
 import pytest
 
-from monarch_titan.checkpoints.folder.files import (
+from monarch_titan.checkpoints.folder.run_record import RunRecord
+from monarch_titan.checkpoints.folder.step_files import (
     CheckpointCorrupt,
     RankManifest,
     read_options,
     read_positions,
     verified,
 )
-from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.titan.text.local_text import MANIFEST
-from monarch_titan.training.saving.manifest_writer import Capture, ManifestWriter
+from monarch_titan.training.saving.manifest_writer import CapturedValues, ManifestWriter
 from tests.support.checkpoints import save
 
 
@@ -24,7 +24,7 @@ def seal(seals, folder, committed=(), offered=()):
     folder.mkdir()
     (folder / ".metadata").write_text("tensors")
     manifest = RankManifest(rank=0, ranks=1, replicas=3, outer_step=1, state="", batches=8)
-    capture = Capture(manifest=manifest, loader_states=pickle.dumps({0: {8: "own"}}), committed=committed)
+    capture = CapturedValues(manifest=manifest, loader_states=pickle.dumps({0: {8: "own"}}), committed=committed)
     seals.collect(capture, [pickle.dumps(loader_states) for loader_states in offered])
     seals.write(folder, capture, [], RunRecord())
     return folder

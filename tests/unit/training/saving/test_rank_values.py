@@ -4,12 +4,12 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from monarch_titan.titan.saving.checkpoint_reader import Reader, load_alone
+from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, load_alone
 from monarch_titan.training.recovery import pickles
-from monarch_titan.training.saving.files import Activity, Saver, Shares
+from monarch_titan.training.saving.rank_files import SaveActivity, SavingPeer, SharedFiles
 from monarch_titan.training.saving.rank_layout import RankLayout
 from monarch_titan.training.saving.rank_values import RankValues
-from monarch_titan.training.saving.save import CapturedState, Sharing, Tensors, _Writer
+from monarch_titan.training.saving.save import CapturedState, TensorAccess, TensorSharing, _Writer
 
 PIPELINE = RankLayout(pp=2, dp=2)
 REPORTING = 2
@@ -23,16 +23,16 @@ def state_of(rank):
 
 @pytest.fixture
 def step(tmp_path, monkeypatch):
-    tensors = Tensors(sharing=lambda *_: Sharing.OWN, equal={}, reader=lambda tensor: lambda: tensor)
+    tensors = TensorAccess(sharing=lambda *_: TensorSharing.OWN, equal={}, reader=lambda tensor: lambda: tensor)
     with monkeypatch.context() as patch:
         patch.setattr(dist, "get_world_size", lambda: 4)
         patch.setattr(dist, "get_rank", lambda: 0)
         ranks = [CapturedState(state_of(rank), tensors, bool, reports=rank == REPORTING) for rank in range(4)]
     plans, metadata = ranks[0].create_global_plan([each.create_local_plan() for each in ranks])
-    savers = [Saver(folder=tmp_path, is_done=bool)]
+    savers = [SavingPeer(folder=tmp_path, is_done=bool)]
     results = []
     for rank, plan in enumerate(plans):
-        shares = Shares(savers=savers, own=0, rank=rank, occasion="", activity=Activity(), longest_wait=1)
+        shares = SharedFiles(savers=savers, own=0, rank=rank, occasion="", activity=SaveActivity(), longest_wait=1)
         writer = _Writer(tmp_path, shares, b"")
         results.append(writer.write_data(plan, ranks[rank]).value())
     writer.finish(metadata, results)
@@ -42,7 +42,7 @@ def step(tmp_path, monkeypatch):
 def loaded(step, planner, ragged=REPORTING):
     user = {"best": None, "of_stage": torch.full((LARGE,), -1.0), "common": torch.zeros(LARGE)}
     state = {"user": user | {"ragged": torch.zeros(ragged)}, "dataloader": {"next": None}}
-    load_alone(state, Reader(step), planner)
+    load_alone(state, CheckpointReader(step), planner)
     return state
 
 

@@ -13,20 +13,32 @@ import torch
 
 from monarch_titan.rank.process_groups import member_name
 from monarch_titan.runtime import tasks
-from monarch_titan.training.saving import files, final_model
-from monarch_titan.training.saving.files import Activity, Item, Saver, Shares, discard, divide, write_file
+from monarch_titan.training.saving import final_model, rank_files
+from monarch_titan.training.saving.rank_files import (
+    CheckpointItem,
+    SaveActivity,
+    SavingPeer,
+    SharedFiles,
+    discard,
+    divide,
+    write_file,
+)
 from tests.simulators.soak import bad_disk
 from tests.support.stores import context_of, until
 
 
 def item(name, value, equal=True):
-    return Item(name=name, value=lambda: value, size=value.nbytes, equal=equal)
+    return CheckpointItem(name=name, value=lambda: value, size=value.nbytes, equal=equal)
 
 
 def test_file_is_hashed_while_it_is_written_and_each_item_loads_alone(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "WRITE_BYTES", 100)
-    weight, activity = torch.randn(999), Activity()
-    items = [item("weight", weight), Item(name="lr", value=lambda: 0.5), Item(name="saved", value=lambda: b"as it is")]
+    monkeypatch.setattr(rank_files, "WRITE_BYTES", 100)
+    weight, activity = torch.randn(999), SaveActivity()
+    items = [
+        item("weight", weight),
+        CheckpointItem(name="lr", value=lambda: 0.5),
+        CheckpointItem(name="saved", value=lambda: b"as it is"),
+    ]
     file = write_file(tmp_path / "data", items, activity)
     data = (tmp_path / "data").read_bytes()
     assert (file.size, file.sha256, activity.bytes) == (len(data), hashlib.sha256(data).hexdigest(), len(data))
@@ -38,7 +50,7 @@ def test_file_is_hashed_while_it_is_written_and_each_item_loads_alone(tmp_path, 
 def test_full_disk_is_not_hidden_by_an_error_of_torch(tmp_path, monkeypatch):
     monkeypatch.setattr(Path, "open", lambda *_: open("/dev/full", "wb", buffering=0))  # noqa: SIM115
     with pytest.raises(OSError, match="No space left"):
-        write_file(tmp_path / "data", [item("weight", torch.randn(2**16))], Activity())
+        write_file(tmp_path / "data", [item("weight", torch.randn(2**16))], SaveActivity())
 
 
 def test_shares_have_similar_sizes_and_the_moments_of_a_parameter_come_from_one_replica():
@@ -57,12 +69,14 @@ class Replicas:
 
     def __init__(self, folder):
         self.ended, self.items = set(), [item("weight", torch.arange(100.0))]
-        self.savers = [Saver(folder=folder / str(n), is_done=lambda n=n: n in self.ended) for n in range(3)]
+        self.savers = [SavingPeer(folder=folder / str(n), is_done=lambda n=n: n in self.ended) for n in range(3)]
         for saver in self.savers:
             saver.folder.mkdir()
 
     def __call__(self, own, occasion="now", wait=0.0):
-        return Shares(savers=self.savers, own=own, rank=0, occasion=occasion, activity=Activity(), longest_wait=wait)
+        return SharedFiles(
+            savers=self.savers, own=own, rank=0, occasion=occasion, activity=SaveActivity(), longest_wait=wait
+        )
 
     def save(self, own, items=None, **options):
         """Return the first share's file."""
@@ -87,13 +101,13 @@ def test_replica_waits_for_the_share_of_a_peer_and_links_to_it(replicas):
 
 @pytest.mark.parametrize("news", ["it has ended", "its note"])
 def test_no_replica_waits_for_a_peer_that_has_failed(replicas, monkeypatch, news):
-    monkeypatch.setattr(files, "SHARE_WAIT_SECONDS", 600.0)
+    monkeypatch.setattr(rank_files, "SHARE_WAIT_SECONDS", 600.0)
     waiting = [tasks.start(lambda own=own: replicas.save(own, wait=600)) for own in (1, 2)]
     if news == "it has ended":
         replicas.ended.add(0)
     else:
         with pytest.raises(OSError, match="quota"):
-            replicas.save(0, [Item(name="weight", value=lambda: fail(errno.EDQUOT), size=400)])
+            replicas.save(0, [CheckpointItem(name="weight", value=lambda: fail(errno.EDQUOT), size=400)])
         discard(replicas.savers[0].folder)
     assert waiting[0].result(60).sha256 == waiting[1].result(60).sha256 and replicas.links(2) == 1
 
@@ -130,9 +144,9 @@ def test_moments_of_any_replica_will_do(replicas):
 
 
 def test_slow_disk_makes_a_replica_wait_longer_and_waiting_is_no_progress(replicas, monkeypatch):
-    monkeypatch.setattr(files, "SHARE_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(rank_files, "SHARE_WAIT_SECONDS", 0.0)
     replicas.ended.add(2)
-    shares, slow = replicas(1, wait=60), Item(name="own", value=lambda: threading.Event().wait(1.5) or b"own")
+    shares, slow = replicas(1, wait=60), CheckpointItem(name="own", value=lambda: threading.Event().wait(1.5) or b"own")
     waiting = tasks.start(lambda: shares.write([slow], replicas.items))
     until(lambda: shares.activity.bytes)
     assert not wait([waiting], 0.3).done and shares.activity.bytes == len(b"own")
