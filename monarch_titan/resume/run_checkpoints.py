@@ -10,23 +10,24 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from monarch_titan.checkpoints.bucket.mover import TransferResult
 from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt
 from monarch_titan.control.contracts import CheckpointDamage, RestartCheckpoint
 from monarch_titan.control.data_positions import DataLedger
-from monarch_titan.control.events import Event, Resumed
-from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.control.events import CheckpointDownloaded, DownloadFailed, DownloadStarted, Event, Resumed
+from monarch_titan.errors import ConfigError, RunFailed, reason_of
 from monarch_titan.resume.checks import SKIP_DATA, adapt
+from monarch_titan.resume.damaged_files import SavedFiles
 from monarch_titan.resume.data import list_data
-from monarch_titan.resume.download import download_missing
 from monarch_titan.resume.one_time import apply_once
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.source_tokens import continue_sources
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.tasks import run_in_thread
-from monarch_titan.runtime.timeouts import BUCKET_OUTAGE_SECONDS, RETRY_SECONDS
+from monarch_titan.runtime.timeouts import BUCKET_OUTAGE_SECONDS, MAX_UPLOAD_RETRY_SECONDS, RETRY_SECONDS
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import option_name
 
@@ -202,3 +203,35 @@ def resumed_event(point: ResumePoint, config: MonarchTrainer.Config) -> Resumed:
         added_steps=record.make_up.added,
         parent=None if record.parent is None else dataclasses.asdict(record.parent),
     )
+
+
+async def download_missing(
+    files: SavedFiles, step: int, transfers: BucketTransfers, log: Callable[[Event], None]
+) -> None:
+    """Download a step's missing files. A damaged one stays missing, for the ranks to report. Raises RunFailed."""
+    left = {content.sha256: content for content in await run_in_thread(lambda: files.missing(step))}
+    if not left:
+        return
+    stored = files.stored[step]
+    log(DownloadStarted(step=step, url=stored.url, bytes=sum(content.size for content in left.values())))
+    began = last_progress = time.monotonic()
+    pause = RETRY_SECONDS
+
+    def note(outcome: TransferResult) -> None:
+        nonlocal last_progress
+        if ended := [left.pop(sha256) for sha256 in (*outcome.arrived, *outcome.damaged)]:
+            files.note_downloaded(step, ended, outcome)
+            last_progress = time.monotonic()
+
+    while left:
+        try:
+            await transfers.move(stored.name, list(left.values()), note, upload=False)
+        except OSError as error:
+            if time.monotonic() + pause > last_progress + BUCKET_OUTAGE_SECONDS:
+                remedy = "the same command resumes the download"
+                raise RunFailed(f"{stored.url} cannot be downloaded ({reason_of(error)}): {remedy}") from error
+            if pause == RETRY_SECONDS:
+                log(DownloadFailed(url=stored.url, error=reason_of(error)))
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, MAX_UPLOAD_RETRY_SECONDS)
+    log(CheckpointDownloaded(step=step, seconds=round(time.monotonic() - began, 3)))

@@ -9,8 +9,8 @@ from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
-from monarch_titan.resume.download import download_missing
 from monarch_titan.resume.run import SavedRun
+from monarch_titan.resume.run_checkpoints import download_missing
 from tests.support.checkpoints import save
 
 
