@@ -260,6 +260,10 @@ class GradientSync(PeerSync):
         # weights, so the step commits without the optimizer.
         lacks_data = self._consumed.finite and not buffer["contributors"]
         has_update = result.outcome is AttemptOutcome.COMMITTED and not lacks_data
+        # That skips the rest of a user's train_step, such as an edit at step 13. So the number comes again, with the
+        # data of an absent replica.
+        if lacks_data and self._clock.passes_all_steps and not result.agreed.ends:
+            result = replace(result, steps_to_repeat=1)
         # A shared update has its own seed. One replica must keep torchrun's random numbers, to give torchrun's losses.
         if has_update and not self._is_only_replica:
             self._update.begin_update(buffer, self.outer_step)

@@ -84,6 +84,11 @@ FOUND = {
     "data ends within a delay": FaultHistory(
         options=PAIR | DELAY | ALPHA | {"dataloader.lengths": [19, 50], "training.steps": 200}
     ),
+    "own trainer in a synchronous step without data": FaultHistory(
+        options=PAIR
+        | {"fault_tolerance.semi_sync_method": "none", "dataloader.lengths": [9, 12], "torchtitan.config": "plain_job"},
+        faults=[Fault("kill", 6, of=0), Fault("kill", 6, of=0)],
+    ),
     "damage after outer steps without data": FaultHistory(
         options=PAIR
         | USER_CODE
