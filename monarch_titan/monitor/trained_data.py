@@ -125,6 +125,10 @@ class TrainedData:
         """Whether ``steps`` is known. Without outer steps, the only replica has trained every step."""
         return self.is_known and self._has_outer_steps
 
+    @property
+    def shards(self) -> int:
+        return len(self._shards)
+
     def positions(self, up_to_commit: int, earlier: Sequence[int]) -> Sequence[int]:
         """Return shard -> its batches at a commit, given those at the end of the ``earlier`` starts."""
         if self._uncounted is None or up_to_commit <= self.first_commit:
@@ -177,6 +181,7 @@ class TrainedData:
                 self._resumed = event
                 self._uncounted = None
                 self._shards = {}
+                self._positions = []
                 self._return_to(event)
                 self._commits.start = event.step
                 self._tokens.start = self._padding.start = self.first_commit
@@ -215,9 +220,10 @@ class TrainedData:
 
     def _return_to(self, event: events.Resumed | events.Restarted) -> None:
         self._first_step = event.step
+        if self._commit_of(event) != self._newest_commit:
+            self._positions = []
         self._newest_commit = self._commit_of(event)
         self._commits.forget_after(event.step)
-        self._positions = []
         of_shards = (
             each for shard in self._shards.values() for each in (*shard.read.values(), *shard.skipped.values())
         )
@@ -284,8 +290,9 @@ class TrainedData:
     def _add_window(self, event: events.OuterStep, shard: _Shard, end: int) -> None:
         if shard.first is None:
             shard.first = event.first_batch
-        if not event.merged:  # what the last reader has not reported
-            self._count(shard, min(event.first_batch, end), event.outer_step - 1)
+        # An outer step that ends a run in a sync delay has its end as ``first_batch``.
+        if not event.merged and event.first_batch < end:
+            self._count(shard, event.first_batch, event.outer_step - 1)  # the last reader has not reported these
         if end > shard.counted:
             shard.reader = event.replica
         self._count(shard, end, event.outer_step, 1 + event.merged)

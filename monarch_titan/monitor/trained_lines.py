@@ -37,7 +37,7 @@ def trained_steps(run: RunState) -> dict[int, int]:
     later_commits = [*(start.trained.first_commit for start in run.parts[1:]), sys.maxsize]
     last_commits = [*itertools.accumulate(reversed(later_commits), min)][::-1]
     steps: Counter[int] = Counter(dict.fromkeys(run.replicas, run.parts[0].resumed))
-    positions: Sequence[int] = ()
+    positions: Sequence[int] = () if run.parts[0].resumed else [0] * max(start.trained.shards for start in run.parts)
     for (start, end), last_commit in zip(_spans(run), last_commits, strict=True):
         if start.trained.counts_steps:
             steps.update(start.trained.steps(last_commit, positions))
