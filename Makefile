@@ -103,7 +103,7 @@ test-all:  ## all stages of CI with all their tests, for hours
 test-slow: $(WITH_EARLIER)
 	$(PYTEST) $(PARALLEL) --loadscope-reorder --runs=$(RUNS) -m slow tests/unit
 
-test-histories: $(READY)  ## simulated failures, after a change of training/ or control/
+test-histories: $(READY)  ## simulated failures, after a change of the controller or of training
 	$(BIN)/python -m tests.simulators.histories $(if $(IN_CI),--first 50 --count 16,--first 0 --count 75)
 ifndef IN_CI
 	$(BIN)/python -m tests.simulators.histories --planted --first 0 --count 15
