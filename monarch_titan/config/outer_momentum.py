@@ -56,7 +56,7 @@ def _tunes_weights(config: MonarchTrainer.Config) -> bool:
         return _is_tuned_without_momentum(stored)
     if RunFolder.of_step_dir(folder) is not None:  # a run's last model
         return False
-    loading = installed.titan_options(config).checkpointer
+    loading = installed.titan_options(config).checkpoint_options
     return loading.initial_load_in_hf or (loading.initial_load_model_only and is_trained(weights))
 
 

@@ -51,7 +51,7 @@ def resolve(
     options = installed.titan_options(config)
     notes = []
     if previous.plain is not None and not previous.step:  # TorchTitan's seed checkpoint has only weights
-        loading = installed.titan_options(config).checkpointer
+        loading = installed.titan_options(config).checkpoint_options
         loading.initial_load_path = str(previous.plain)
         loading.initial_load_model_only = True
         notes.append(f"the initial weights are those of TorchTitan's seed checkpoint, {previous.plain}")

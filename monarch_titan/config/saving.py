@@ -30,7 +30,7 @@ def turn_on_checkpoints(config: MonarchTrainer.Config) -> None:
     installed.options().complete_components(config, checkpoints=True)
     if config.monarch.scheduler != "local":
         return
-    section = installed.titan_options(config).checkpointer
+    section = installed.titan_options(config).checkpoint_options
     defaults = {each.name: each.default for each in dataclasses.fields(section)}
     given = set(map(current_name, sources))
     for name, value in LOCAL_DEFAULTS.items():

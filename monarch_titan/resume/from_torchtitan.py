@@ -123,7 +123,7 @@ def require_whole_initial_positions(config: MonarchTrainer.Config) -> None:
     options = installed.titan_options(config)
     if not (options.checkpoints and options.loads_data_position):
         return
-    loading = installed.titan_options(config).checkpointer
+    loading = installed.titan_options(config).checkpoint_options
     folder = Path(loading.initial_load_path or "")
     if loading.initial_load_model_only or not (loading.initial_load_path and folder.is_dir() and read_options(folder)):
         return

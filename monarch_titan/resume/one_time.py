@@ -51,7 +51,7 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     options = installed.titan_options(config)
     if not options.checkpoints:
         return OneTimeEffect()
-    loading = installed.titan_options(config).checkpointer
+    loading = installed.titan_options(config).checkpoint_options
     given = _given(config) if (begun := config.torchtitan.start.record) is None else begun.one_time
     before = _record_of(point)
     spent = _spent(config, given, before, chosen)
@@ -100,7 +100,7 @@ def chosen_for_model(config: MonarchTrainer.Config) -> set[str]:
 
 
 def _given(config: MonarchTrainer.Config) -> OneTimeOptions:
-    loading = installed.titan_options(config).checkpointer
+    loading = installed.titan_options(config).checkpoint_options
     return OneTimeOptions(
         load_step=loading.load_step,
         excluded=list(loading.exclude_from_loading),

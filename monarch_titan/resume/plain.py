@@ -121,7 +121,7 @@ def _is_passed_over(config: MonarchTrainer.Config, step: Path) -> bool:
     TorchTitan's last step is often such an export. A resume from it is refused, with the advice to set
     ``checkpoint.initial_load_path``. If we still chose that step, a user who follows the advice would be refused again.
     """
-    options = installed.titan_options(config).checkpointer
+    options = installed.titan_options(config).checkpoint_options
     return is_model(step) and bool(options.initial_load_path or options.initial_load_in_hf)
 
 
@@ -129,7 +129,7 @@ def _whole_initial_state(config: MonarchTrainer.Config, new_run: ResumePoint) ->
     """Return the step in ``checkpoint.initial_load_path``, if more than its weights are loaded."""
     from monarch_titan.titan.saving.plain_step import StepEntries  # it imports torch
 
-    options = installed.titan_options(config).checkpointer
+    options = installed.titan_options(config).checkpoint_options
     path = options.initial_load_path
     if not path or options.initial_load_model_only or "train_state" in options.exclude_from_loading:
         return new_run

@@ -140,7 +140,7 @@ class CheckpointExport:
             adapter=view.adapter(model),
             tokenizer=tokenizer_config(config).build(tokenizer_path=assets) if tokenizer is None else tokenizer,
             assets=str(saved_assets(checkpoint, TOKENIZER) or assets),
-            dtype=dtype or installed.titan_options(config).checkpointer.export_dtype,
+            dtype=dtype or installed.titan_options(config).checkpoint_options.export_dtype,
         )
 
     @classmethod

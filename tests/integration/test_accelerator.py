@@ -73,7 +73,7 @@ from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from tests.support.stores import context_of
 
 with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
-    HostServer(os.environ["XDG_RUNTIME_DIR"], Store(shared=False))
+    HostServer(os.environ["XDG_RUNTIME_DIR"], SnapshotStore(shared=False))
     writer = SnapshotWriter(context_of(), Monarch())
     memory.SEGMENT_BYTES, write, delays = 2**14, memory.WriterMemory.write, []
     state = {"weights": [torch.full((2**11,), float(n), device="sim") for n in range(4)]}
@@ -86,7 +86,7 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
     memory.WriterMemory.write = slow_write
     writer.before_update()
     for step, forward in enumerate([3.0, 0.0, 0.0]):
-        written = writer.start(Snapshot(state), Label(step, 0, "", "writer", step % 2))
+        written = writer.start(Snapshot(state), SnapshotLabel(step, 0, "", "writer", step % 2))
         torch.sim.busy(forward)
         writer.before_update()
         assert not written.done(), "the host stays ahead, and only the stream waits"
@@ -131,10 +131,10 @@ def snapshot_and_step(label=None):
 
 upstream.pin_memory = slow_pin
 with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
-    HostServer(os.environ["XDG_RUNTIME_DIR"], Store(shared=False))
+    HostServer(os.environ["XDG_RUNTIME_DIR"], SnapshotStore(shared=False))
     for attempt in range(2):  # the second finds the memory of the first, and has to pin it again
         writer = SnapshotWriter(context := context_of(), Monarch())
-        grew = [snapshot_and_step(Label(step, 0, "", "writer", step % 2)) for step in range(3)]
+        grew = [snapshot_and_step(SnapshotLabel(step, 0, "", "writer", step % 2)) for step in range(3)]
         assert phases == ["PAUSE"] * 2 * (1 + attempt), phases
         assert grew == [True, True, False], "the automatic interval leaves out the time of pinning"
     writer.slots.keeps_copies = False

@@ -50,7 +50,7 @@ import asyncio, json, sys
 from monarch_titan.launch.schedulers.kubernetes import KubernetesScheduler, Options
 
 async def reason(options, command, expected):
-    scheduler, job, said = Kubernetes(Options(**options), "run"), None, ""
+    scheduler, job, said = KubernetesScheduler(Options(**options), "run"), None, ""
     try:
         job = await scheduler.submit("replica0-1", 1, command)
         for _ in range(300):

@@ -112,11 +112,11 @@ def titan_model(config, checkpoint: Path | None = None) -> torch.nn.Module:
         weights = view.published(model.state_dict())
         dcp.load(
             weights,
-            storage_reader=view.published_reader(installed.titan_options(config).checkpointer.initial_load_path),
+            storage_reader=view.published_reader(installed.titan_options(config).checkpoint_options.initial_load_path),
             no_dist=True,
         )
         layout = by_release(
-            {}, {"is_quantized_layout": installed.titan_options(config).checkpointer.initial_load_in_hf_quantized}
+            {}, {"is_quantized_layout": installed.titan_options(config).checkpoint_options.initial_load_in_hf_quantized}
         )
         weights = view.adapter().from_hf(weights, **layout)
     model.load_state_dict(weights)

@@ -138,7 +138,7 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
     view = installed.checkpoint_format(config)
     view.check_changes(previous)
     current = recorded(config)
-    excluded = installed.titan_options(config).checkpointer.exclude_from_loading
+    excluded = installed.titan_options(config).checkpoint_options.exclude_from_loading
     if "dataloader" not in excluded:
         dataset = "dataloader.dataset"
         _require_same(dataset, previous.get(dataset), current[dataset], _from_beginning())
@@ -176,7 +176,7 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     ``previous`` and ``config`` are as in ``check_changes``.
     """
     view = installed.checkpoint_format(config)
-    excluded = installed.titan_options(config).checkpointer.exclude_from_loading
+    excluded = installed.titan_options(config).checkpoint_options.exclude_from_loading
     notes = [f"{part} is not loaded, and begins anew" for part in excluded if part != "lr_scheduler"]
     if "lr_scheduler" in excluded:
         options = installed.titan_options(config)

@@ -40,13 +40,12 @@ def check_entries(config: TrainerConfig, step: Path, keys: list[str]) -> None:
     from monarch_titan.titan.text_loader import LocalTextDataLoader
 
     view = installed.checkpoint_format(config)
-    if not all(
-        map(builds_stock, (config, installed.titan_options(config).checkpointer, *view.optimizing))
-    ) or has_own_overrides(config):
+    loading = installed.titan_options(config).checkpoint_options
+    if not all(map(builds_stock, (config, loading, *view.optimizing))) or has_own_overrides(config):
         return
 
     def require(holds: bool, what: str, parts: tuple[str, ...]) -> None:
-        if not holds and parts[0] not in installed.titan_options(config).checkpointer.exclude_from_loading:
+        if not holds and parts[0] not in loading.exclude_from_loading:
             remedy = f"use the options of the job that saved it, or set {option_name(EXCLUDED)} = {list(parts)}"
             raise ConfigError(f"{step} must have {what}, which this job loads, got none: {remedy}.")
 

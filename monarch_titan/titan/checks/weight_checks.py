@@ -57,12 +57,9 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
     if (folder := first_weights(config, previous)) is None:
         return
     view = installed.checkpoint_format(config)
-    in_hf = installed.titan_options(config).checkpointer.initial_load_in_hf
-    option = (
-        option_name("checkpoint.initial_load_path")
-        if installed.titan_options(config).checkpointer.initial_load_path
-        else "hf_assets_path"
-    )
+    loading = installed.titan_options(config).checkpoint_options
+    in_hf = loading.initial_load_in_hf
+    option = option_name("checkpoint.initial_load_path") if loading.initial_load_path else "hf_assets_path"
     if config.torchtitan.model and folder == config.hf_assets_path:
         option = "torchtitan.model"
     try:
@@ -209,7 +206,9 @@ def _differences(config: TrainerConfig, folder: str, *, in_hf: bool, is_resumed:
         yield from _merged(model, reader, Path(folder), is_resumed=is_resumed)
     elif is_stock(type(view.adapter())):  # a project's adapter may leave tensors out on purpose
         yield from _misread(
-            Path(folder), expected, quantized=installed.titan_options(config).checkpointer.initial_load_in_hf_quantized
+            Path(folder),
+            expected,
+            quantized=installed.titan_options(config).checkpoint_options.initial_load_in_hf_quantized,
         )
 
 

@@ -65,7 +65,7 @@ def use_published_weights(options: TitanOptions, folder: Path | None = None) -> 
         return
     check_published(options)
     folder = folder or hub.fetch(options.config.torchtitan, weights=True)
-    loading = options.checkpointer
+    loading = options.checkpoint_options
     is_gone = folder == hub.stand_in(options.config.torchtitan.model)  # then the weights come from the run's checkpoint
     loading.initial_load_path = options.config.torchtitan.model if is_gone else str(folder)
     loading.initial_load_in_hf = loading.initial_load_model_only = True
@@ -74,4 +74,4 @@ def use_published_weights(options: TitanOptions, folder: Path | None = None) -> 
 
 def _needs_weights(options: TitanOptions) -> bool:
     base = options.config.torchtitan
-    return bool(base.model) and not (base.train_from_scratch or options.checkpointer.initial_load_path)
+    return bool(base.model) and not (base.train_from_scratch or options.checkpoint_options.initial_load_path)

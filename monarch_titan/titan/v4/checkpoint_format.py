@@ -35,7 +35,7 @@ class CheckpointFormat:
 
     @property
     def _checkpointer(self) -> Any:
-        return titan_options(self._config).checkpointer
+        return titan_options(self._config).checkpoint_options
 
     @property
     def optimizing(self) -> list[Any]:

@@ -11,7 +11,7 @@ from monarch_titan.checkpoints.bucket.transfers import SHARE_BYTES, SHARE_FILES,
 from monarch_titan.checkpoints.folder.step_files import verified
 from monarch_titan.control.events import CheckpointDownloaded, DownloadFailed, DownloadStarted, FallbackUsed
 from monarch_titan.errors import RunFailed
-from monarch_titan.resume import download
+from monarch_titan.resume import run_checkpoints
 from tests.support.buckets import Host, steps_in, unreachable
 
 
@@ -128,10 +128,10 @@ def test_download_outlasts_a_short_outage_but_not_a_long_one(here, store, monkey
     here.start(download=False)
     cat_file = store.cat_file
     monkeypatch.setattr(store, "cat_file", fails_twice)
-    monkeypatch.setattr(download, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(run_checkpoints, "RETRY_SECONDS", 0.01)
     answers = iter([unreachable] * 2)
     with monkeypatch.context() as patch, pytest.raises(RunFailed, match=r"\(no route\): the same command resumes"):
-        patch.setattr(download, "BUCKET_OUTAGE_SECONDS", 0)
+        patch.setattr(run_checkpoints, "BUCKET_OUTAGE_SECONDS", 0)
         here.download()
     answers = iter([unreachable] * 2)
     here.download()

@@ -234,7 +234,7 @@ def test_compressed_file_has_few_readers(tmp_path, files, readers, most):
     run = Run(tmp_path, "jsonl.gz", infinite=False)
     for _ in range(files):
         run.add([300] * 20)
-    epoch = division.EpochShares(Corpus(str(run.folder)), division.Division(part=1), 0, readers)
+    epoch = division.EpochShares(Corpus(str(run.folder)), division.SourceDivision(part=1), 0, readers)
     sharing = Counter(dealt.span.file for reader in range(readers) for dealt in epoch.of(reader))
     assert len(sharing) == files and max(sharing.values()) <= most
 

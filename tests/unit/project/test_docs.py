@@ -56,7 +56,7 @@ def test_quoted_messages_are_in_the_code():
 
 
 def test_failure_messages_are_told_apart_from_other_strings():
-    source = """'docstring'; print('note'); self._fail(f'rank {n} broke'); Failure(cause='full'); x = 'it hung: a'"""
+    source = "'docstring'; print('note'); self._fail(f'rank {n} broke'); ReplicaFailure(cause='full'); x = 'it hung: a'"
     failures = {"rank ... broke", "full", "it hung: a"}
     assert messages.scan(source) == (failures | {"note"}, failures)
 

@@ -265,7 +265,7 @@ def test_replica_with_a_state_survives_the_failure_of_its_source_unless_some_ran
 def two_ranks(manager, monkeypatch):
     store = torch.distributed.HashStore()
     monkeypatch.setattr(upstream, "replica_store", lambda: store)
-    monkeypatch.setattr(manager, "GIVE_UP_POLL_SECONDS", 0.01)
+    monkeypatch.setattr("monarch_titan.quorum.manager.GIVE_UP_POLL_SECONDS", 0.01)
     monkeypatch.setattr(torchft.Manager, "shutdown", lambda self, wait: self.reports.append("left"))
     return manager(rank=0), manager(rank=1)
 

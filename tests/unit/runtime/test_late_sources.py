@@ -14,7 +14,7 @@ from monarch_titan.runtime.frozen_sources import FrozenSources
 home = pathlib.Path.cwd()
 late = zlib.compress(b"VALUE = 'old'")
 files = {str(home / "mine.py"): zlib.compress((home / "mine.py").read_bytes())}
-Sources(files | {str(home / name): late for name in ("late.py", "folder/late.py")}).install(home.parent / "notes")
+FrozenSources(files | {str(home / name): late for name in ("late.py", "folder/late.py")}).install(home.parent / "notes")
 import mine
 """
 

@@ -10,7 +10,7 @@ import os, pathlib, sys
 from monarch_titan.runtime.rotation import RotatedLog
 
 result = os.dup(1)
-log = Log(pathlib.Path(sys.argv[1]), 100)
+log = RotatedLog(pathlib.Path(sys.argv[1]), 100)
 of_worker = os.dup(1)
 for _ in range(1000):
     os.write(1, b"rank\\n")
