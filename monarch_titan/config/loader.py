@@ -128,9 +128,6 @@ def load_given(given: SourcedValue) -> LoadedConfig:
 
 
 def _loaded(given: SourcedValue) -> LoadedConfig:
-    from monarch_titan.titan.checks.effects import options_without_effect
-    from monarch_titan.titan.checks.wrong_training import lacks_gradient_of_sinks
-
     reinterpreted = [item.note for _, item in leaves(given) if item.note]
     base = None
     if legacy.is_legacy(given):
@@ -153,6 +150,10 @@ def _loaded(given: SourcedValue) -> LoadedConfig:
         settings = published.choose(given, build)
     base = base or _base_of(given)
     config = build(published.with_settings(given, settings) if settings else given, base)
+    # Only now, so that a mistake in our own sections is reported before TorchTitan loads.
+    from monarch_titan.titan.checks.effects import options_without_effect
+    from monarch_titan.titan.checks.wrong_training import lacks_gradient_of_sinks
+
     if not config.torchtitan.attn_backend and lacks_gradient_of_sinks(config):
         settings.append(FLEX)
         chosen = published.with_settings(given, settings)

@@ -79,8 +79,6 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
     Args:
         part: the folder of a step, whose small files replace those that the options name.
     """
-    from monarch_titan.titan.text.assets import use_own_folder
-
     given = with_overrides(_without_unset_variables(with_bases(path)), ())
     comments = _replaced(config_text(path))
     if "tokenizer" in comments:
@@ -100,6 +98,8 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
             require_exportable_release(part)
         raise
     if saved_assets(part, TOKENIZER) is not None:
+        from monarch_titan.titan.text.assets import use_own_folder
+
         use_own_folder(config, named_tokenizer(path))
     return config
 

@@ -10,9 +10,16 @@ import sys
 import time
 from types import SimpleNamespace
 
+import monarch_titan.host.preload  # the CPU device, before anything of TorchTitan
+
 # isort: split
 import torchtitan.trainer
 
+import monarch_titan.cli.main
+import monarch_titan.config.loader
+import monarch_titan.monitor.report
+import monarch_titan.monitor.terminal
+import monarch_titan.plugin.api  # noqa: F401
 from monarch_titan import upstream
 from monarch_titan.controller.resizing import ResizePolicy
 from monarch_titan.gpu_check import devices, runs

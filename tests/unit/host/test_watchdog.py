@@ -19,7 +19,7 @@ import os, subprocess, sys
 from monarch_titan.host import services, watchdog
 
 watchdog.FROZEN_SECONDS = {LIMIT}
-server = services.HostServer(os.environ["XDG_RUNTIME_DIR"], services.Store(shared=False))
+server = services.HostServer(os.environ["XDG_RUNTIME_DIR"], services.SnapshotStore(shared=False))
 process = subprocess.Popen([sys.executable, "-c", sys.argv[1]])
 print(process.wait(), process.pid in server.watchdog.killed)
 """

@@ -33,7 +33,7 @@ def write_metadata(folder, name, version, *needs):
 def home(tmp_path_factory):
     """A folder with ``clone``, which has our build and requires only torch and TorchTitan, and ``wheels``."""
     home = tmp_path_factory.mktemp("installing")
-    (home / "clone/monarch_titan").mkdir(parents=True)
+    (home / "clone/monarch_titan/installation").mkdir(parents=True)
     shutil.copytree(ROOT / "kernels", home / "clone/kernels")
     for name in ("setup.py", "README.md", "LICENSE", "monarch_titan/installation/titan_releases.py"):
         shutil.copy(ROOT / name, home / "clone" / name)
