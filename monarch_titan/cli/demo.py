@@ -38,8 +38,8 @@ def demo_config(overrides: Sequence[str], *, damage: bool) -> MonarchTrainer.Con
     rank = min(1, config.monarch.ranks_per_replica - 1)
     step = installed.titan_options(config).steps // 2
     if damage:
-        config.monarch.callbacks.append("monarch_titan.training.demo_damage.WeightDamage")
-        config.monarch.callback_options["WeightDamage"] = {"replica": replica, "rank": rank, "step": step}
+        config.monarch.callbacks.append("monarch_titan.training.demo_damage.Damage")
+        config.monarch.callback_options["Damage"] = {"replica": replica, "rank": rank, "step": step}
     else:
         config.monarch.faults.schedule = [f"SIGKILL replica {replica} rank {rank} at step {step}"]
     return config

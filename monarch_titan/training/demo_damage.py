@@ -11,7 +11,7 @@ from monarch_titan.training.callbacks import Callback
 FACTOR = -100
 
 
-class WeightDamage(Callback):
+class Damage(Callback):
     """Multiplies one rank's shard of the model's last matrix by ``FACTOR`` once, as a faulty GPU might."""
 
     def __init__(self, replica: int, rank: int, step: int) -> None:

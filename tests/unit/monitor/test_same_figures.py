@@ -74,6 +74,8 @@ def test_views_agree_with_each_other_and_with_the_weights(seed, tmp_path, monkey
     assert result.broken == {}
     if result.batches is None and seed in MORE:
         pytest.skip("the history has used all weights of its model before the run's end")
+    if seed in MORE and not any(isinstance(event, Step) for event in result.starts[-1]):
+        pytest.skip("its last start has no step, so TensorBoard has no file")
     tokens = BATCH_TOKENS * result.batches
     last = result.starts[-1]
     last.append(RunFinished(time=last[-1].time, status="succeeded", seconds=last[-1].time - last[0].time))
@@ -89,8 +91,7 @@ def test_views_agree_with_each_other_and_with_the_weights(seed, tmp_path, monkey
         page = history.page(tmp_path)
         report = printed(lambda console, run=history.summary: print_report(console, run, tmp_path, whole=True))
         assert page["tokens"] == number(re.search(r"([\d,]+) tokens trained", report)[1]) == tokens
-        if any(isinstance(event, Step) for event in last):  # or only a killed controller was told of the last steps
-            assert sum(trained_steps(history.summary).values()) * live.started.step_batches == result.batches
+        assert sum(trained_steps(history.summary).values()) * live.started.step_batches == result.batches
         assert page["overall_speed"] == pytest.approx(live.tokens_per_second, rel=0.01)
         assert f"{page['overall_speed']:,.0f} tokens/s overall" in report
         assert page["failure_count"] == tracked["replicas/failures"] and f" {page['failure_count']} failure" in report

@@ -1,5 +1,7 @@
 """A run's config.toml of any release is upgraded as it is read. A user's own file is not."""
 
+import pkgutil
+
 import pytest
 import tomli
 
@@ -45,6 +47,12 @@ def test_values_of_the_first_release_are_replaced(stored):
         "dataloader": {"dataset": "local_text"},
         "validator": {"dataloader": {"dataset": "mine", "indexed": True}},
     }
+
+
+def test_callback_of_an_earlier_demo_still_imports(stored):
+    text = 'monarch.callbacks = ["monarch_titan.training.outliers.demo.Damage", "mine.Damage"]'
+    ours, users = read_config(stored(text))["monarch"]["callbacks"]
+    assert (pkgutil.resolve_name(ours).__name__, users) == ("Damage", "mine.Damage")
 
 
 @pytest.mark.parametrize("option", [*REMOVED, *RENAMED])

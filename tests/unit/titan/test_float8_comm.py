@@ -11,6 +11,7 @@ from monarch_titan.training.metrics import Float8Traffic
 
 def config(**options):
     config = base_config(Base(module="deepseek_v3", config="deepseek_v3_debugmodel"))
+    installed.trainer().prepare(config)  # on TorchTitan 0.3, that adds the overrides for a CPU
     config.float8_comm = Float8Comm(**options)
     return config
 
