@@ -102,7 +102,7 @@ def _newest_whole(
     run: RunFolder, step: int | None, verify: Callable[[Path], object], holds: contextlib.ExitStack
 ) -> Path:
     """Return one replica's folder of the newest step that passes ``verify``, or of ``step``. Raises ConfigError."""
-    from monarch_titan.checkpoints.folder.choice import newest_step_dir
+    from monarch_titan.checkpoints.folder.resume_choice import newest_step_dir
 
     def hold_and_verify(checkpoint: Path) -> None:
         holds.enter_context(holding([checkpoint]))

@@ -40,7 +40,7 @@ from monarch_titan.cli.arguments import (
 )
 from monarch_titan.cli.imports import importing_libraries
 from monarch_titan.cli.recipes import add_recipe_commands
-from monarch_titan.cli.runs import add_run_commands
+from monarch_titan.cli.run_commands import add_run_commands
 from monarch_titan.errors import ConfigError
 from monarch_titan.installation import versions
 from monarch_titan.launch.gpu_variables import set_gpu_environment
@@ -189,9 +189,9 @@ def plan(options: argparse.Namespace) -> int:
     with _loaded_config(options, hardware=f"monarch.target_gpu={options.gpu}" if options.gpu else "") as config:
         # These imports load torch. They come after the configuration, so that a typo in it is reported at once.
         from monarch_titan.config.resolve import resolving
+        from monarch_titan.estimate.data_reading import SampledSource
         from monarch_titan.estimate.plan import PlanAssumptions, alternatives, other_method, plan
         from monarch_titan.estimate.plan_view import render
-        from monarch_titan.estimate.reading import SampledSource
         from monarch_titan.plugin.sizes import allowed_sizes, fewest_extra_hosts, possible_sizes, unmet_need
         from monarch_titan.resume.source_tokens import epoch_lines, planned_sources
 
@@ -287,8 +287,8 @@ def demo(options: argparse.Namespace) -> int:
 def chaos(options: argparse.Namespace) -> int:
     """Train with random faults and check the recovery."""
     from monarch_titan.cli.trial_folder import trial_folder
+    from monarch_titan.config.checkpoint_defaults import turn_on_checkpoints
     from monarch_titan.config.origins import record_all_set
-    from monarch_titan.config.saving import turn_on_checkpoints
     from monarch_titan.control.events import Step
     from monarch_titan.monitor.chaos_verdict import ChaosObserver, print_verdict
     from monarch_titan.resume.previous import previous_of
@@ -360,8 +360,8 @@ def _train_as_rank(options: argparse.Namespace) -> int:
     with importing_libraries():
         install_cpu_device()  # before TorchTitan is imported
         installed.compat().start_logging()
+    from monarch_titan.config.checkpoint_defaults import needs_checkpoints
     from monarch_titan.config.origins import options_set
-    from monarch_titan.config.saving import needs_checkpoints
 
     is_first = os.environ.get("RANK") == "0"
     with _loaded_config(options, notes=is_first) as config:
@@ -390,7 +390,7 @@ def _loaded_config(
         trains: whether the block starts a run.
     """
     from monarch_titan.config.loader import find, load_given, names_model
-    from monarch_titan.config.published import setting_line
+    from monarch_titan.config.pretrained_defaults import setting_line
     from monarch_titan.host.forkserver_early import early_server_for
     from monarch_titan.options.given import NO_EFFECT, REPLACES, located
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from monarch_titan.config.checks import check, check_folder_on_volume, check_kubernetes
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.launch.schedulers import manifests, own_job
+from monarch_titan.launch.schedulers import controller_manifests, own_job
 from monarch_titan.monitor.prometheus import parse_address
 from monarch_titan.options.given import require
 from monarch_titan.plugin.finished import AlreadyFinished
@@ -68,7 +68,7 @@ def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False
     if storage:
         require(bool(options.pvc), "monarch.kubernetes.pvc", "name the claim", options.pvc)
         require(bool(options.storage), "monarch.kubernetes.storage", "be a size such as 2Ti", options.storage)
-        return manifests.render_storage(options)
+        return controller_manifests.render_storage(options)
     config.monarch.scheduler = "kubernetes"
     check(config, files=False)
     check_kubernetes(options)
@@ -77,7 +77,7 @@ def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False
         print("the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
     port = parse_address(metrics)[1] if metrics else None
     text = to_toml(config)
-    if lacking := manifests.lacking_variables(text, options):
+    if lacking := controller_manifests.lacking_variables(text, options):
         how = "add envFrom: [{secretRef: {name: YOUR_SECRET}}] to the container of monarch.kubernetes.template"
         print(f"the controller's pod needs {', '.join(lacking)} from a Secret: {how}", file=sys.stderr)
-    return manifests.render(text, options, Path(config.dump_folder), port)
+    return controller_manifests.render(text, options, Path(config.dump_folder), port)

@@ -54,7 +54,7 @@ def recipes_show(options: argparse.Namespace) -> int:
 
 def recipes_copy(options: argparse.Namespace) -> int:
     """Write a recipe to a TOML file that you can edit."""
-    from monarch_titan.cli.recipe_copy import copy_of
+    from monarch_titan.cli.recipe_as_toml import copy_of
 
     write_new(options.file, _for_published_model(options) or copy_of(options.name, options.overrides, options.file))
     print(f"{PROGRAM}: wrote {options.file}", file=sys.stderr)
@@ -63,7 +63,7 @@ def recipes_copy(options: argparse.Namespace) -> int:
 
 def _for_published_model(options: argparse.Namespace) -> str | None:
     """Return the options that are chosen for ``torchtitan.model``, or None if the recipe has no such model."""
-    from monarch_titan.config import published
+    from monarch_titan.config import pretrained_defaults
     from monarch_titan.config.loader import find, load_given, names_model
     from monarch_titan.config.recipes import composition
 
@@ -74,4 +74,4 @@ def _for_published_model(options: argparse.Namespace) -> str | None:
     # Without this setting, the file keeps working when monarch.num_replicas is raised.
     settings = [row for row in load_given(given).settings if row.new != "fault_tolerance.enable"]
     heading = ["Options with a comment were chosen for this model and this hardware."]
-    return as_toml(published.with_settings(given, settings).as_written(), heading, settings)
+    return as_toml(pretrained_defaults.with_settings(given, settings).as_written(), heading, settings)

@@ -31,7 +31,7 @@ from monarch_titan.titan.user_code.inspection import InspectionFailed
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from monarch_titan.estimate.job import JobEstimate
+    from monarch_titan.estimate.job_fit import JobEstimate
     from monarch_titan.plugin.start_check import StartCheck
     from monarch_titan.training.trainer import MonarchTrainer
 
@@ -246,8 +246,8 @@ def _check_and_measure(
 
 
 def _measure(config: MonarchTrainer.Config, notes: list[str]) -> JobEstimate | None:
-    from monarch_titan.estimate.formats import format_error
-    from monarch_titan.estimate.job import measure
+    from monarch_titan.estimate.job_fit import measure
+    from monarch_titan.estimate.number_formats import format_error
     from monarch_titan.estimate.throughput import local_gpu
 
     config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
@@ -281,7 +281,7 @@ def print_validation(result: ValidationResult, source: str, console: Console, *,
     for line in result.data:
         console.print(Text(line), soft_wrap=True)
     if result.estimate is not None:
-        from monarch_titan.estimate.job import render
+        from monarch_titan.estimate.job_fit import render
         from monarch_titan.estimate.throughput import GPUS
 
         console.print(render(result.estimate))

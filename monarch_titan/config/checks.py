@@ -19,10 +19,10 @@ import cloudpickle
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
-from monarch_titan.config.mounts import check_mount
-from monarch_titan.control.faults import KINDS, ScheduledFault
-from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
+from monarch_titan.config.mounted_buckets import check_mount
+from monarch_titan.control.fault_injection import KINDS, ScheduledFault
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from monarch_titan.diloco.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.local import local_devices

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.step_files import EOS_OF_MODEL, read_options
 from monarch_titan.stored.options import step_options
 from monarch_titan.titan import installed

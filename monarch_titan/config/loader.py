@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.config import legacy, published
+from monarch_titan.config import legacy, pretrained_defaults
+from monarch_titan.config.checkpoint_defaults import needs_checkpoints, turn_on_checkpoints
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options
-from monarch_titan.config.notes import notes
+from monarch_titan.config.normalization import in_shape, in_shape_for
+from monarch_titan.config.option_warnings import notes
 from monarch_titan.config.origins import CALLBACKS, REPLICA_SECTIONS, record_loading, sources_in, values_of
 from monarch_titan.config.recipes import references
 from monarch_titan.config.recipes.hydra_syntax import with_hidden_variables
-from monarch_titan.config.saving import needs_checkpoints, turn_on_checkpoints
-from monarch_titan.config.shape import in_shape, in_shape_for
 from monarch_titan.config.sources import COMMAND_LINE, YAML, gather, with_overrides
 from monarch_titan.config.wrong_table import suggesting_other_tables
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, message_of
@@ -146,17 +146,17 @@ def _loaded(given: SourcedValue) -> LoadedConfig:
     settings = []
     if names_model(given):
         with _located_in(given.value["torchtitan"]):
-            given = published.pinned(given)
-        settings = published.choose(given, build)
+            given = pretrained_defaults.pinned(given)
+        settings = pretrained_defaults.choose(given, build)
     base = base or _base_of(given)
-    config = build(published.with_settings(given, settings) if settings else given, base)
+    config = build(pretrained_defaults.with_settings(given, settings) if settings else given, base)
     # Only now, so that a mistake in our own sections is reported before TorchTitan loads.
     from monarch_titan.titan.checks.effects import options_without_effect
     from monarch_titan.titan.checks.wrong_training import lacks_gradient_of_sinks
 
     if not config.torchtitan.attn_backend and lacks_gradient_of_sinks(config):
         settings.append(FLEX)
-        chosen = published.with_settings(given, settings)
+        chosen = pretrained_defaults.with_settings(given, settings)
         config = build(chosen, base := _base_of(chosen))
     for_model = {row.new: row.value for row in settings}
     config.torchtitan = config.torchtitan.with_origins(replace(config.torchtitan.origins, for_model=for_model))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
 from monarch_titan.config.defaults import FOLLOWS, derive_defaults, has_replica_options, ranks_fit
 from monarch_titan.config.origins import (
     ASSETS,
@@ -24,7 +24,7 @@ from monarch_titan.config.origins import (
     record_all_set,
     set_value,
 )
-from monarch_titan.config.published import outer_settings
+from monarch_titan.config.pretrained_defaults import outer_settings
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.config.writer import replaced_in
 from monarch_titan.runtime.import_path import imported

@@ -8,13 +8,13 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
+from monarch_titan.config.checkpoint_defaults import turn_on_checkpoints
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.origins import PYTHON, options_chosen
 from monarch_titan.config.outer_momentum import drop_outer_momentum
 from monarch_titan.config.program import complete
-from monarch_titan.config.saving import turn_on_checkpoints
 from monarch_titan.options.overlay import check_types
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.resume.previous import previous_of

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.assets import ASSETS, TOKENIZER, saved_assets
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import CONFIG
 from monarch_titan.config.writer import named_tokenizer
 from monarch_titan.errors import ConfigError

@@ -13,7 +13,7 @@ from typing import Any
 import tomli
 
 from monarch_titan.checkpoints.folder.assets import MODEL, TOKENIZER, saved_assets
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import CONFIG
 from monarch_titan.config.loader import base_config, load_given
 from monarch_titan.config.sources import with_bases, with_overrides

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
-from monarch_titan.control.causes import FailureKind, kind_of
-from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger, Positions
-from monarch_titan.control.recovery import Action
-from monarch_titan.control.sources import RecoverySources
+from monarch_titan.control.failure_causes import FailureKind, kind_of
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
+from monarch_titan.control.recovery_sources import RecoverySources
+from monarch_titan.control.restart_policy import Action
 from monarch_titan.errors import message_of, one_line
 from monarch_titan.runtime.tasks import cancel
 

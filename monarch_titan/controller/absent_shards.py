@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from monarch_titan.control.contracts import DataPositions
 from monarch_titan.control.data_positions import DataLedger
-from monarch_titan.control.reports import ShardOpened
+from monarch_titan.control.trainer_reports import ShardOpened
 from monarch_titan.controller.replica_record import ReplicaRecord
 from monarch_titan.runtime.tasks import ConditionSignal, broadcast
 

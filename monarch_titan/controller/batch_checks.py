@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from monarch_titan.control.reports import FIRST_BATCHES, BatchRead
+from monarch_titan.control.trainer_reports import FIRST_BATCHES, BatchRead
 
 SURE = 3
 """The different batches that two shards must have in common. Constant data for a test has only one."""

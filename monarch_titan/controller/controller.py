@@ -19,7 +19,6 @@ from monarch_titan.control.contracts import (
     ReplicaFailure,
     ReplicasWanted,
 )
-from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import (
     BatchesCleared,
@@ -43,8 +42,9 @@ from monarch_titan.control.events import (
     WriteFailed,
 )
 from monarch_titan.control.folder.requests import RequestRefused
-from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.reports import (
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
+from monarch_titan.control.trainer_reports import (
     AtStep,
     BatchesLoaded,
     BatchRead,
@@ -62,13 +62,13 @@ from monarch_titan.control.reports import (
 from monarch_titan.controller.absent_shards import AbsentShards
 from monarch_titan.controller.batch_checks import BatchChecks
 from monarch_titan.controller.end_barrier import EndBarrier
-from monarch_titan.controller.failures.decision import FailureDecision
+from monarch_titan.controller.failures.blame import FailureDecision
+from monarch_titan.controller.failures.final_message import SavedBatches
 from monarch_titan.controller.failures.history import FailureHistory
 from monarch_titan.controller.failures.incidents import FailureIncident
 from monarch_titan.controller.failures.suspect_hosts import SuspectHosts
-from monarch_titan.controller.failures.verdict import SavedBatches
 from monarch_titan.controller.full_restart import FullRestart
-from monarch_titan.controller.lighthouse import LighthouseSupervisor
+from monarch_titan.controller.lighthouse_restart import LighthouseSupervisor
 from monarch_titan.controller.replica_launcher import ReplicaLauncher
 from monarch_titan.controller.replica_record import InitialState, LeaveReason, ReplicaAttempt, ReplicaRecord
 from monarch_titan.controller.run_outcome import RunOutcome

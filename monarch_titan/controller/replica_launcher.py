@@ -20,9 +20,16 @@ from monarch_titan.control.contracts import (
     lost_already,
 )
 from monarch_titan.control.data_positions import DataLedger, Positions
-from monarch_titan.control.recovery import Action
-from monarch_titan.control.sources import CheckpointSource, NextQuorum, OwnCopy, PeerCopy, PeerSource, RecoverySources
-from monarch_titan.controller.lighthouse import LighthouseSupervisor
+from monarch_titan.control.recovery_sources import (
+    CheckpointSource,
+    NextQuorum,
+    OwnCopy,
+    PeerCopy,
+    PeerSource,
+    RecoverySources,
+)
+from monarch_titan.control.restart_policy import Action
+from monarch_titan.controller.lighthouse_restart import LighthouseSupervisor
 from monarch_titan.controller.replica_record import ReplicaRecord
 from monarch_titan.controller.spares import LaunchedReplica, SparePool
 from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled, first_result

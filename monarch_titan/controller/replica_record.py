@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-from monarch_titan.control.causes import FailureKind
 from monarch_titan.control.contracts import HostAllocation, ReplicaFailure, ReplicaHandle
-from monarch_titan.control.copies import CopyRecord
-from monarch_titan.control.reports import (
+from monarch_titan.control.failure_causes import FailureKind
+from monarch_titan.control.in_memory_checkpoint_rules import CopyRecord
+from monarch_titan.control.trainer_reports import (
     AtStep,
     CopyKept,
     OuterStepCommitted,

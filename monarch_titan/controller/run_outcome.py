@@ -15,10 +15,10 @@ from monarch_titan.control.events import (
     SpikePersisted,
 )
 from monarch_titan.controller.end_barrier import EndBarrier
-from monarch_titan.controller.failures.decision import FailureDecision
+from monarch_titan.controller.failures.blame import FailureDecision
+from monarch_titan.controller.failures.final_message import FatalFailure, SavedBatches
 from monarch_titan.controller.failures.history import FailureHistory
 from monarch_titan.controller.failures.incidents import FailureBlame, FailureIncident
-from monarch_titan.controller.failures.verdict import FatalFailure, SavedBatches
 from monarch_titan.controller.full_restart import FullRestart
 from monarch_titan.controller.replica_record import ReplicaRecord
 from monarch_titan.controller.wait_limits import WaitLimits

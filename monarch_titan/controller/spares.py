@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from monarch_titan.control.contracts import ClusterHandle, HostAllocation, LaunchSettings, ReplicaFailure, ReplicaHandle
 from monarch_titan.control.events import Event, SpareFailed, SpareLeft
-from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from monarch_titan.controller.failures.history import FailureHistory
 from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled
 from monarch_titan.runtime.timeouts import ASSIGN_SECONDS

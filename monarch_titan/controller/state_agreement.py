@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from monarch_titan.control.contracts import ReplicaFailure
-from monarch_titan.control.copies import StateFault
 from monarch_titan.control.events import Event, ReplicasDiffer
 from monarch_titan.control.fingerprint import difference, right_members
-from monarch_titan.control.reports import MembersDiffer, OuterStepCommitted, StateAdopted
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
+from monarch_titan.control.trainer_reports import MembersDiffer, OuterStepCommitted, StateAdopted
 from monarch_titan.controller.replica_record import ReplicaRecord
 
 # Number of recent outer steps kept for comparison. A month of them would exhaust the memory.

@@ -19,8 +19,8 @@ from dataclasses import dataclass, field, replace
 
 from monarch_titan.control.contracts import WindowLimit
 from monarch_titan.control.events import Event, ReplicaSlow
-from monarch_titan.control.recovery import WINDOW_FACTOR, RecoveryPolicy
-from monarch_titan.control.reports import WindowTimed
+from monarch_titan.control.restart_policy import WINDOW_FACTOR, RecoveryPolicy
+from monarch_titan.control.trainer_reports import WindowTimed
 from monarch_titan.controller.replica_record import ReplicaRecord
 from monarch_titan.runtime.tasks import broadcast, cancel
 from monarch_titan.runtime.timeouts import MIN_GRACE_SECONDS

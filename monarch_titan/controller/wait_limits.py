@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from monarch_titan.control.events import Event, OutageBegan
-from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.restart_policy import RecoveryPolicy
 from monarch_titan.controller.replica_record import ReplicaRecord
 from monarch_titan.errors import RunFailed
 from monarch_titan.runtime.tasks import ConditionSignal

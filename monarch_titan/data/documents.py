@@ -20,7 +20,7 @@ from monarch_titan.data.chat_rows import (
     other_fields,
     read_chat,
 )
-from monarch_titan.data.text_content import MAX_BAD_SHARE, REPLACEMENT, UTF_8, bom_encoding
+from monarch_titan.data.decompression import MAX_BAD_SHARE, REPLACEMENT, UTF_8, bom_encoding
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ import os
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace
 
+from monarch_titan.data.decompression import UTF_8
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
-from monarch_titan.data.text_content import UTF_8
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.options.given import require

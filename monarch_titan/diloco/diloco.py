@@ -16,7 +16,7 @@ A parameter that a user's code has edited gets the plain mean: see ``rank.weight
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
 global parameters and the momentum are float32: 8 bytes per local parameter, on the GPU or in host memory
-(``placement.py``). FP8 error feedback adds 4 bytes for ``OuterState.residual``, the replica's last
+(``outer_state_placement.py``). FP8 error feedback adds 4 bytes for ``OuterState.residual``, the replica's last
 quantization error, which is added to its next pseudo-gradient. The buffer takes the 4 bytes of the gradients.
 
 With a delay, the buffer is sent that many inner steps before the outer step while training continues. The updates of
@@ -49,7 +49,7 @@ from typing import Any
 import torch
 from torch.distributed import ReduceOp
 
-from monarch_titan.control.copies import MEMORY_SHARE
+from monarch_titan.control.in_memory_checkpoint_rules import MEMORY_SHARE
 from monarch_titan.diloco.differing_edits import MembersEdits
 from monarch_titan.diloco.float_buffers import FloatBuffers
 from monarch_titan.diloco.fragments import Fragment, ParameterSurvey, split
@@ -57,7 +57,7 @@ from monarch_titan.diloco.orthogonalize import Orthogonalizer
 from monarch_titan.diloco.outer_check import OuterStepCheck
 from monarch_titan.diloco.outer_optimizer import is_custom, outer_optimizer, ramped_momentum
 from monarch_titan.diloco.outer_state import FLOAT32_BYTES, RESIDUAL, OuterState, sizes_of
-from monarch_titan.diloco.placement import OuterStatePlacement
+from monarch_titan.diloco.outer_state_placement import OuterStatePlacement
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
 from monarch_titan.quorum.all_reduce import QuorumAllReduce, has_error_feedback
@@ -77,7 +77,7 @@ from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import digest, from_all_ranks, local, on_device, on_side_stream, quick_checksum
 from monarch_titan.rank.weight_edits import WeightEdits
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.snapshot import identity
+from monarch_titan.snapshots.serialization import identity
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.matrices import block_matrices
 

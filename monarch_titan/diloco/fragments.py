@@ -20,7 +20,7 @@ from monarch_titan.rank.tensors import (
     rank_count,
     ranks_per_shard,
 )
-from monarch_titan.snapshots.snapshot import is_plain
+from monarch_titan.snapshots.serialization import is_plain
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import FaultTolerance

@@ -1,7 +1,7 @@
 """The outer state of one fragment: global parameters, the outer optimizer's state and FP8's residual.
 
-It is on the parameters' device or in host memory (``placement.py``). All arithmetic runs on the device, so the place
-changes no bit. From host memory, an outer step passes over the state twice:
+It is on the parameters' device or in host memory (``outer_state_placement.py``). All arithmetic runs on the
+device, so the place changes no bit. From host memory, an outer step passes over the state twice:
 
     before the sum    global parameters in: their checksum, their distance, and the pseudo-gradient      4 bytes
     after the vote    these and the momentum in, a piece at a time: its checksum, the step, its check,
@@ -35,7 +35,7 @@ from monarch_titan.rank.tensors import (
     quick_checksums,
     shard_like,
 )
-from monarch_titan.snapshots.snapshot import VERSION
+from monarch_titan.snapshots.serialization import VERSION
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import FaultTolerance, Float8Comm

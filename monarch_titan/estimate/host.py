@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from monarch_titan.control.copies import MEMORY_SHARE
+from monarch_titan.control.in_memory_checkpoint_rules import MEMORY_SHARE
 from monarch_titan.estimate.throughput import find_gpu
 from monarch_titan.titan import installed
 

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from monarch_titan.control.copies import MEMORY_SHARE, SLOTS
+from monarch_titan.control.in_memory_checkpoint_rules import MEMORY_SHARE, SLOTS
 from monarch_titan.diloco.outer_optimizer import is_custom
 from monarch_titan.estimate import orthogonalizing
 from monarch_titan.estimate.throughput import capacity

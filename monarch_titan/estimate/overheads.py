@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from monarch_titan.control.copies import CopySchedule, automatic_interval
+from monarch_titan.control.in_memory_checkpoint_rules import CopySchedule, automatic_interval
 from monarch_titan.estimate.memory import FP32, OUTER_STATE, SAVED_GRADIENTS, SENT_AHEAD
 from monarch_titan.estimate.rates import HardwareRates
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY, NETWORK_EFFICIENCY, OVERLAP_SLOWDOWN, GpuSpec
@@ -24,7 +24,7 @@ from monarch_titan.rank.process_groups import backend_of
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
-    from monarch_titan.estimate.job import JobEstimate, RankGroup
+    from monarch_titan.estimate.job_fit import JobEstimate, RankGroup
     from monarch_titan.training.trainer import MonarchTrainer
 
 OUTER_STEP_BYTES = 172

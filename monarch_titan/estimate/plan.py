@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import diloco_cost, overheads, repairs
-from monarch_titan.estimate.formats import format_error
-from monarch_titan.estimate.job import JobEstimate, measure
+from monarch_titan.estimate.data_reading import ReadingTime, SampledSource, seconds_for
+from monarch_titan.estimate.job_fit import JobEstimate, measure
+from monarch_titan.estimate.number_formats import format_error
 from monarch_titan.estimate.overheads import ReplicaTraffic, TrainingPause
 from monarch_titan.estimate.rates import HardwareRates
-from monarch_titan.estimate.reading import ReadingTime, SampledSource, seconds_for
 from monarch_titan.estimate.throughput import (
     NETWORK_EFFICIENCY,
     GpuSpec,

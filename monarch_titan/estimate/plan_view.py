@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from rich.filesize import decimal
 
 from monarch_titan.estimate import diloco_cost, repairs
-from monarch_titan.estimate.job import host_lines, parameter_count
+from monarch_titan.estimate.job_fit import host_lines, parameter_count
 from monarch_titan.estimate.plan import DAY, JobPlan
 from monarch_titan.estimate.throughput import ROCM
 from monarch_titan.titan import installed

@@ -14,7 +14,7 @@ import torch
 
 from monarch_titan import upstream
 from monarch_titan.estimate import overheads
-from monarch_titan.estimate.job import GIB
+from monarch_titan.estimate.job_fit import GIB
 from monarch_titan.estimate.rates import HardwareRates
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY, GPUS, gpu_model
 from monarch_titan.gpu_check import devices, float8_kernels, nccl, transfers

@@ -20,7 +20,7 @@ from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, FallbackUsed, Step, from_json
-from monarch_titan.estimate.job import measure
+from monarch_titan.estimate.job_fit import measure
 from monarch_titan.gpu_check.probe_process import NotFinished, ProbeFailed
 from monarch_titan.titan import installed
 

@@ -27,7 +27,7 @@ from monarch_titan.control.events import (
     SourceUsed,
     Step,
 )
-from monarch_titan.estimate.job import GIB, measure
+from monarch_titan.estimate.job_fit import GIB, measure
 from monarch_titan.estimate.plan import JobPlan, PlanAssumptions, plan
 from monarch_titan.estimate.rates import HardwareRates
 from monarch_titan.estimate.throughput import gpu_model

@@ -9,7 +9,7 @@ import torch
 
 from monarch_titan import upstream
 from monarch_titan.gpu_check import devices
-from monarch_titan.snapshots.memory import WriterMemory
+from monarch_titan.snapshots.memory_file import WriterMemory
 
 KINDS = ("first touch", "pinned", "pageable")
 """A snapshot into new memory, one into memory that is pinned by now, and a transfer into a plain tensor."""

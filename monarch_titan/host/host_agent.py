@@ -33,7 +33,7 @@ from monarch_titan.host.forkserver import PRELOADED, ForkServer
 from monarch_titan.host.forkserver_client import SessionCleaner
 from monarch_titan.host.host_check import KERNELS, GpuCheck, identity, unmet_requirement
 from monarch_titan.host.job_end import JobEnd
-from monarch_titan.host.orphans import AGENT_SOCKET, LocalRanks
+from monarch_titan.host.orphan_checkpoint import AGENT_SOCKET, LocalRanks
 from monarch_titan.host.probe_server import ProbeServer
 from monarch_titan.host.processes import container_memory_kills, watched
 from monarch_titan.host.rdma_cards import rdma_fault

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
 from monarch_titan.control.contracts import HostAllocation
-from monarch_titan.control.faults import send_here
-from monarch_titan.control.strikes import HostStrikes
+from monarch_titan.control.fault_injection import send_here
+from monarch_titan.control.host_strikes import HostStrikes
 from monarch_titan.launch.contracts import ADDRESS
 from monarch_titan.launch.gpu_variables import CUDA, HIP
 

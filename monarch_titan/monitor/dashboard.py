@@ -15,8 +15,8 @@ from pathlib import Path
 from socket import AF_INET, AF_INET6
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.monitor.dashboard_data import PageData
 from monarch_titan.monitor.event_file import BLOCK, EventFile
-from monarch_titan.monitor.history import PageData
 from monarch_titan.monitor.report import read_run
 from monarch_titan.runtime.file_io import COLOURS, read_tail
 

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 from monarch_titan.control import events
 from monarch_titan.errors import ConfigError
 from monarch_titan.monitor.formats import first_line
-from monarch_titan.monitor.readings import READINGS, StepReading
 from monarch_titan.monitor.replica_summary import ReplicaStatus, ReplicaSummary
+from monarch_titan.monitor.step_statistics import READINGS, StepReading
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.given import require
 from monarch_titan.runtime.timeouts import LAST_VALUES_SECONDS

@@ -16,16 +16,16 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
-from monarch_titan.checkpoints.folder.choice import newest as newest_checkpoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import newest as newest_checkpoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import read_manifests
 from monarch_titan.control.events import Event
 from monarch_titan.control.folder import requests
 from monarch_titan.errors import ConfigError
 from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.event_messages import REPEAT_TO_STOP, RunNote, missed_on_end, paragraph, skip_option
 from monarch_titan.monitor.formats import duration, loss_text
-from monarch_titan.monitor.notes import REPEAT_TO_STOP, RunNote, missed_on_end, paragraph, skip_option
 from monarch_titan.monitor.replica_summary import FailureSummary, ReplicaStatus, ReplicaSummary
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line

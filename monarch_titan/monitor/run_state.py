@@ -1,6 +1,6 @@
 """The state of a run, folded from its events.
 
-All views read this one fold. The wording of its messages is in ``notes.py``.
+All views read this one fold. The wording of its messages is in ``event_messages.py``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from monarch_titan.monitor.gpu_hours import GpuHours
 from monarch_titan.monitor.host_states import HostStates
 from monarch_titan.monitor.hour_shares import GpuTimeUse, HourShares
 from monarch_titan.monitor.outliers import DISCARDING, OutlierSummary, is_refused
-from monarch_titan.monitor.readings import StepReading
 from monarch_titan.monitor.replica_summary import (
     AFTER_FAILURE,
     ALIVE,
@@ -30,6 +29,7 @@ from monarch_titan.monitor.replica_summary import (
 )
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoints
 from monarch_titan.monitor.step_means import StepMeans
+from monarch_titan.monitor.step_statistics import StepReading
 from monarch_titan.monitor.trained_data import TrainedData
 from monarch_titan.runtime.plurals import plural
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from monarch_titan.checkpoints.folder.choice import newest
+from monarch_titan.checkpoints.folder.resume_choice import newest
 from monarch_titan.checkpoints.folder.step_files import read_manifests
 from monarch_titan.control import events
 from monarch_titan.control.folder import requests

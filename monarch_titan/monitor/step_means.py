@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from monarch_titan.control.events import OutlierFound, Step
-from monarch_titan.monitor.readings import StepReading, readings_of
+from monarch_titan.monitor.step_statistics import StepReading, readings_of
 
 MAX_STEPS = 1000
 """Maximum number of steps buffered while a replica lags behind."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from monarch_titan.control import events
-from monarch_titan.monitor.notes import RunNote, notes_on
+from monarch_titan.monitor.event_messages import RunNote, notes_on
 from monarch_titan.monitor.run_state import RunState
 
 

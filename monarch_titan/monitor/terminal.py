@@ -22,9 +22,9 @@ from rich.table import Table
 from rich.text import Text
 
 from monarch_titan.control import events
+from monarch_titan.monitor.event_messages import RunNote
 from monarch_titan.monitor.formats import duration, first_line, loss_at, loss_text
-from monarch_titan.monitor.notes import RunNote
-from monarch_titan.monitor.repeats import countdown
+from monarch_titan.monitor.repeated_failures import countdown
 from monarch_titan.monitor.replica_summary import ReplicaStatus, ReplicaSummary
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoint
 from monarch_titan.monitor.summary import RunSummary

@@ -14,7 +14,7 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control import events
 from monarch_titan.control.folder.event_log import ObserverWarning
 from monarch_titan.errors import reason_of
-from monarch_titan.monitor import repeats
+from monarch_titan.monitor import repeated_failures
 from monarch_titan.monitor.formats import first_line
 from monarch_titan.monitor.outliers import DISCARDING
 from monarch_titan.monitor.replica_summary import ReplicaStatus
@@ -101,7 +101,7 @@ class TrackerWriter:
     def _alert(self, event: events.ReplicaFailed) -> None:
         if self._writers is None:  # a resumed run may fail in its first step
             self._writers = self._open()
-        text = f"{repeats.warning(event, len(self._summary.replicas))}. The error: {first_line(event.cause)}"
+        text = f"{repeated_failures.warning(event, len(self._summary.replicas))}. The error: {first_line(event.cause)}"
         for writer in self._writers:
             writer.alert(f"{event.place} keeps failing", text, self._summary.step + self._summary.repeated_steps)
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import tomli
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.last_success import LastSuccess
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RUN_RECORD
 from monarch_titan.checkpoints.folder.step_files import read_options

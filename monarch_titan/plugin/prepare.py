@@ -16,13 +16,13 @@ from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder import users_files
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.replacement import finish_replacements
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import CONFIG
 from monarch_titan.config.checks import check_dump_folder
 from monarch_titan.config.copies import return_own_state
-from monarch_titan.config.notes import notes
+from monarch_titan.config.option_warnings import notes
 from monarch_titan.config.resolve import with_checkpoints
 from monarch_titan.config.vocabulary import require_same_vocabulary
 from monarch_titan.control.events import Event, RunStarted
@@ -31,7 +31,7 @@ from monarch_titan.control.folder.event_backlog import merge_backlogs
 from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import gpu_warnings
+from monarch_titan.estimate.job_fit import gpu_warnings
 from monarch_titan.host.forkserver_early import discard_server
 from monarch_titan.host.host_check import FLOAT8_COMM, FLOAT8_EXPERTS
 from monarch_titan.installation import versions
@@ -50,7 +50,7 @@ from monarch_titan.plugin.start_check import StartCheck
 from monarch_titan.resume.data import RunData
 from monarch_titan.resume.earlier_starts import keep_first_model, kept_checkpoint_notes
 from monarch_titan.resume.from_torchtitan import borrow, remove_borrowed
-from monarch_titan.resume.one_time import set_record
+from monarch_titan.resume.one_time_options import set_record
 from monarch_titan.resume.previous import choose, saved_run
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.run_checkpoints import resumed_event

@@ -19,13 +19,13 @@ from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.folder.last_success import LastSuccess
 from monarch_titan.control.contracts import ClusterHandle, HostShortage
 from monarch_titan.control.events import SIZE_CHANGES, Event, RunFinished
-from monarch_titan.control.faults import FaultInjector
+from monarch_titan.control.fault_injection import FaultInjector
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.control.folder.last_failure import LastFailure
 from monarch_titan.control.signals import Interrupted, begin_next_start, interruptible, terminate, uninterrupted
 from monarch_titan.controller.controller import Controller
-from monarch_titan.controller.failures.verdict import FatalFailure
+from monarch_titan.controller.failures.final_message import FatalFailure
 from monarch_titan.controller.time_limit import time_to_save
 from monarch_titan.errors import ConfigError, RunFailed, one_line
 from monarch_titan.launch.contracts import MeshLauncher

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from monarch_titan.config.checks import check
 from monarch_titan.controller.resizing import smaller_sizes
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import measure
+from monarch_titan.estimate.job_fit import measure
 from monarch_titan.estimate.plan import PlanAssumptions, plan
 from monarch_titan.launch.agents.job_queue import mixes_jobs
 from monarch_titan.launch.launcher import scheduler

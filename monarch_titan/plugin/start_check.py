@@ -6,14 +6,14 @@ import contextlib
 from collections.abc import Generator
 from typing import TYPE_CHECKING
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt
 from monarch_titan.config.checks import check, check_here, check_outcome
 from monarch_titan.config.resolve import resolve, with_checkpoints
 from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import require_same_code, to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import check_disk, check_memory
+from monarch_titan.estimate.job_fit import check_disk, check_memory
 from monarch_titan.plugin.finished import require_present_phase, require_whole_phase, require_work
 from monarch_titan.plugin.sizes import ReplicaSizes, allowed_sizes, take_size
 from monarch_titan.resume.checks import (
@@ -26,7 +26,7 @@ from monarch_titan.resume.checks import (
 )
 from monarch_titan.resume.data import RunData, list_data
 from monarch_titan.resume.earlier_starts import first_model
-from monarch_titan.resume.one_time import apply_once, chosen_for_model
+from monarch_titan.resume.one_time_options import apply_once, chosen_for_model
 from monarch_titan.resume.phase_defaults import fit_to_phase
 from monarch_titan.resume.previous import choose, looking_at
 from monarch_titan.resume.run import SavedRun

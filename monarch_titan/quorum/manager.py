@@ -17,7 +17,7 @@ import torchft
 from monarch_titan import upstream
 from monarch_titan.control.events import Quorum
 from monarch_titan.control.fingerprint import StateFingerprint, difference
-from monarch_titan.control.reports import MembersDiffer, PositionSent, QuorumFormed, QuorumRequested
+from monarch_titan.control.trainer_reports import MembersDiffer, PositionSent, QuorumFormed, QuorumRequested
 from monarch_titan.errors import reason_of
 from monarch_titan.float8.collectives import ByteTransport
 from monarch_titan.float8.regions import RegionTransport
@@ -118,7 +118,7 @@ class ReplicaManager(torchft.Manager):
         self.attempt = context.attempt
         self.client = upstream.QuorumClient(self, lambda: context.lighthouse_attempt, self._on_formed, self._ask)
         self.alone = False
-        """Whether all ranks save without a quorum: see ``host.orphans``, and ``LaunchSettings.saves_only``."""
+        """Whether all ranks save without a quorum: see ``host.orphan_checkpoint`` and ``LaunchSettings.saves_only``."""
         self.members: list[int] = []
         """Replicas of the last quorum in rank order."""
         self.held = False

@@ -21,7 +21,7 @@ from dataclasses import asdict, astuple, dataclass, field, replace
 import torch
 
 from monarch_titan.control.events import HAS_OUTLIER, BatchesCleared, Event, OutlierFound, SpikePersisted
-from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.restart_policy import RecoveryPolicy
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.quorum.manager import ReplicaManager, StateIsWrong
 from monarch_titan.quorum.outliers.base import BaseGuard

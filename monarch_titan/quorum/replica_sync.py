@@ -1,4 +1,4 @@
-"""The interface of a replica's synchronisation. ``sync.diloco`` and ``sync.gradients`` implement it with peers."""
+"""The interface of a replica's synchronisation. ``diloco`` and ``synchronous`` implement it with peers."""
 
 from __future__ import annotations
 

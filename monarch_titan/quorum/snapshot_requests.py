@@ -18,8 +18,8 @@ from typing import Any
 
 from monarch_titan.quorum.peer_status import PeerStatus, WindowActivity
 from monarch_titan.snapshots.connection import PeerRefused
-from monarch_titan.snapshots.slots import WrittenSnapshot
 from monarch_titan.snapshots.store import SnapshotLabel
+from monarch_titan.snapshots.store_client import WrittenSnapshot
 
 TIMED_STEPS = 5
 """Number of recent steps whose median duration is published."""

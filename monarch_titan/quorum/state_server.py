@@ -21,17 +21,17 @@ import torch
 from torchft.checkpointing.transport import CheckpointTransport
 
 from monarch_titan import upstream
-from monarch_titan.control.copies import StoreAddress
 from monarch_titan.control.data_interface import data_address
+from monarch_titan.control.in_memory_checkpoint_rules import StoreAddress
 from monarch_titan.errors import one_line
 from monarch_titan.quorum.peer_status import PeerStatus, WindowActivity
 from monarch_titan.quorum.snapshot_requests import SnapshotOrder, SnapshotRequests
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.runtime.timeouts import PEER_STATUS_SECONDS, RDMA_PIECE_SECONDS
 from monarch_titan.snapshots.connection import MessageConnection, PeerRefused, ThreadedServer, connect, listening_socket
-from monarch_titan.snapshots.slots import ReceivedSnapshot, SnapshotPlace
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.snapshots.store import SnapshotLabel
+from monarch_titan.snapshots.store_client import ReceivedSnapshot, SnapshotPlace
 
 MANAGER = "manager"
 """Name of the part with the state of TorchFT's manager."""

@@ -11,7 +11,7 @@ import gc
 import torch.distributed as dist
 
 from monarch_titan import upstream
-from monarch_titan.control.reports import WindowTimed
+from monarch_titan.control.trainer_reports import WindowTimed
 from monarch_titan.quorum.replica_sync import ReplicaSync
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.progress import TimeCategory

@@ -32,9 +32,9 @@ from monarch_titan.control.contracts import (
 )
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event
-from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.control.reports import TrainerReport
-from monarch_titan.control.sources import RecoverySources
+from monarch_titan.control.recovery_sources import RecoverySources
+from monarch_titan.control.restart_policy import RecoveryPolicy
+from monarch_titan.control.trainer_reports import TrainerReport
 from monarch_titan.rank.process_groups import QuorumPeers, member_name
 from monarch_titan.rank.progress import ProgressTracker, TrainingPhase
 from monarch_titan.runtime.timeouts import ORPHAN_PEER_SECONDS

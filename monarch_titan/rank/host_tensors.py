@@ -13,7 +13,7 @@ from collections.abc import Generator, Sequence
 import torch
 
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
-from monarch_titan.snapshots.memory import BlockLoan
+from monarch_titan.snapshots.memory_file import BlockLoan
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TypeVar
 
-from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.restart_policy import RecoveryPolicy
 
 T = TypeVar("T")
 

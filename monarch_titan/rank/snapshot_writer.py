@@ -22,8 +22,8 @@ from concurrent.futures import Future, wait
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.control.copies import SLOTS
 from monarch_titan.control.events import FallbackUsed, TransportLimited
+from monarch_titan.control.in_memory_checkpoint_rules import SLOTS
 from monarch_titan.options.sections import Monarch
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.progress import TrainingPhase
@@ -31,9 +31,9 @@ from monarch_titan.rank.tensors import from_all_ranks, on_side_stream
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.connection import socket_path
 from monarch_titan.snapshots.rdma import RdmaTransport
-from monarch_titan.snapshots.slots import RankSlots, WrittenSnapshot
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.snapshots.store import SnapshotLabel
+from monarch_titan.snapshots.store_client import RankSlots, WrittenSnapshot
 
 logger = logging.getLogger(__name__)
 

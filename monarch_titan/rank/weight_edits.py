@@ -3,7 +3,7 @@
 An edit is part of the pseudo-gradient, and the outer optimizer would scale it and repeat it with its momentum. Taking
 it out of there would need the weights from before it. So the next outer step gives an edited parameter the plain mean
 of the replicas' values, which keeps the edit, and begins its momentum anew. Edits that differ between replicas are the
-exception: see ``outer.differing_edits``.
+exception: see ``diloco.differing_edits``.
 
 An edit shows in the sums of the *segments*, which are rows or parts of wide ones. A tensor's version would miss one
 through ``.data``, and the sum of its bits misses a factor of 2.

@@ -16,7 +16,7 @@ from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.control.contracts import HostAllocation, HostsLost, LaunchSettings, LighthouseServer
 from monarch_titan.control.events import Event, FallbackUsed, LighthouseStarted, Step
-from monarch_titan.control.reports import TrainerReport
+from monarch_titan.control.trainer_reports import TrainerReport
 from monarch_titan.host.forkserver import PRELOADED, bootstrap_command
 from monarch_titan.host.forkserver_early import take_server
 from monarch_titan.host.services import HostServices

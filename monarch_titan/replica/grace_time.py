@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from monarch_titan.checkpoints.folder import choice as checkpoints
+from monarch_titan.checkpoints.folder import resume_choice as checkpoints
 from monarch_titan.checkpoints.folder.step_files import read_manifests
 from monarch_titan.control.contracts import EndEarly, Order, SaveNow
 from monarch_titan.launch.contracts import MeshAllocation

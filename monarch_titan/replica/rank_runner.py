@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.step_files import damaged_file
-from monarch_titan.control.causes import FailureKind, kind_of
 from monarch_titan.control.contracts import (
     DataPositions,
     LaunchSettings,
@@ -23,10 +22,11 @@ from monarch_titan.control.contracts import (
     PeerGone,
     ReplicasWanted,
 )
-from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import Event
-from monarch_titan.control.reports import TrainerFinished, TrainerReport
+from monarch_titan.control.failure_causes import FailureKind, kind_of
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
+from monarch_titan.control.trainer_reports import TrainerFinished, TrainerReport
 from monarch_titan.errors import CallbackFailed
 from monarch_titan.installation.stock import with_users_line
 from monarch_titan.runtime.secret_values import fully_redacted

@@ -20,11 +20,11 @@ from monarch.spmd import SPMDActor
 from setproctitle import setproctitle
 
 from monarch_titan import upstream
-from monarch_titan.control.causes import FailureKind
 from monarch_titan.control.contracts import DataPositions, LaunchSettings, LighthouseRestarts, Order, RankDied
-from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.events import ReplicaStarted, SpareReady, SpareStarted
+from monarch_titan.control.failure_causes import FailureKind
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
 from monarch_titan.host.processes import MemoryKills, last_lines, pid_namespace, watched
 from monarch_titan.host.stacks import STOPPED, compare, innermost
 from monarch_titan.host.watchdog import send_heartbeats

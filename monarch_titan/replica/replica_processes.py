@@ -16,8 +16,8 @@ from typing import Any
 
 from monarch.actor import Port
 
-from monarch_titan.control.causes import FailureKind
 from monarch_titan.control.contracts import LaunchSettings, Order, RankDied, ReplicaFailure
+from monarch_titan.control.failure_causes import FailureKind
 from monarch_titan.host.forkserver import START_VARIABLE
 from monarch_titan.host.processes import HUNG
 from monarch_titan.launch.contracts import MeshAllocation

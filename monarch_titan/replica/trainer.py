@@ -25,8 +25,8 @@ from monarch_titan.control.contracts import LaunchSettings, Order
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.events import CodeWarning, Event
 from monarch_titan.control.folder.event_backlog import EventBacklog
-from monarch_titan.control.reports import CodeRefused, TrainerReport
-from monarch_titan.host.orphans import AGENT_SOCKET, follow_agent
+from monarch_titan.control.trainer_reports import CodeRefused, TrainerReport
+from monarch_titan.host.orphan_checkpoint import AGENT_SOCKET, follow_agent
 from monarch_titan.host.processes import pid_namespace
 from monarch_titan.host.rank_forks import allow_forks
 from monarch_titan.host.stacks import enable_dumps

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import tomli
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint, replicas_to_load
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint, replicas_to_load
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import is_within, with_source
 from monarch_titan.options.variables import variables_in

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.reader_keys import RANK, named_part, readers_in, world_size_in
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import read_manifest
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.resume.data import has_other_parts, local_sources

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint, move_aside, newest, steps_in
 from monarch_titan.checkpoints.folder.reader_keys import named_part, of_reader, readers_in, world_size_in
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint, move_aside, newest, steps_in
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import (
     BORROWED,
@@ -36,7 +36,7 @@ from monarch_titan.checkpoints.folder.step_files import (
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.quorum.state_server import MANAGER
 from monarch_titan.rank.data_position import CommittedBatches
-from monarch_titan.resume.one_time import set_record
+from monarch_titan.resume.one_time_options import set_record
 from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.file_io import link_folder, write_atomically

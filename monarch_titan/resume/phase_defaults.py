@@ -7,10 +7,10 @@ import math
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import list_data
-from monarch_titan.resume.one_time import SCHEDULE, fresh_exclusions
+from monarch_titan.resume.one_time_options import SCHEDULE, fresh_exclusions
 from monarch_titan.resume.source_tokens import tokens_in, training_sources
 from monarch_titan.titan import installed
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint, steps_in
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import is_model, step_folder
 from monarch_titan.errors import ConfigError

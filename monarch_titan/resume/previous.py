@@ -1,4 +1,4 @@
-"""Asks ``saved`` which checkpoint a configuration resumes from. This module loads neither torch nor TorchTitan."""
+"""Finds the checkpoint that a configuration resumes from. This module loads neither torch nor TorchTitan."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.bucket.objects import Bucket
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.options.given import SourcedValue, leaves
 from monarch_titan.resume.plain import or_plain

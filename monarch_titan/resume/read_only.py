@@ -11,8 +11,8 @@ from pathlib import Path
 from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
 from monarch_titan.checkpoints.folder.announced import AnnouncedCheckpoints
-from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.history import RunHistory, new_id
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.checkpoints.folder.step_files import is_borrowed
 from monarch_titan.errors import ConfigError

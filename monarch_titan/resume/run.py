@@ -18,7 +18,8 @@ from monarch_titan.checkpoints.bucket.objects import Bucket
 from monarch_titan.checkpoints.bucket.owner import UrlInUse
 from monarch_titan.checkpoints.bucket.run_bucket import OtherRun, RunBucket
 from monarch_titan.checkpoints.folder.announced import AnnouncedCheckpoints
-from monarch_titan.checkpoints.folder.choice import (
+from monarch_titan.checkpoints.folder.history import HistoryUnreadable, RunHistory, RunStart, new_id
+from monarch_titan.checkpoints.folder.resume_choice import (
     ResumePoint,
     for_replicas,
     move_aside,
@@ -26,7 +27,6 @@ from monarch_titan.checkpoints.folder.choice import (
     newest_worth_keeping,
     set_aside,
 )
-from monarch_titan.checkpoints.folder.history import HistoryUnreadable, RunHistory, RunStart, new_id
 from monarch_titan.checkpoints.folder.run_folder import RunFolder, local_name
 from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt, RankManifest, is_positions, step_of
 from monarch_titan.errors import ConfigError, reason_of

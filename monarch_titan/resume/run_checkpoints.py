@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.bucket.mover import TransferResult
 from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
-from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.positions import ledger
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt
 from monarch_titan.control.contracts import CheckpointDamage, RestartCheckpoint
 from monarch_titan.control.data_positions import DataLedger
@@ -22,7 +22,7 @@ from monarch_titan.errors import ConfigError, RunFailed, reason_of
 from monarch_titan.resume.checks import SKIP_DATA, adapt
 from monarch_titan.resume.damaged_files import SavedFiles
 from monarch_titan.resume.data import list_data
-from monarch_titan.resume.one_time import apply_once
+from monarch_titan.resume.one_time_options import apply_once
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.resume.source_tokens import continue_sources
 from monarch_titan.runtime import shared_files

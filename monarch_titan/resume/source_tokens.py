@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_record import SourceTokens
 from monarch_titan.data.reading.sampling import measure, sequences_in
 from monarch_titan.data.reading.text_files import Corpus
@@ -13,7 +13,7 @@ from monarch_titan.data.selection.manifest import ListedSource
 from monarch_titan.data.sources import ConfiguredSource, readable
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import RunData, list_data, local_sources
-from monarch_titan.resume.one_time import set_record
+from monarch_titan.resume.one_time_options import set_record
 from monarch_titan.titan import installed
 from monarch_titan.titan.rules.common_rules import known_tokenizer
 

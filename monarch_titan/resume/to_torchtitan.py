@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
 from monarch_titan.checkpoints.folder.reader_keys import RANK, named_part, readers_in, world_size_in
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint, steps_in
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data_layout import loader_states, merged
 from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft, note_handed_over

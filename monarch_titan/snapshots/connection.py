@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Self, TypeAlias
 
 from monarch_titan import upstream
-from monarch_titan.control.copies import StoreAddress
+from monarch_titan.control.in_memory_checkpoint_rules import StoreAddress
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import COPY_CONNECT_SECONDS, COPY_SILENCE_SECONDS
 

@@ -23,7 +23,7 @@ from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.timeouts import RDMA_PIECE_SECONDS, RDMA_PROBE_SECONDS
 from monarch_titan.snapshots.connection import MessageConnection, PeerRefused
-from monarch_titan.snapshots.memory import SharedMapping, WriterMemory
+from monarch_titan.snapshots.memory_file import SharedMapping, WriterMemory
 from monarch_titan.snapshots.transfer import ByteMove, Piece, in_parallel, pieces
 
 T = TypeVar("T")

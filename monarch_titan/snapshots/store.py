@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, TypeAlias
 import xxhash
 
 from monarch_titan import upstream
-from monarch_titan.control.copies import MEMORY_SHARE
+from monarch_titan.control.in_memory_checkpoint_rules import MEMORY_SHARE
 from monarch_titan.snapshots.connection import MessageConnection, PeerRefused
 from monarch_titan.snapshots.host_memory import available_bytes
 

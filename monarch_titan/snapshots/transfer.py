@@ -11,7 +11,7 @@ import xxhash
 
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.connection import MessageConnection
-from monarch_titan.snapshots.memory import WriterMemory, round_up
+from monarch_titan.snapshots.memory_file import WriterMemory, round_up
 from monarch_titan.snapshots.store import steps
 
 CONNECTIONS = 8

@@ -8,7 +8,7 @@ from typing import Any
 
 from packaging.version import Version
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import PACKAGE_VERSION
 from monarch_titan.options.given import is_within, lookup
 from monarch_titan.stored.config import read_as_written

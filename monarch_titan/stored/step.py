@@ -13,8 +13,8 @@ import json
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
 from monarch_titan.checkpoints.folder.reader_keys import readers_in
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.retention import complete_step_dirs
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import (

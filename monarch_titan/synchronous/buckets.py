@@ -14,7 +14,7 @@ from torch.distributed.fsdp import FSDPModule
 
 from monarch_titan import upstream
 from monarch_titan.rank.tensors import local
-from monarch_titan.snapshots.snapshot import is_plain
+from monarch_titan.snapshots.serialization import is_plain
 
 MIN_NUMEL = 2**18
 """Layers are joined until a bucket has this many elements. A smaller sum would take less time than its launch."""

@@ -19,7 +19,7 @@ from monarch_titan import upstream
 from monarch_titan.installation.stock import users_methods
 from monarch_titan.options.overlay import derive
 from monarch_titan.runtime.assignments import replaced
-from monarch_titan.titan import compat, moves
+from monarch_titan.titan import compat, moved_names
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import BuildShard, DataloaderOptions, TitanOptions
 from monarch_titan.titan.model.model_parts import local
@@ -160,7 +160,7 @@ class BaseAdapter:
     def _become_replica(self) -> None:
         """Hold back the trackers and notify the subclass. A replica calls this once its process group exists."""
         self.tracked_metrics = self.config.metrics  # for start_trackers: a spare does not know its folder yet
-        no_trackers = {"loggers": []} if moves.since(5) else {"enable_tensorboard": False, "enable_wandb": False}
+        no_trackers = {"loggers": []} if moved_names.since(5) else {"enable_tensorboard": False, "enable_wandb": False}
         self.config.metrics = replace(self.config.metrics, **no_trackers)
         compat.skip_final_sleep()  # the controller waits for all ranks
         self._on_process_group()
@@ -175,7 +175,7 @@ class BaseAdapter:
 
     def ignoring_idle_ranks(self) -> contextlib.AbstractContextManager[None]:
         """Return the context for a step in which a rank may have no labels, whose 0/0 would be the largest loss."""
-        name = "dist_max_tensor" if moves.since(5) else "dist_max"
+        name = "dist_max_tensor" if moved_names.since(5) else "dist_max"
         largest = getattr(dist_utils, name)
 
         def largest_number(value: torch.Tensor, *arguments: Any, **keywords: Any) -> Any:
@@ -216,7 +216,10 @@ class BaseAdapter:
 
     def throughput_counters(self) -> dict[str, Any]:
         """Return the attributes with which the metrics processor measures the speed since the last logged step."""
-        names = ("ntokens_since_last_log", moves.attribute("observability.metrics.MetricsProcessor.time_last_log"))
+        names = (
+            "ntokens_since_last_log",
+            moved_names.attribute("observability.metrics.MetricsProcessor.time_last_log"),
+        )
         return {name: value for name, value in vars(self.metrics_processor).items() if name in names}
 
     def loss_ignores_padding(self, data: DataloaderOptions | None) -> bool:

@@ -27,7 +27,7 @@ from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.assets import TOKENIZER, saved_assets
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.step_files import PARTIAL, read_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.installation.stock import is_stock

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.installation import versions
 from monarch_titan.installation.titan_releases import RELEASES, newest_for
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 
 if TYPE_CHECKING:
     import torch
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 
 def version() -> str:
     """Return the folder for the installed TorchTitan: ``v3`` or ``v4``."""
-    return moves.release().adapter
+    return moved_names.release().adapter
 
 
 def release() -> str:
     """Return the name of the release whose option names ``convert`` writes."""
-    return f"TorchTitan {moves.release().version}"
+    return f"TorchTitan {moved_names.release().version}"
 
 
 def description() -> str:
@@ -49,13 +49,15 @@ def release_notes() -> list[str]:
 
 def mfu_notes() -> list[str]:
     """Return a note if TorchTitan's log counts the operations of a token otherwise than ``plan`` does."""
-    note = f"{moves.release().name} logs a lower MFU at this speed: it counts only the keys that a token attends to."
-    return [note] if moves.since(5) else []
+    note = (
+        f"{moved_names.release().name} logs a lower MFU at this speed: it counts only the keys that a token attends to."
+    )
+    return [note] if moved_names.since(5) else []
 
 
 def weights_layout() -> int:
     """Return a number that is equal for the releases which load each other's checkpoints."""
-    return moves.release().weights
+    return moved_names.release().weights
 
 
 @contextlib.contextmanager

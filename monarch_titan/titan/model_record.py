@@ -13,7 +13,7 @@ from torchtitan.config import Configurable
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.hf.backend import is_backend
 from monarch_titan.titan.hf.hugging_face import write_json
 from monarch_titan.titan.hf.transformers_config import SWIGLU_LIMIT, try_describe
@@ -31,7 +31,7 @@ Other classes, such as attention kernels, are only different ways to compute the
 
 
 CONSTANTS = (
-    *("eps", "elementwise_affine", "theta", "scaling", "sliding_window_size", moves.attribute(SWIGLU_LIMIT)),
+    *("eps", "elementwise_affine", "theta", "scaling", "sliding_window_size", moved_names.attribute(SWIGLU_LIMIT)),
     *("score_func", "route_norm", "route_scale", "top_k"),
 )
 """Options of modules that change what the same weights compute."""

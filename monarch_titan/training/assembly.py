@@ -32,12 +32,12 @@ from monarch_titan.training.batches.finite_data import FiniteData
 from monarch_titan.training.batches.one_pass import OnePass
 from monarch_titan.training.batches.replica_data import ReplicaData, SharedData
 from monarch_titan.training.loop import TrainLoop
-from monarch_titan.training.recovery.copy_contents import CopyContents
-from monarch_titan.training.recovery.healing import frozen_parameters
+from monarch_titan.training.recovery.in_memory_checkpoint_contents import CopyContents
 from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints
 from monarch_titan.training.recovery.recovery import StateRecovery
 from monarch_titan.training.recovery.rejoin import WindowRejoin
 from monarch_titan.training.recovery.snapshot_sizes import healing_bytes
+from monarch_titan.training.recovery.trainer_state import frozen_parameters
 from monarch_titan.training.saving.background import CheckpointContents
 from monarch_titan.training.saving.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.saving.recorder import RunRecorder

@@ -14,11 +14,11 @@ import torch
 import xxhash
 
 from monarch_titan.control.events import CodeWarning
-from monarch_titan.control.reports import BatchRead, CodeRefused
+from monarch_titan.control.trainer_reports import BatchRead, CodeRefused
 from monarch_titan.errors import ConfigError
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.runtime.timeouts import REFUSAL_SECONDS
-from monarch_titan.snapshots.snapshot import as_bytes, is_plain
+from monarch_titan.snapshots.serialization import as_bytes, is_plain
 
 logger = logging.getLogger(__name__)
 

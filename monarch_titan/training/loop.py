@@ -26,7 +26,7 @@ import torch
 
 from monarch_titan import upstream
 from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState
-from monarch_titan.control.reports import AtStep, BatchesLoaded, TrainerFinished
+from monarch_titan.control.trainer_reports import AtStep, BatchesLoaded, TrainerFinished
 from monarch_titan.options.sections import Monarch
 from monarch_titan.quorum.manager import PeersFinished, TooFewReplicas
 from monarch_titan.quorum.outliers.meter import StepLoss
@@ -41,9 +41,9 @@ from monarch_titan.snapshots.host_memory import return_free_memory
 from monarch_titan.synchronous.gradients import NoGradients, StepSuperseded
 from monarch_titan.titan import bases
 from monarch_titan.training.batches.replica_data import ReplicaData, TrainStep
-from monarch_titan.training.recovery.healing import optimizer_tensors
 from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints
 from monarch_titan.training.recovery.recovery import StateRecovery
+from monarch_titan.training.recovery.trainer_state import optimizer_tensors
 
 
 @dataclass(kw_only=True)

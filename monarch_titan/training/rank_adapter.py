@@ -19,8 +19,8 @@ from typing import Any, Protocol
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.control.copies import CopyLost, StateFault
 from monarch_titan.control.events import WriteFailed
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLost, StateFault
 from monarch_titan.errors import CallbackFailed, one_line
 from monarch_titan.installation.stock import is_stock, is_stock_module, names_in, users_methods
 from monarch_titan.quorum.manager import ReplicaManager, StateIsWrong
@@ -67,9 +67,9 @@ from monarch_titan.training.code_checks import (
 )
 from monarch_titan.training.loop import TrainLoop
 from monarch_titan.training.metrics import StepReporter, wandb_names
-from monarch_titan.training.recovery.healing import trainer_parts
 from monarch_titan.training.recovery.pinning import pin_slots
 from monarch_titan.training.recovery.registered_states import RegisteredStates
+from monarch_titan.training.recovery.trainer_state import trainer_parts
 from monarch_titan.training.recovery.window_start import WindowStart
 from monarch_titan.training.saving.checkpointer import ReplicaCheckpoints, early_loads
 from monarch_titan.training.saving.rank_layout import RankLayout

@@ -11,7 +11,7 @@ import torch
 from torchft.process_group import ProcessGroupDummy
 
 from monarch_titan.control.events import OuterStep, Step
-from monarch_titan.control.reports import OuterStepCommitted
+from monarch_titan.control.trainer_reports import OuterStepCommitted
 from monarch_titan.quorum import manager
 from monarch_titan.rank.context import ReplicaAssignment
 from monarch_titan.training.trainer import MonarchTrainer

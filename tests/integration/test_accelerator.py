@@ -66,7 +66,7 @@ SNAPSHOTS = """
 import gc, os, tempfile, torch
 from monarch_titan.options.sections import Monarch
 from monarch_titan.snapshots import memory
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.host.services import HostServer
 from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
@@ -111,7 +111,7 @@ import os, tempfile, time, torch
 from monarch_titan import upstream
 from monarch_titan.host.services import HostServer
 from monarch_titan.options.sections import Monarch
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from tests.support.stores import context_of

@@ -7,7 +7,7 @@ import shutil
 import pytest
 import torch
 
-from monarch_titan.checkpoints.folder.choice import newest
+from monarch_titan.checkpoints.folder.resume_choice import newest
 from monarch_titan.checkpoints.folder.step_files import manifest_path
 from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, Resumed, Step
 from tests.support.in_trainers.mishaps import SAVE_STAGES, mishap

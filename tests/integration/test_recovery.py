@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from monarch_titan.checkpoints.folder.choice import newest_step_dir
+from monarch_titan.checkpoints.folder.resume_choice import newest_step_dir
 from monarch_titan.control.events import (
     CopyRestored,
     OuterStep,

@@ -21,7 +21,7 @@ from monarch_titan.control.events import (
     RunStarted,
     Step,
 )
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from tests.support import RELEASED_RUNS, python_with, s3
 from tests.support.runs.harness import NO_COPIES, TrainingRun
 from tests.support.runs.released import assert_continues_with_its_losses, assert_has_its_losses, unpack
@@ -38,7 +38,7 @@ JOBS = {
     "11c887a7": ARCHIVES / "released_format_4_jobs.tar.xz",
     "5b9aeb1b": ARCHIVES / "released_0.5.0_jobs.tar.xz",
     "267767a0": ARCHIVES / "released_0.6.0_jobs.tar.xz",
-    "67ffcbf3": RELEASED_RUNS[moves.release().minor] / "released_0.7.0_jobs.tar.xz",
+    "67ffcbf3": RELEASED_RUNS[moved_names.release().minor] / "released_0.7.0_jobs.tar.xz",
 }
 """Commit -> the jobs that it wrote on this TorchTitan, or else on 0.4. The files' times keep their order."""
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.checkpoints.folder.choice import newest
+from monarch_titan.checkpoints.folder.resume_choice import newest
 from monarch_titan.control.events import (
     OuterStep,
     ReplicaFailed,

@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted, Step
 from monarch_titan.controller.straggler_replacement import SLOW_WINDOWS
-from monarch_titan.monitor.history import MEAN, PageData
+from monarch_titan.monitor.dashboard_data import MEAN, PageData
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
 from tests.support.runs.harness import TrainingRun

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint, newest
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint, newest
 from monarch_titan.control.events import (
     HostsLent,
     OuterStep,

@@ -3,7 +3,7 @@
 import torch
 
 from monarch_titan.rank.state_parts import StateScope, StateTable
-from monarch_titan.training.recovery.healing import trainer_parts
+from monarch_titan.training.recovery.trainer_state import trainer_parts
 from tests.support.titan import LRSchedulersContainer, optimizers
 
 

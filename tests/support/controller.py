@@ -23,11 +23,13 @@ from monarch_titan.control.contracts import (
     SaveNow,
     WindowLimit,
 )
-from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import Event, OuterStep, ReplicaState, Step
 from monarch_titan.control.fingerprint import StateFingerprint
-from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.reports import (
+from monarch_titan.control.host_strikes import HostStrikes
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLocation
+from monarch_titan.control.recovery_sources import OwnCopy
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
+from monarch_titan.control.trainer_reports import (
     AtStep,
     MembersDiffer,
     OuterStepCommitted,
@@ -36,8 +38,6 @@ from monarch_titan.control.reports import (
     TrainerFinished,
     TrainerReport,
 )
-from monarch_titan.control.sources import OwnCopy
-from monarch_titan.control.strikes import HostStrikes
 from monarch_titan.controller.controller import Controller
 from monarch_titan.errors import RunFailed
 

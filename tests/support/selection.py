@@ -7,7 +7,7 @@ import re
 import pytest
 
 from monarch_titan.installation.titan_releases import RELEASES
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 
 OPTS_OUT = "not on this release"
 """Begins the reason of a skip by the mark ``since`` or ``until``."""
@@ -27,7 +27,7 @@ def pytest_addoption(parser):
 
 def pytest_ignore_collect(collection_path):
     """Leave out the folders with the name of another release's adapter, which import what this release lacks."""
-    others = {each.adapter for each in RELEASES} - {moves.release().adapter}
+    others = {each.adapter for each in RELEASES} - {moved_names.release().adapter}
     return collection_path.name in others or None
 
 
@@ -39,7 +39,7 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if "warm_process" in item.fixturenames:
             item.add_marker("integration")
-        if reason := _opt_out(item, moves.release().minor):
+        if reason := _opt_out(item, moved_names.release().minor):
             item.add_marker(pytest.mark.skip(reason=f"{OPTS_OUT}: {reason}"))
     if runs != "all":
         selected = [item for item in items if _is_in_ci(item) == (runs == "ci")]

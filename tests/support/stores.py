@@ -13,8 +13,8 @@ import pytest
 
 from monarch_titan.host.services import HostServer
 from monarch_titan.rank.context import ReplicaContext
-from monarch_titan.snapshots.slots import RankSlots
 from monarch_titan.snapshots.store import SnapshotStore
+from monarch_titan.snapshots.store_client import RankSlots
 from monarch_titan.upstream import LOOPBACK
 
 SECRET = "the secret of this run"

@@ -18,8 +18,8 @@ from monarch_titan.checkpoints.bucket.objects import BucketError, StoredFile
 from monarch_titan.checkpoints.bucket.retention import retire
 from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
 from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
-from monarch_titan.checkpoints.folder.choice import newest
 from monarch_titan.checkpoints.folder.history import RunHistory
+from monarch_titan.checkpoints.folder.resume_choice import newest
 from monarch_titan.checkpoints.folder.retention import kept_steps
 from monarch_titan.checkpoints.folder.step_files import (
     CheckpointCorrupt,

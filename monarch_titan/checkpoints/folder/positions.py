@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint, steps_in
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint, steps_in
 from monarch_titan.checkpoints.folder.step_files import (
     DATA_LAYOUT,
     CheckpointCorrupt,

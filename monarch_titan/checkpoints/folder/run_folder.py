@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from monarch_titan.checkpoints.folder.choice import ASIDE, checkpoint_steps
 from monarch_titan.checkpoints.folder.history import RunHistory
+from monarch_titan.checkpoints.folder.resume_choice import ASIDE, checkpoint_steps
 from monarch_titan.checkpoints.folder.step_files import (
     CONFIG,
     DATA_MANIFESTS,

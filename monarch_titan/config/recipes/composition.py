@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import upstream
+from monarch_titan.config.normalization import in_shape, without_headings
 from monarch_titan.config.recipes import references, yaml_files
 from monarch_titan.config.recipes.yaml_files import OptionOrigin
-from monarch_titan.config.shape import in_shape, without_headings
 from monarch_titan.config.sources import RECIPE, line_numbers, without_plus
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError, closest, message_of

@@ -10,8 +10,8 @@ from collections.abc import Generator, Iterable
 from typing import Any
 
 from monarch_titan import upstream
+from monarch_titan.config.normalization import in_shape
 from monarch_titan.config.recipes.hydra_syntax import with_hidden_variables
-from monarch_titan.config.shape import in_shape
 from monarch_titan.config.sources import COMMAND_LINE, parse_override
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.options.given import SourcedValue, key_path, leaves, lookup, merge, nested, stack, without

@@ -1,4 +1,4 @@
-"""Gathers the facts about each failure, asks ``decision.py``, and excludes or readmits the hosts that it names."""
+"""Gathers the facts about each failure, asks ``blame.py``, and excludes or readmits the hosts that it names."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from monarch_titan.control.causes import FailureKind
 from monarch_titan.control.contracts import HostAllocation, ReplicaFailure
 from monarch_titan.control.data_positions import AWAY_OUTER_STEPS, AWAY_STEPS
 from monarch_titan.control.events import Event, RepeatEnded
-from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.failure_causes import FailureKind
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from monarch_titan.controller.end_barrier import EndBarrier
-from monarch_titan.controller.failures.decision import FailureContext, FailureDecision, decide
+from monarch_titan.controller.failures.blame import FailureContext, FailureDecision, decide
 from monarch_titan.controller.failures.incidents import FailureBlame, FailureIncident, RepeatedFailure, host_sets
 from monarch_titan.controller.full_restart import FullRestart
 from monarch_titan.controller.replica_record import ReplicaRecord

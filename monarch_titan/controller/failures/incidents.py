@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from monarch_titan.control.causes import FailureKind
-from monarch_titan.control.copies import StateFault
+from monarch_titan.control.failure_causes import FailureKind
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
 from monarch_titan.runtime.timeouts import REPEAT_SECONDS, SHORTEST_REPEAT_SECONDS
 
 HANG_FACTOR = 6

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from monarch_titan.control.contracts import HostAllocation, ReplicaFailure
-from monarch_titan.control.copies import StateFault
 from monarch_titan.control.events import BatchesCleared, OutlierFound
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
 from monarch_titan.controller.replica_record import ReplicaRecord
 
 

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 
+from monarch_titan.data.decompression import PART, TextContent
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
     DataFile,
@@ -17,7 +18,6 @@ from monarch_titan.data.documents import (
 )
 from monarch_titan.data.file_ranges import FileRange, suffixes
 from monarch_titan.data.formats.text_formats import JSON_BLOCK, require_usable_row
-from monarch_titan.data.text_content import PART, TextContent
 
 OPENING = re.compile(rb"(?:\xef\xbb\xbf)?\s*\[\s*(?=\{)")
 SEPARATOR = re.compile(r"[ \t\r\n,]*")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from monarch_titan.data.decompression import UTF_8, TextContent
 from monarch_titan.data.documents import (
     CHUNK,
     CONTEXT,
@@ -14,7 +15,6 @@ from monarch_titan.data.documents import (
     read_text,
 )
 from monarch_titan.data.file_ranges import FileRange
-from monarch_titan.data.text_content import UTF_8, TextContent
 
 BEFORE = 2**11
 AFTER = 2**12

@@ -10,6 +10,7 @@ import functools
 import io
 import re
 
+from monarch_titan.data.decompression import PART, UTF_8, TextContent, has_few_bad_bytes, read_range
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
     DataFile,
@@ -22,7 +23,6 @@ from monarch_titan.data.documents import (
     read_text,
 )
 from monarch_titan.data.file_ranges import WHOLE_TEXT, FileRange
-from monarch_titan.data.text_content import PART, UTF_8, TextContent, has_few_bad_bytes, read_range
 
 TEXT_BLOCK = 2**18
 """Approximate bytes of the documents into which a longer text is cut."""

@@ -16,8 +16,8 @@ from itertools import pairwise
 import numpy
 
 from monarch_titan.data.documents import TOKEN_BYTES, DataFile, Document, DocumentBlock, ReadOptions, UnusableDocument
+from monarch_titan.data.file_handles import OpenFile
 from monarch_titan.data.file_ranges import LLM_C_HEADER, LLM_C_TYPES, FileRange, first_bytes
-from monarch_titan.data.open_files import OpenFile
 from monarch_titan.errors import ConfigError
 
 BLOCK_DOCUMENTS = 1024

@@ -17,12 +17,12 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from monarch_titan.data.decompression import TextContent
 from monarch_titan.data.documents import CHUNK, Document, DocumentBlock, DocumentChunks, FileChunks, TextChunk
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.positions import NOT_BEGUN, ChunkPlace, FileSpan, ReaderCursor
 from monarch_titan.data.reading.long_documents import chunks_of
 from monarch_titan.data.reading.text_files import Corpus, shuffled
-from monarch_titan.data.text_content import TextContent
 
 # The fractional parts of the two constants, in units of 2 ** -64.
 GOLDEN_RATIO = 0x9E3779B97F4A7C15

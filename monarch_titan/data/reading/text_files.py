@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from monarch_titan.data.chat_rows import ChatRow
+from monarch_titan.data.decompression import UTF_8
 from monarch_titan.data.documents import (
     TO_CHANGE_DATA,
     DataFile,
@@ -36,7 +37,6 @@ from monarch_titan.data.formats.rows import is_chat, open_rows
 from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import list_files
 from monarch_titan.data.selection.manifest import ListedSource, probe
-from monarch_titan.data.text_content import UTF_8
 from monarch_titan.errors import ConfigError
 
 ROW_FORMATS = ("jsonl", "parquet", "arrow")

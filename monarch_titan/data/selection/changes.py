@@ -7,6 +7,7 @@ import os
 from collections import defaultdict
 from dataclasses import dataclass, replace
 
+from monarch_titan.data.decompression import bom_encoding
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
 from monarch_titan.data.file_ranges import FileRange, first_bytes
 from monarch_titan.data.formats.json_array import is_json_array
@@ -16,7 +17,6 @@ from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import FileListing, IgnoreReason, list_files, without_compression
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry, probe
 from monarch_titan.data.selection.search import absolute
-from monarch_titan.data.text_content import bom_encoding
 
 LAST_LINE = 2**20
 """Bytes up to which the last line of JSON Lines is tested for being unfinished."""

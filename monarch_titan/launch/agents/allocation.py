@@ -12,7 +12,7 @@ from monarch_titan.launch.agents.host_network import HostNetwork
 from monarch_titan.launch.agents.host_table import HostSlot, HostTable
 from monarch_titan.launch.agents.job_queue import JobQueue
 from monarch_titan.launch.agents.lending import HostLender
-from monarch_titan.launch.agents.moves import until_move
+from monarch_titan.launch.agents.time_limit_moves import until_move
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import first_result
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, field
 
 from monarch_titan.control.events import Event, HostsChanged, HostsLeftOut
-from monarch_titan.control.strikes import HostStrikes
+from monarch_titan.control.host_strikes import HostStrikes
 from monarch_titan.launch.agents.agent_connection import AgentConnection
 from monarch_titan.launch.agents.ready_host import ReadyHost
 from monarch_titan.launch.contracts import job_owner

@@ -1,4 +1,4 @@
-"""The interface of the guard. ``outliers.guard`` implements it."""
+"""The interface of the guard. ``quorum.outlier_guard`` implements it."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from monarch_titan.quorum.outliers.rule import WindowStats
 from monarch_titan.rank.tensors import largest_magnitude, local, rank_count, ranks_per_shard, total_norm
-from monarch_titan.snapshots.snapshot import is_plain
+from monarch_titan.snapshots.serialization import is_plain
 
 MOMENTA = ("exp_avg", "momentum_buffer")
 """Keys of the momentum in the state of Adam, Muon and SGD."""

@@ -23,7 +23,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup, require, with_source
 from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.stored.config import config_text, read_config
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.configuration.names import oldest_release_for, option_name
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.saving.checkpoint_reader import kept_config, require_version
@@ -31,7 +31,7 @@ from monarch_titan.titan.user_code.inspection import builds_stock
 from monarch_titan.version import VERSION
 
 if TYPE_CHECKING:
-    from monarch_titan.checkpoints.folder.choice import ResumePoint
+    from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 
 SECTIONS = ("torchtitan", "optimizer", "lr_scheduler")
 
@@ -117,7 +117,7 @@ def keep_config_of_older_release(run: RunFolder) -> list[str]:
     with contextlib.suppress(OSError):
         # On 0.3, a user's own class may have an option with a later name, such as dataloader.repeat.
         minor = 3 if "checkpoint" in stored else oldest_release_for(with_source(stored, "")).minor
-        if stored and minor < moves.release().minor:
+        if stored and minor < moved_names.release().minor:
             backup = run.path / kept_config(minor)
             if config_text(backup) not in ("", text := config_text(run.config)):
                 notes.append(users_files.keep(backup))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from monarch_titan.options.given import lookup, require
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.stepping.muon import WITH_MUON, divide
@@ -14,8 +14,8 @@ def check_muon(config: TrainerConfig) -> None:
     options = installed.titan_options(config)
     groups = installed.muon_config().optimizer_groups(config)
     require(options.tp == 1, "parallelism.tensor_parallel_degree", f"be 1 {WITH_MUON}", options.tp)
-    require(not options.offloads, moves.path("training.enable_cpu_offload"), f"be false {WITH_MUON}", True)
-    captured = moves.path("optim.enable_cuda_graph")
+    require(not options.offloads, moved_names.path("training.enable_cpu_offload"), f"be false {WITH_MUON}", True)
+    captured = moved_names.path("optim.enable_cuda_graph")
     require(not (options.cuda_graphs and lookup(config, captured)), captured, f"be false {WITH_MUON}", True)
     names = [group["optimizer_name"] for group in recorded(config)["optimizer"]["param_groups"]]
     rule = 'be "adamw" for a configuration that has its own DistMuon'

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
 from monarch_titan.checkpoints.folder.step_files import read_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.installation.stock import is_stock

@@ -9,14 +9,16 @@ from typing import Any
 from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.fsdp import get_fsdp_reshard_after_forward_policy
 
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER, LOCAL_TEXT
 from monarch_titan.titan.contract import DataloaderOptions, TitanOptions
 
 
 def option(path: str) -> Any:
     """Return a property that reads and sets the option at a dotted path, or wherever it has moved."""
-    return property(lambda self: moves.read(self.config, path), lambda self, new: moves.write(self.config, path, new))
+    return property(
+        lambda self: moved_names.read(self.config, path), lambda self, new: moved_names.write(self.config, path, new)
+    )
 
 
 def derived(read: Callable[[Any], Any]) -> Any:
@@ -38,11 +40,11 @@ def dataset_of(section: str, loader: Any, name: object, path: Any, *, infinite: 
 
 
 def _bytes_of(dtype_option: str) -> Any:
-    return derived(lambda config: TORCH_DTYPE_MAP[moves.read(config, dtype_option)].itemsize)
+    return derived(lambda config: TORCH_DTYPE_MAP[moved_names.read(config, dtype_option)].itemsize)
 
 
 def _cuda_graphs(config: Any) -> bool:
-    return not (moves.read(config, "training.disable_cuda_graphs") or config.fault_tolerance.enable)
+    return not (moved_names.read(config, "training.disable_cuda_graphs") or config.fault_tolerance.enable)
 
 
 def _reshards(config: Any) -> bool:

@@ -6,7 +6,7 @@ import dataclasses
 from types import SimpleNamespace
 from typing import Any
 
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 
 CLASSES = {"llama": "models.common.rope.Llama3ScalingConfig", "yarn": "models.common.rope.YaRNScalingConfig"}
 
@@ -19,10 +19,10 @@ OWN = "own"
 
 def scaling_of(rope: Any) -> tuple[str, Any]:
     """Return the name of a ``RoPE.Config``'s scaling, and an object with its flat options."""
-    if not moves.since(5):
+    if not moved_names.since(5):
         return rope.scaling, rope
     for name, kind in CLASSES.items():
-        if type(rope.scaling) is moves.imported(kind):
+        if type(rope.scaling) is moved_names.imported(kind):
             options = dataclasses.asdict(rope.scaling)
             options[FACTORS[name]] = options.pop("factor")
             return name, SimpleNamespace(**options)
@@ -32,17 +32,17 @@ def scaling_of(rope: Any) -> tuple[str, Any]:
 def rope_arguments(*, dim: int, theta: float, scaling: str, **options: Any) -> dict[str, Any]:
     """Convert flat options to arguments of ``RoPE.Config``."""
     common = {"dim": dim, "theta": theta}
-    if not moves.since(5):
+    if not moved_names.since(5):
         return {**common, "scaling": scaling, **options}
     if scaling == "none":
         return common
     factor = options.pop(FACTORS[scaling])
-    return {**common, "scaling": moves.imported(CLASSES[scaling])(factor=factor, **options)}
+    return {**common, "scaling": moved_names.imported(CLASSES[scaling])(factor=factor, **options)}
 
 
 def set_llama_factor(rope: Any, factor: float) -> None:
     """Set the factor of Llama's scaling in place. It does not affect another scaling."""
-    if not moves.since(5):
+    if not moved_names.since(5):
         rope.scaling_factor = factor
     elif scaling_of(rope)[0] == "llama":
         rope.scaling = dataclasses.replace(rope.scaling, factor=factor)

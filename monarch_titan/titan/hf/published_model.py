@@ -12,7 +12,7 @@ from typing import Any
 from torchtitan.models.common.config_utils import make_gqa_config
 from torchtitan.models.common.param_init import skip_param_init
 
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.compat import FlavorParts
 from monarch_titan.titan.configuration.rope import rope_arguments
 from monarch_titan.titan.hf.architecture import PublishedArchitecture
@@ -154,5 +154,5 @@ def _gpt_oss(file: PublishedArchitecture, builder: ModelBuilder, shared: dict[st
     for index, (layer, window) in enumerate(zip(layers, file.windows, strict=True)):
         attention = {"layer_id": index, "sliding_window_size": window} | file.heads() | shared
         layer.attention = builder.parts.gpt_oss_attention(**attention)
-        setattr(swiglu_of(moe_of(layer)), moves.attribute(SWIGLU_LIMIT), file.number("swiglu_limit", 7))
+        setattr(swiglu_of(moe_of(layer)), moved_names.attribute(SWIGLU_LIMIT), file.number("swiglu_limit", 7))
     return layers

@@ -6,7 +6,7 @@ import logging
 from typing import Any
 
 from monarch_titan.installation.stock import is_experiment
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.configuration.rope import scaling_of
 from monarch_titan.titan.hf.architecture import FIXED, FULL, SLIDING
@@ -199,7 +199,7 @@ def _gpt_oss(model: Any) -> dict[str, Any]:
         "intermediate_size": _expert_width(moe),
         "num_local_experts": moe.router.num_experts,
         "num_experts_per_tok": moe.router.top_k,
-        "swiglu_limit": getattr(swiglu_of(moe), moves.attribute(SWIGLU_LIMIT)),
+        "swiglu_limit": getattr(swiglu_of(moe), moved_names.attribute(SWIGLU_LIMIT)),
         "sliding_window": next(filter(None, windows), 128),
         "layer_types": [SLIDING if window else FULL for window in windows],
     }

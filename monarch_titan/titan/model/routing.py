@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from monarch_titan.checkpoints.folder.step_files import read_options, write_options
 from monarch_titan.options.given import lookup
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.contract import RouterConfigs, TitanOptions, blocks_of
 from monarch_titan.titan.hf.hugging_face import read_json
 from monarch_titan.titan.hf.transformers_config import class_name, has_sigmoid, moe_of
@@ -68,7 +68,7 @@ def routing_of(weights: Path) -> Routing | None:
 def record_routing(checkpoint: Path, folder: Path) -> None:
     """Record in a weights-only ``folder`` that it needs the routers of ``transformers``, if its checkpoint does."""
     if _recorded(checkpoint) == "transformers":
-        write_options(folder, {"torchtitan": {"routing": "transformers"}, VERSION: moves.release().minor})
+        write_options(folder, {"torchtitan": {"routing": "transformers"}, VERSION: moved_names.release().minor})
 
 
 def _chosen(options: TitanOptions) -> str | None:

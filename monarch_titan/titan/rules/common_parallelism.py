@@ -6,7 +6,7 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, require
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import TitanOptions, blocks_of
 from monarch_titan.titan.model.trained_model import own_parts
@@ -120,7 +120,10 @@ def check_chunked_loss(config: Any) -> None:
 def check_on_cpu(options: TitanOptions, checkpointer: Any, gpu_modules: list[Any]) -> None:
     """Refuse options that need a GPU, and models with one of the classes ``gpu_modules``."""
     require(
-        not options.offloads, moves.path("training.enable_cpu_offload"), "be false without a GPU to offload from", True
+        not options.offloads,
+        moved_names.path("training.enable_cpu_offload"),
+        "be false without a GPU to offload from",
+        True,
     )
     mode = getattr(checkpointer, "async_mode", None)
     rule = 'be "async" or "disabled" without a GPU'

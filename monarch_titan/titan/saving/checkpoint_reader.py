@@ -16,7 +16,7 @@ from monarch_titan.checkpoints.folder.step_files import read_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.installation.titan_releases import BY_MINOR
 from monarch_titan.runtime import shared_files
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 
 VERSION = "torchtitan_version"
 """The key, recorded with the options, of TorchTitan's minor version. Checkpoints of 0.3 do not have it."""
@@ -56,23 +56,23 @@ def written_by(options: Mapping[str, Any]) -> int:
 
 
 def is_of_installed_release(options: Mapping[str, Any]) -> bool:
-    return written_by(options) == moves.release().minor
+    return written_by(options) == moved_names.release().minor
 
 
 def has_installed_layout(options: Mapping[str, Any]) -> bool:
     """Return whether the weights in such a checkpoint have the installed TorchTitan's names and shapes."""
     writer = BY_MINOR.get(written_by(options))
-    return writer is not None and writer.weights == moves.release().weights
+    return writer is not None and writer.weights == moved_names.release().weights
 
 
 def has_newer_layout(options: Mapping[str, Any]) -> bool:
-    return written_by(options) > moves.release().minor and not has_installed_layout(options)
+    return written_by(options) > moved_names.release().minor and not has_installed_layout(options)
 
 
 def require_exportable_release(checkpoint: Path) -> None:
     """Raise ConfigError if a later TorchTitan wrote a step, whose weights or ``config.toml`` this one cannot read."""
     then = written_by(read_options(checkpoint))
-    now = moves.release().minor
+    now = moved_names.release().minor
     if then > now:
         raise ConfigError(f"torchtitan must be 0.{then} to export {str(checkpoint)!r}, got 0.{now}.")
 
@@ -86,7 +86,7 @@ def require_version(options: Mapping[str, Any]) -> None:
     """Raise ConfigError if only a newer TorchTitan can load the checkpoint with these recorded options."""
     if has_newer_layout(options):
         then = written_by(options)
-        now = moves.release().minor
+        now = moved_names.release().minor
         raise ConfigError(
             f"torchtitan must be 0.{then}, as when the checkpoint was written, got 0.{now}: install TorchTitan "
             f"0.{then}, or set checkpoint.load_step to a step that TorchTitan 0.{now} wrote."

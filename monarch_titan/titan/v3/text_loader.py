@@ -12,8 +12,8 @@ from torchtitan.components.tokenizer import BaseTokenizer
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.reader_keys import require_readers
+from monarch_titan.data.decompression import UTF_8
 from monarch_titan.data.reading.packing import Sample
-from monarch_titan.data.text_content import UTF_8
 from monarch_titan.options.data import DType, Source
 from monarch_titan.titan.text.local_text import WithManifest, open_texts, reopened
 

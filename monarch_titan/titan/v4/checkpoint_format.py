@@ -13,7 +13,7 @@ from torchtitan.components.optim import LRSchedulersContainer
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.saving.checkpoint_reader import VERSION, has_installed_layout, kept_config, written_by
 from monarch_titan.titan.text import tokenizer
@@ -77,7 +77,7 @@ class CheckpointFormat:
         }
 
     def extra_records(self) -> dict[str, Any]:
-        return {VERSION: moves.release().minor, EMA: self._config.optim.ema is not None}
+        return {VERSION: moved_names.release().minor, EMA: self._config.optim.ema is not None}
 
     @property
     def _loads_into_grain(self) -> bool:
@@ -100,7 +100,7 @@ class CheckpointFormat:
 
     def _tokenizer_notes(self, previous: Mapping[str, Any]) -> list[str]:
         is_titans = tokenizer.is_stock(self._config) and lookup(previous, "torchtitan.tokenization") == "torchtitan"
-        if not is_titans or (written_by(previous) >= 5) == moves.since(5):
+        if not is_titans or (written_by(previous) >= 5) == moved_names.since(5):
             return []
         return [
             f"with {tokenizer.TORCHTITAN}, a text that begins with the BOS token gets a second one only before "
@@ -109,8 +109,8 @@ class CheckpointFormat:
 
     def _move_notes(self, previous: Mapping[str, Any]) -> list[str]:
         then = written_by(previous)
-        now = moves.release().name
-        if then >= moves.release().minor:
+        now = moved_names.release().name
+        if then >= moved_names.release().minor:
             return []
         if has_installed_layout(previous):
             return [f"the run moves from TorchTitan 0.{then} to {now}; docs/upgrading.md says how to go back"]

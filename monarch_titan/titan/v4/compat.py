@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.compat import (
     fake_ranks,
     owner,
@@ -159,7 +159,7 @@ def flavors_built_with(choices: dict[str, Any]) -> Generator[None]:
     for table, name, (flavor, *rest) in entries:
         table[name] = (functools.partial(build, flavor), *rest)
     try:
-        with _without_check_of_axes() if moves.since(5) else contextlib.nullcontext():
+        with _without_check_of_axes() if moved_names.since(5) else contextlib.nullcontext():
             yield
     finally:
         for table, name, entry in entries:

@@ -13,7 +13,7 @@ import torch
 from torch.nn.attention.flex_attention import AuxOutput, AuxRequest, BlockMask
 
 from monarch_titan import upstream
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.stepping.cpu import OutTransform, attend, block_mask, dense_mask
 from monarch_titan.titan.v4 import compat
@@ -92,7 +92,7 @@ def varlen_attention(
     is_traced = compat.is_traced(starts)  # then the row is one piece, with a mask of its documents
     sizes = [len(q_THK)] if is_traced else [size for size in starts.diff().tolist() if size]  # unused slots are empty
     window = torch.ones(max(sizes), max(sizes), dtype=torch.bool, device=q_THK.device)
-    left, right = (attention_metadata if moves.since(5) else self).window_size  # -1: no limit
+    left, right = (attention_metadata if moved_names.since(5) else self).window_size  # -1: no limit
     if left >= 0:
         window.triu_(-left)
     if right >= 0:

@@ -14,12 +14,12 @@ from torchtitan.models.common.moe.token_dispatcher import AllToAllTokenDispatche
 
 from monarch_titan.float8.token_exchange import exchange
 from monarch_titan.options.given import require
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 
 OVERRIDE = f"{__name__}.float8_dispatch"
 """The entry for ``override.imports``. It takes the argument ``element``."""
 
-GETS_GROUP = moves.since(5)
+GETS_GROUP = moved_names.since(5)
 """Whether the exchange gets its process group. It is a constant, because the exchange may be compiled."""
 
 

@@ -9,7 +9,7 @@ import dataclasses
 from typing import Any
 
 from monarch_titan.options.settings import Settings
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 
 LIST = "metrics.loggers"
 
@@ -20,17 +20,17 @@ SWITCHES = {
 
 
 def _class_of(switch: str) -> type:
-    return moves.imported(SWITCHES[switch]).Config
+    return moved_names.imported(SWITCHES[switch]).Config
 
 
 def is_on(metrics: Any, switch: str) -> bool:
-    if not moves.since(5):
+    if not moved_names.since(5):
         return getattr(metrics, switch)
     return _class_of(switch) in map(type, metrics.loggers)
 
 
 def set_switch(metrics: Any, switch: str, enable: bool) -> None:
-    if not moves.since(5):
+    if not moved_names.since(5):
         setattr(metrics, switch, enable)
     elif not enable:
         metrics.loggers = [each for each in metrics.loggers if type(each) is not _class_of(switch)]
@@ -40,7 +40,7 @@ def set_switch(metrics: Any, switch: str, enable: bool) -> None:
 
 def take_switches(config: Any, settings: Settings) -> None:
     """Apply the switches where they are no fields, and remove them from ``settings``."""
-    if not moves.since(5):
+    if not moved_names.since(5):
         return
     rule = "be [] in a file: set metrics.enable_tensorboard or enable_wandb, and add other loggers in Python"
     settings.require(settings.value(LIST) == [], LIST, rule)
@@ -51,12 +51,12 @@ def take_switches(config: Any, settings: Settings) -> None:
 
 
 def selecting_keys(config: Any) -> dict[str, Any]:
-    return {"metrics": {switch: is_on(config.metrics, switch) for switch in SWITCHES}} if moves.since(5) else {}
+    return {"metrics": {switch: is_on(config.metrics, switch) for switch in SWITCHES}} if moved_names.since(5) else {}
 
 
 def notes(config: Any) -> list[str]:
     """Return a note for each logger that would get nothing. The controller writes only to TensorBoard and W&B."""
-    if not moves.since(5) or config.monarch.tracker.replicas:
+    if not moved_names.since(5) or config.monarch.tracker.replicas:
         return []
     others = [type(each) for each in config.metrics.loggers if type(each) not in map(_class_of, SWITCHES)]
     remedy = "set monarch.tracker.replicas = true, and each replica gives it its own"
@@ -80,11 +80,11 @@ class _Loggers:
 
 def logger_of(processor: Any) -> Any:
     """Return one logger that stands for all those of a metrics processor."""
-    return _Loggers(processor.loggers) if moves.since(5) else processor.logger
+    return _Loggers(processor.loggers) if moved_names.since(5) else processor.logger
 
 
 def set_logger(processor: Any, logger: Any) -> None:
-    if moves.since(5):
+    if moved_names.since(5):
         processor.loggers = [logger]
     else:
         processor.logger = logger

@@ -12,7 +12,7 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.parallelism_context import DistributedTopology, ParallelismContext
 from torchtitan.tools.utils import set_default_dtype
 
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model.model_parts import BaseMetaModel, RankModel, as_config_errors, import_overrides
 from monarch_titan.titan.v4 import compat, models
@@ -52,11 +52,13 @@ class MetaModel(BaseMetaModel):
         return ParallelismContext.from_config(self.config.parallelism, topology, dump_folder=self.config.dump_folder)
 
     def _build(self) -> Any:
-        dtype = TORCH_DTYPE_MAP[moves.read(self.config, "training.dtype")]
+        dtype = TORCH_DTYPE_MAP[moved_names.read(self.config, "training.dtype")]
         with compat.uncounted_aux_losses(), torch.device("meta"), set_default_dtype(dtype):
             model = self.config.model.build()
-        if moves.since(5):
-            moves.imported("distributed.fsdp.maybe_store_frozen_params_in_param_dtype_")(model, self.config.precision)
+        if moved_names.since(5):
+            moved_names.imported("distributed.fsdp.maybe_store_frozen_params_in_param_dtype_")(
+                model, self.config.precision
+            )
         return model
 
     def _split(self, model: Any, context: Any) -> tuple[list[Any], Any]:
@@ -67,7 +69,7 @@ class MetaModel(BaseMetaModel):
             "activation_remat": None,
             "dump_folder": config.dump_folder,
         }
-        if moves.since(5):
+        if moved_names.since(5):
             uncompiled = dataclasses.replace(config.model.local_compile, regions=[])
             arguments |= {"precision": config.precision, "local_compile": uncompiled}
         else:

@@ -21,13 +21,13 @@ from torchtitan.models.common.moe.moe import MoE, RoundRobinTokenChoiceTopKRoute
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import is_within, require
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.configuration import names
 from monarch_titan.titan.configuration.names import ASYNC_TP, BALANCED
 from monarch_titan.titan.contract import blocks_of
 
-CONTEXT = moves.path(names.CONTEXT)
-REGIONS = moves.path(names.REGIONS)
+CONTEXT = moved_names.path(names.CONTEXT)
+REGIONS = moved_names.path(names.REGIONS)
 
 DISPATCHERS = {
     "standard": token_dispatcher.AllToAllTokenDispatcher,
@@ -84,11 +84,11 @@ def _flavor_size(package: str, flavor: str) -> tuple[int, int, int, bool] | None
 
 def regions_of(model: Any) -> list[str]:
     """Return the regions of a model that are compiled."""
-    return moves.read(SimpleNamespace(model=model), REGIONS)
+    return moved_names.read(SimpleNamespace(model=model), REGIONS)
 
 
 def set_regions(model: Any, regions: list[str]) -> None:
-    moves.write(SimpleNamespace(model=model), REGIONS, regions)
+    moved_names.write(SimpleNamespace(model=model), REGIONS, regions)
 
 
 def compile_regions(model: Any, components: Collection[str]) -> list[str]:
@@ -119,9 +119,9 @@ def use_context_parallelism(model: Any, degree: int) -> None:
         attention.VarlenInnerAttention: cp_attention.UlyssesVarlenInnerAttention,
         mla.MLAAttention: cp_mla.UlyssesMLAAttention if varlen else cp_mla.AllGatherKVMLAFlexAttention,
     }
-    if moves.since(5):  # before, the window was an option of VarlenInnerAttention
-        windowed = moves.imported("models.common.attention.attention.SlidingWindowVarlenInnerAttention")
-        divided = moves.imported("models.common.attention.cp_attention.UlyssesSlidingWindowVarlenInnerAttention")
+    if moved_names.since(5):  # before, the window was an option of VarlenInnerAttention
+        windowed = moved_names.imported("models.common.attention.attention.SlidingWindowVarlenInnerAttention")
+        divided = moved_names.imported("models.common.attention.cp_attention.UlyssesSlidingWindowVarlenInnerAttention")
         replacements[windowed] = divided
     try:
         ContextParallelTransform(inner_attention_map=replacements).transform(model)
@@ -135,7 +135,7 @@ def use_context_parallelism(model: Any, degree: int) -> None:
 
 def may_have_stages(kind: Any) -> bool:
     """Return whether a model's class admits a pipeline. Since TorchTitan 0.5, its configuration refuses one instead."""
-    return moves.since(5) or kind.supports_pipeline_parallel
+    return moved_names.since(5) or kind.supports_pipeline_parallel
 
 
 def tokens_per_rank(config: Any) -> int:
@@ -146,7 +146,7 @@ def tokens_per_rank(config: Any) -> int:
 
 def dispatcher(backend: str) -> Any:
     """Return the class that ``torchtitan.moe_comm_backend`` names. Raises ConfigError."""
-    rule = f"be one of {', '.join(DISPATCHERS)} on {moves.release().name}"
+    rule = f"be one of {', '.join(DISPATCHERS)} on {moved_names.release().name}"
     require(backend in DISPATCHERS, "torchtitan.moe_comm_backend", rule, backend)
     return DISPATCHERS[backend]
 

@@ -13,7 +13,7 @@ from torchtitan.models.common.moe.sharding import routed_expert_weight_placement
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError, message_of, options_in
 from monarch_titan.options.given import at_least, lookup, require
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.configuration.names import ASYNC_TP, MICROBATCH, MICROBATCHES, STEP_BATCH
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
 from monarch_titan.titan.rules import common_parallelism as common
@@ -70,9 +70,8 @@ def _check_batch(view: TitanOptions) -> None:
 def _check_experts(view: TitanOptions) -> None:
     if view.ep > 1:
         common.check_expert_count(view, models.MoE)
-    rule = (
-        f"be at least parallelism.tensor_parallel_degree ({view.tp}) for a model with experts on {moves.release().name}"
-    )
+    release = moved_names.release().name
+    rule = f"be at least parallelism.tensor_parallel_degree ({view.tp}) for a model with experts on {release}"
     require(view.ep >= view.tp or not models.parts(view.model, models.MoE), EXPERTS, rule, view.ep)
 
 

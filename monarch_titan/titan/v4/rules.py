@@ -9,7 +9,7 @@ from torchtitan.models.common.moe import token_dispatcher
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, lookup, require
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.configuration.names import MICROBATCHES, OPTIMIZERS
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
@@ -32,7 +32,7 @@ from monarch_titan.titan.v4.titan_options import titan_options
 def check_training(config: TrainerConfig) -> None:
     """Raise ConfigError for an option of training, schedule, checkpoints or optimizer that is out of range."""
     at_least(1, config.training, "training", "steps", "num_tokens_per_microbatch_per_dp_rank")
-    length = moves.read(config, CONTEXT)
+    length = moved_names.read(config, CONTEXT)
     require(length >= 1, CONTEXT, "be at least 1", length)
     at_least(1, config.garbage_collector, "garbage_collector", "gc_freq")
     if builds_stock(config.optim) and builds_stock(config.optim.gradient_clipper):
@@ -44,17 +44,17 @@ def check_training(config: TrainerConfig) -> None:
     if builds_stock(config.optim.optimizer):
         _check_optimizers(config)
     _check_data(config)
-    if moves.since(5):
+    if moved_names.since(5):
         _check_state_is_whole(config)
         _check_balancers(config)
     check_convertible(config)
     known = compat.compile_region_names()
-    regions = moves.read(config, REGIONS)
+    regions = moved_names.read(config, REGIONS)
     # An override is imported only in the trainers, and may add regions.
     valid = set(regions) <= set(known) or has_own_overrides(config)
     require(valid, REGIONS, f"name only {', '.join(known)}", regions)
     for entry in config.override.imports:
-        rule = f"name {moves.release().name}'s overrides, which are in torchtitan_recipes.overrides"
+        rule = f"name {moved_names.release().name}'s overrides, which are in torchtitan_recipes.overrides"
         require(not str(entry).startswith("torchtitan.overrides."), "override.imports", rule, entry)
 
 
@@ -76,9 +76,8 @@ def _check_data(config: TrainerConfig) -> None:
         samples = samples_per_microbatch(tokens, view.seq_len)
         if (documents := getattr(data.loader, "max_num_documents", None)) is not None:
             documents_per_sample(documents, samples, data.section)
-    reason = (
-        f"with several data-parallel ranks, which {moves.release().name} does not let read to the end of its datasets"
-    )
+    release = moved_names.release().name
+    reason = f"with several data-parallel ranks, which {release} does not let read to the end of its datasets"
     if isinstance(config.dataloader, datasets.GrainDataLoader.Config):
         readers = view.dp_ranks * config.monarch.data_shards
         require(view.data.infinite or readers == 1, "dataloader.repeat", f"be true {reason}", False)
@@ -100,7 +99,7 @@ def _check_state_is_whole(config: TrainerConfig) -> None:
 
 
 def _check_balancers(config: TrainerConfig) -> None:
-    across_ranks = moves.imported("components.data.balancing.GlobalBalancer")
+    across_ranks = moved_names.imported("components.data.balancing.GlobalBalancer")
     for option in ("dataloader.balancer", "validator.dataloader.balancer"):
         if (kind := compat.owner(type(lookup(config, option)))) is None:
             continue

@@ -32,7 +32,7 @@ from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.installation.stock import users_methods
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.base_adapter import (
     ADAPTER,
     BaseAdapter,
@@ -185,7 +185,7 @@ class Adapter(BaseAdapter):
             cpu.install_kernels()
         for model in self.model_parts:
             install_collectives(model, config, aliases=names_in_0_3)
-        if not moves.read(config, "optim.enable_cuda_graph"):  # a captured update runs no Python
+        if not moved_names.read(config, "optim.enable_cuda_graph"):  # a captured update runs no Python
             self._finite_clipper = FiniteClipper(engine.optim.gradient_clipper, lambda: (engine.loss, self.step))
             engine.optim.gradient_clipper = self._finite_clipper  # type: ignore[assignment]
         if self.replica_checkpointer is not None:
@@ -401,12 +401,13 @@ def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
         for name, successor in MOVED_METHODS.items():
             if name in vars(base):
                 raise ConfigError(
-                    f"{moves.release().name} never calls {base.__name__}.{name}: override {successor} instead."
+                    f"{moved_names.release().name} never calls {base.__name__}.{name}: override {successor} instead."
                 )
     for each in fields(trainer.Config):
         if successor := MOVED_SECTIONS.get(each.name):
             raise ConfigError(
-                f"{moves.release().name} never reads {trainer.__name__}.Config.{each.name}: set {successor} instead."
+                f"{moved_names.release().name} never reads {trainer.__name__}.Config.{each.name}: "
+                f"set {successor} instead."
             )
 
 

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 import torch.distributed as dist
 
 from monarch_titan.checkpoints.folder.step_files import read_positions
-from monarch_titan.control.reports import OuterStepCommitted, ShardOpened
+from monarch_titan.control.trainer_reports import OuterStepCommitted, ShardOpened
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.data_position import CommittedBatches, DataPosition, ShardBatches, ShardReader
 from monarch_titan.rank.progress import TimeCategory

@@ -20,7 +20,7 @@ import xxhash
 
 from monarch_titan.installation.stock import code_in, is_stock
 from monarch_titan.rank.tensors import local, quick_checksum
-from monarch_titan.snapshots.snapshot import is_plain
+from monarch_titan.snapshots.serialization import is_plain
 
 Values: TypeAlias = dict[str, Hashable]
 """Path -> a number, a text, or a checksum. Nothing in it changes with the state."""

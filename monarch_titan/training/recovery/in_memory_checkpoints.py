@@ -22,9 +22,15 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan import upstream
-from monarch_titan.control.copies import SLOTS, CopyLocation, CopySchedule, StoreAddress, automatic_interval
 from monarch_titan.control.events import CopiesOff
-from monarch_titan.control.reports import CopyKept
+from monarch_titan.control.in_memory_checkpoint_rules import (
+    SLOTS,
+    CopyLocation,
+    CopySchedule,
+    StoreAddress,
+    automatic_interval,
+)
+from monarch_titan.control.trainer_reports import CopyKept
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Monarch
 from monarch_titan.quorum.replica_sync import ReplicaSync
@@ -34,10 +40,10 @@ from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import from_all_ranks
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.slots import WrittenSnapshot
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.snapshots.store import SnapshotLabel
-from monarch_titan.training.recovery.copy_contents import CopyContents
+from monarch_titan.snapshots.store_client import WrittenSnapshot
+from monarch_titan.training.recovery.in_memory_checkpoint_contents import CopyContents
 
 logger = logging.getLogger(__name__)
 

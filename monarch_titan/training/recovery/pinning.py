@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import torch
 
-from monarch_titan.control.copies import SLOTS
+from monarch_titan.control.in_memory_checkpoint_rules import SLOTS
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TrainerConfig

@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable, Generator, Iterable
 from typing import Any
 
-from monarch_titan.control.copies import CopyLocation, CopyLost
 from monarch_titan.control.events import OWN_STATE, CopyRestored, ReplicaRejoined, SourceUsed
-from monarch_titan.control.reports import StateAdopted
-from monarch_titan.control.sources import CheckpointSource, NextQuorum, OwnCopy, PeerCopy, PeerSource, Source
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLocation, CopyLost
+from monarch_titan.control.recovery_sources import CheckpointSource, NextQuorum, OwnCopy, PeerCopy, PeerSource, Source
+from monarch_titan.control.trainer_reports import StateAdopted
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Monarch
 from monarch_titan.quorum.peer_status import (
@@ -34,8 +34,8 @@ from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.state_parts import StateScope, StateTable
 from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import from_all_ranks, from_rank_0
-from monarch_titan.snapshots.slots import RankSlots, ReceivedSnapshot, SnapshotPlace
 from monarch_titan.snapshots.store import SnapshotLabel
+from monarch_titan.snapshots.store_client import RankSlots, ReceivedSnapshot, SnapshotPlace
 from monarch_titan.training.recovery.rejoin import WindowRejoin
 
 logger = logging.getLogger(__name__)

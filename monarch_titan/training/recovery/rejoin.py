@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 
 from monarch_titan import upstream
-from monarch_titan.control.reports import StateServed
+from monarch_titan.control.trainer_reports import StateServed
 from monarch_titan.diloco.diloco import DiLoCo
 from monarch_titan.errors import one_line
 from monarch_titan.quorum.manager import ReplicaManager
@@ -36,7 +36,7 @@ from monarch_titan.rank.step_vote import StepVote
 from monarch_titan.rank.tensors import from_rank_0
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.connection import PeerRefused
-from monarch_titan.snapshots.snapshot import Parts, Snapshot
+from monarch_titan.snapshots.serialization import Parts, Snapshot
 
 logger = logging.getLogger(__name__)
 

@@ -11,10 +11,10 @@ import torch
 from monarch_titan.diloco.fragments import shard_sizes
 from monarch_titan.diloco.outer_state import OuterStateSizes, sizes_of
 from monarch_titan.rank.tensors import local, sharded
-from monarch_titan.snapshots.memory import ALIGNMENT
+from monarch_titan.snapshots.memory_file import ALIGNMENT
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.training.recovery.healing import optimizer_tensors
+from monarch_titan.training.recovery.trainer_state import optimizer_tensors
 
 logger = logging.getLogger(__name__)
 

@@ -28,7 +28,7 @@ from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.replacement import is_successor, replace_original, successor_of
 from monarch_titan.checkpoints.folder.step_files import RankManifest, manifest_path
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
-from monarch_titan.control.reports import SaveStarted
+from monarch_titan.control.trainer_reports import SaveStarted
 from monarch_titan.diloco.diloco import SYNC
 from monarch_titan.diloco.outer_state import RESIDUAL
 from monarch_titan.errors import reason_of
@@ -38,8 +38,8 @@ from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.progress import TrainingPhase
 from monarch_titan.rank.tensors import from_rank_0, local
 from monarch_titan.runtime import shared_files, tasks
-from monarch_titan.snapshots.slots import WrittenSnapshot
-from monarch_titan.snapshots.snapshot import Snapshot, identity, is_plain
+from monarch_titan.snapshots.serialization import Snapshot, identity, is_plain
+from monarch_titan.snapshots.store_client import WrittenSnapshot
 from monarch_titan.titan.text.local_text import tokens_by_reader
 from monarch_titan.training.batches.replica_data import ReplicaData
 from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints

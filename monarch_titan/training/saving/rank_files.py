@@ -30,7 +30,7 @@ import xxhash
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.file_io import sync_paths, write_atomically
 from monarch_titan.runtime.timeouts import SHARE_WAIT_SECONDS
-from monarch_titan.snapshots.snapshot import as_bytes
+from monarch_titan.snapshots.serialization import as_bytes
 
 logger = logging.getLogger(__name__)
 

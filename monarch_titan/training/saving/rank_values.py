@@ -21,7 +21,7 @@ import torch.distributed.checkpoint as dcp
 import xxhash
 from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex
 
-from monarch_titan.snapshots.snapshot import as_bytes, is_plain
+from monarch_titan.snapshots.serialization import as_bytes, is_plain
 from monarch_titan.training.saving.rank_layout import RankLayout
 
 DATALOADER = "dataloader"

@@ -27,7 +27,7 @@ from torch.distributed.tensor import DTensor
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.step_files import manifest_path
 from monarch_titan.runtime import shared_files
-from monarch_titan.snapshots.snapshot import identity, is_plain
+from monarch_titan.snapshots.serialization import identity, is_plain
 from monarch_titan.training.saving.rank_files import CheckpointItem, SharedFiles, WrittenFile
 from monarch_titan.training.saving.rank_values import DATALOADER, OF_RANKS, RankPlan, hash_of, index_in_state, separate
 

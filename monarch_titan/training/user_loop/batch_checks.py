@@ -8,7 +8,7 @@ import pickle
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from monarch_titan.control.reports import FIRST_BATCHES
+from monarch_titan.control.trainer_reports import FIRST_BATCHES
 from monarch_titan.installation.stock import is_stock
 from monarch_titan.rank.randomness import random_state, set_random_state
 from monarch_titan.titan.text_loader import LocalTextDataLoader

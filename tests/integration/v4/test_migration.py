@@ -13,7 +13,7 @@ import transformers
 from torchtitan.models.common.activation import Sigmoid
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.checks.weight_checks import check_weights
 from monarch_titan.titan.export import CheckpointExport
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader, changes_of
@@ -30,7 +30,7 @@ CASES = {
     "deepseek_v3": ("deepseek_v3", "debugmodel", 2, ["parallelism.expert_parallel_degree=2"]),
     "gpt_oss": ("gpt_oss", "debugmodel", 2, []),
 }
-LAST = "checkpoint/exports/step-6" if moves.since(5) else "checkpoint/step-6"
+LAST = "checkpoint/exports/step-6" if moved_names.since(5) else "checkpoint/step-6"
 """The model alone, where TorchTitan saves it without a controller."""
 DENSE = ("llama3", "qwen3")
 SAVED = "checkpoint/step-3"

@@ -15,7 +15,7 @@ from monarch_titan.control.events import (
     ReplicaFailed,
     Resumed,
 )
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
 from tests.support.runs.outliers import write_squares
@@ -71,5 +71,5 @@ def test_lora_in_mixed_precision_heals_and_exports(tmp_path):
         dcp_to_torch_save(run.folder / f"replica_{replica}/checkpoint/step-15", tmp_path / "step.pt")
         saved = torch.load(tmp_path / "step.pt", weights_only=False)
         frozen, down, up = (saved[f"layers.0.attention.wo.{part}weight"] for part in ("", "lora_a.", "lora_b."))
-        assert frozen.dtype == (torch.bfloat16 if moves.since(5) else torch.float32) and up.any()
+        assert frozen.dtype == (torch.bfloat16 if moved_names.since(5) else torch.float32) and up.any()
         torch.testing.assert_close(exported, frozen + 2 * up @ down, atol=1e-7, rtol=0)

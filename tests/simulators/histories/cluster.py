@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import cloudpickle
 
-from monarch_titan.control.causes import FailureKind
 from monarch_titan.control.contracts import ExitPermission, HostAllocation, ReplicaFailure
 from monarch_titan.control.events import SpareReady
-from monarch_titan.control.strikes import HostStrikes
+from monarch_titan.control.failure_causes import FailureKind
+from monarch_titan.control.host_strikes import HostStrikes
 from monarch_titan.host.services import HostServer
 from monarch_titan.plugin.run import build_controller
 from monarch_titan.replica.rank_runner import RankRunner

@@ -18,7 +18,6 @@ from unittest import mock
 import numpy
 
 from monarch_titan.config.loader import load
-from monarch_titan.control.copies import StateFault
 from monarch_titan.control.events import (
     CheckpointSaved,
     CodeWarning,
@@ -29,6 +28,7 @@ from monarch_titan.control.events import (
     SourceUsed,
     Step,
 )
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
 from monarch_titan.errors import RunFailed
 from monarch_titan.plugin.prepare import prepare
 from monarch_titan.quorum.manager import StateIsWrong

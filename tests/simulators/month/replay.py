@@ -5,7 +5,7 @@ from collections import Counter
 from unittest import mock
 
 from monarch_titan.control.events import OuterStep, Restarted, Step
-from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.restart_policy import RecoveryPolicy
 from monarch_titan.controller.controller import Controller
 from monarch_titan.controller.resizing import ResizePolicy
 from monarch_titan.errors import RunFailed

@@ -4,9 +4,9 @@ import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 
-from monarch_titan.control import events, reports
-from monarch_titan.control.causes import FailureKind
+from monarch_titan.control import events, trainer_reports
 from monarch_titan.control.contracts import ReplicaFailure, RestartCheckpoint, SaveNow
+from monarch_titan.control.failure_causes import FailureKind
 from tests.simulators.histories.clock import now
 from tests.simulators.month.site import later
 
@@ -63,9 +63,9 @@ class Replica:
         if await self._loads() or await self._heals_within_window():
             training.add_member(self)
         else:
-            self.report(reports.QuorumRequested)
+            self.report(trainer_reports.QuorumRequested)
             if not training.members:
-                self.report(reports.QuorumFormed, has_state=False)
+                self.report(trainer_reports.QuorumFormed, has_state=False)
             training.asking.append(self)
             training.wake()
 
@@ -86,7 +86,7 @@ class Replica:
                 break
             await asyncio.sleep(training.case.heal)
             if training.wake() == before and training.members:
-                self.report(reports.StateAdopted, outer_step=before, lineage="")
+                self.report(trainer_reports.StateAdopted, outer_step=before, lineage="")
                 return True
         return False
 
@@ -179,7 +179,7 @@ class Training:
 
     def _report_step(self, replica, step):
         """Each replica trains one batch of its shard per step. Only the first step of a window is reported."""
-        replica.report(reports.AtStep, step=step, shard=replica.launch.replica, batches=range(step - 1, step))
+        replica.report(trainer_reports.AtStep, step=step, shard=replica.launch.replica, batches=range(step - 1, step))
 
     def remove(self, replica):
         self.wake()
@@ -196,7 +196,7 @@ class Training:
         self.is_waiting = True
         if len(self.members) + len(self.asking) < self._quorum:
             for member in self.members:
-                member.report(reports.QuorumRequested)
+                member.report(trainer_reports.QuorumRequested)
         elif not any(member.is_hung for member in self.members):
             self._timer = later(self.case.heal if self.asking else 0, self._take_outer_step, list(self.asking))
 
@@ -220,10 +220,10 @@ class Training:
             self.members[member] = time
             number = member.launch.replica
             self.last_outer_step[number] = outer_step
-            member.report(reports.QuorumFormed, has_state=True)
+            member.report(trainer_reports.QuorumFormed, has_state=True)
             position = {"shard": number, "batches": step, "data": None}
             for rank in range(self.case.hosts if member.is_watched else 1):
-                member.report(reports.OuterStepCommitted, rank, outer_step=outer_step, lineage="", **position)
+                member.report(trainer_reports.OuterStepCommitted, rank, outer_step=outer_step, lineage="", **position)
             result = {"participants": len(self.members), "committed": True, "contributed": trained > 0}
             self.receive(
                 events.OuterStep(replica=number, outer_step=outer_step, step=step, seconds=0, bytes=0, **result)

@@ -11,8 +11,8 @@ from unittest import mock
 import torch
 
 from monarch_titan.host.services import HostServer
-from monarch_titan.snapshots import slots
-from monarch_titan.snapshots.memory import WriterMemory
+from monarch_titan.snapshots import store_client
+from monarch_titan.snapshots.memory_file import WriterMemory
 from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
 
 HAS_CONTENTS = 2**18
@@ -73,7 +73,9 @@ def received(rank_slots, description):
         mock.patch.object(
             rank_slots, "_reading", lambda *_: contextlib.nullcontext((connection, blocks, structure, -1))
         ),
-        mock.patch.object(slots, "over_tcp", over_tcp),
-        rank_slots.read(slots.SnapshotPlace(store="", replica=1, label=SnapshotLabel(0, 0, "", "peer", 0))) as state,
+        mock.patch.object(store_client, "over_tcp", over_tcp),
+        rank_slots.read(
+            store_client.SnapshotPlace(store="", replica=1, label=SnapshotLabel(0, 0, "", "peer", 0))
+        ) as state,
     ):
         yield state

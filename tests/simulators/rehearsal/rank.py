@@ -27,16 +27,16 @@ import torch
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import FallbackUsed
-from monarch_titan.control.sources import NextQuorum, RecoverySources
+from monarch_titan.control.recovery_sources import NextQuorum, RecoverySources
 from monarch_titan.estimate import overheads
 from monarch_titan.estimate.host import usual_free_bytes
-from monarch_titan.estimate.job import measure
+from monarch_titan.estimate.job_fit import measure
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.quorum.state_server import MANAGER, StateServer
 from monarch_titan.rank.context import ReplicaAssignment
 from monarch_titan.rank.state_parts import StateScope
 from monarch_titan.rank.tensors import local
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.synchronous.overlap import OverlappedAllReduce
 from monarch_titan.titan import compat, installed
 from monarch_titan.training.loop import TrainLoop

@@ -17,8 +17,8 @@ import cloudpickle
 from monarch_titan import upstream
 from monarch_titan.control.contracts import HostAllocation, ReplicaFailure
 from monarch_titan.control.events import Event, ReplicaStarted
-from monarch_titan.control.reports import TrainerReport
-from monarch_titan.control.strikes import HostStrikes
+from monarch_titan.control.host_strikes import HostStrikes
+from monarch_titan.control.trainer_reports import TrainerReport
 from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.host.services import HostServer
 from monarch_titan.launch.contracts import reserved_port

@@ -32,7 +32,7 @@ from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.rank.state_parts import StateScope, StateTable
 from monarch_titan.replica.rank_runner import RankRunner
-from monarch_titan.snapshots.memory import WriterMemory
+from monarch_titan.snapshots.memory_file import WriterMemory
 from monarch_titan.synchronous import buckets
 from monarch_titan.synchronous.overlap import OverlappedAllReduce
 from monarch_titan.titan import installed

@@ -11,7 +11,7 @@ from unittest import mock
 import torch
 
 from monarch_titan.config.loader import load
-from monarch_titan.estimate.job import measure
+from monarch_titan.estimate.job_fit import measure
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import install_cpu_device
 from monarch_titan.titan.model.model_size import costs

@@ -15,7 +15,7 @@ import monarch_titan as mt
 from monarch_titan.checkpoints.folder.step_files import RankManifest
 from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.snapshots import rdma, transfer
-from monarch_titan.snapshots.memory import WriterMemory
+from monarch_titan.snapshots.memory_file import WriterMemory
 from monarch_titan.training.saving import rank_files
 from tests.support.patches import before
 from tests.support.stores import until

@@ -18,7 +18,7 @@ upstream.set_monarch_environment(forks=True)
 
 from monarch.actor import concurrent_endpoint, this_host  # noqa: E402
 
-from monarch_titan.control.recovery import RecoveryPolicy  # noqa: E402
+from monarch_titan.control.restart_policy import RecoveryPolicy  # noqa: E402
 from monarch_titan.rank.progress import ProgressTracker  # noqa: E402
 from monarch_titan.replica import hangs  # noqa: E402
 from monarch_titan.replica.trainer import TrainerActor, TrainerSetup  # noqa: E402

@@ -3,7 +3,7 @@
 import monarch_titan as mt
 from monarch_titan.config.loader import base_config
 from monarch_titan.options.sections import Base
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 
 
 def stock():
@@ -15,7 +15,7 @@ def change(config):
     config.monarch.scheduler, config.monarch.num_replicas = "slurm", 2
     config.monarch.recovery.hang_timeout_seconds, config.monarch.recovery.max_failures = 700.0, 2
     config.fault_tolerance.num_fragments = 3
-    moves.write(config, "training.disable_cuda_graphs", True)
+    moved_names.write(config, "training.disable_cuda_graphs", True)
     return config
 
 

@@ -14,7 +14,7 @@ from datetime import timedelta
 
 from torchft.coordination import LighthouseClient, ManagerClient
 
-from monarch_titan.control.copies import StoreAddress
+from monarch_titan.control.in_memory_checkpoint_rules import StoreAddress
 from monarch_titan.launch.agents import certificates
 from monarch_titan.launch.network.probe import ProbeAddress
 from monarch_titan.replica.relay import run_tls

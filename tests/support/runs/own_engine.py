@@ -14,7 +14,7 @@ from torchtitan.training_engine import TrainingEngine
 from monarch_titan import MonarchTrainer
 from monarch_titan.options.sections import Base
 from monarch_titan.rank.tensors import local
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from tests.integration import tiny
 from tests.support.runs import small
 
@@ -77,7 +77,7 @@ class MixedPrecision(MonarchTrainer):
 
     class Engine(TrainingEngine):
         def __init__(self, config, **arguments):
-            moves.write(config, "training.mixed_precision_param", "bfloat16")
+            moved_names.write(config, "training.mixed_precision_param", "bfloat16")
             super().__init__(config, **arguments)
 
     engine_cls = Engine

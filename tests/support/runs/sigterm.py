@@ -6,7 +6,7 @@ import contextlib
 import os
 import signal
 
-from monarch_titan.checkpoints.folder.choice import checkpoint_steps
+from monarch_titan.checkpoints.folder.resume_choice import checkpoint_steps
 from monarch_titan.control.events import OuterStep
 from tests.support.runs.harness import TrainingRun
 

@@ -24,7 +24,7 @@ from monarch_titan.checkpoints.folder.last_success import LastSuccess
 from monarch_titan.checkpoints.folder.step_files import FileDamaged
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, OuterStep, Quorum, ReplicaFinished, ReplicaLeft, ReplicaLost, RunEnding
-from monarch_titan.control.reports import TrainerReport
+from monarch_titan.control.trainer_reports import TrainerReport
 from monarch_titan.plugin.prepare import prepare
 from monarch_titan.replica import rank_runner
 from monarch_titan.runtime.tasks import alongside

@@ -18,7 +18,9 @@ import torch
 from torch.distributed.checkpoint.api import CheckpointException
 from torchtitan.components.checkpointer import CheckpointManager
 
-from monarch_titan.checkpoints.folder.choice import (
+from monarch_titan.checkpoints.folder.history import RunHistory
+from monarch_titan.checkpoints.folder.positions import ledger
+from monarch_titan.checkpoints.folder.resume_choice import (
     ResumePoint,
     for_replicas,
     newest,
@@ -26,8 +28,6 @@ from monarch_titan.checkpoints.folder.choice import (
     set_aside,
     writer,
 )
-from monarch_titan.checkpoints.folder.history import RunHistory
-from monarch_titan.checkpoints.folder.positions import ledger
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import RunRecord
@@ -42,8 +42,8 @@ from monarch_titan.rank.state_parts import StateTable
 from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.memory import SharedMapping
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.memory_file import SharedMapping
+from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.titan.saving.checkpoint_reader import VERSION
 from monarch_titan.training.batches.replica_data import ReplicaData
 from monarch_titan.training.recovery.in_memory_checkpoints import InMemoryCheckpoints

@@ -2,8 +2,8 @@
 
 import pytest
 
-from monarch_titan.checkpoints.folder.choice import newest
 from monarch_titan.checkpoints.folder.positions import ledger
+from monarch_titan.checkpoints.folder.resume_choice import newest
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import read_positions, verified
 from monarch_titan.control.data_positions import DataLedger

@@ -16,8 +16,8 @@ from monarch_titan.checkpoints.bucket.layout import StepIndex, read_history, ste
 from monarch_titan.checkpoints.bucket.mover import move_share
 from monarch_titan.checkpoints.bucket.transfers import BucketTransfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
-from monarch_titan.checkpoints.folder.choice import set_aside
 from monarch_titan.checkpoints.folder.history import RunHistory
+from monarch_titan.checkpoints.folder.resume_choice import set_aside
 from monarch_titan.checkpoints.folder.retention import KEEP, holding, retire
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import RankManifest, verified

@@ -16,7 +16,7 @@ from monarch_titan.cli.main import main, run_and_report
 from monarch_titan.config import loader
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import OuterStep, RunFinished, RunStarted, Step
-from monarch_titan.control.faults import FaultOptions, ScheduledFault
+from monarch_titan.control.fault_injection import FaultOptions, ScheduledFault
 from monarch_titan.errors import ConfigError
 from monarch_titan.plugin import api, prepare, run
 from monarch_titan.training.trainer import MonarchTrainer

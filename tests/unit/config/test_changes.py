@@ -7,7 +7,7 @@ import copy
 import pytest
 
 from monarch_titan import ConfigError
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.config.loader import load
 from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, recorded
 from tests.support.checkpoints import resume_point, save

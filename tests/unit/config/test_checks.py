@@ -13,7 +13,7 @@ from tokenizers.models import WordLevel
 from monarch_titan import upstream
 from monarch_titan.config.checks import check, check_float8_comm, check_here
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import (
+from monarch_titan.config.option_warnings import (
     download_notes,
     no_checkpoint_notes,
     notes,
@@ -21,7 +21,7 @@ from monarch_titan.config.notes import (
 )
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import check_memory
+from monarch_titan.estimate.job_fit import check_memory
 from monarch_titan.options.sections import Lighthouse, Monarch
 from monarch_titan.titan import installed
 from monarch_titan.titan.rules.common_rules import schedule_notes

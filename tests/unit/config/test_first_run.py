@@ -11,7 +11,7 @@ from monarch_titan.cli.arguments import GROUPS
 from monarch_titan.cli.main import _parser, main
 from monarch_titan.config.checks import check_here
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import mixture_notes
+from monarch_titan.config.option_warnings import mixture_notes
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.throughput import local_gpu
 from monarch_titan.titan import installed

@@ -8,14 +8,14 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_record import RunRecord, SourceTokens
 from monarch_titan.config.checks import check
 from monarch_titan.config.writer import to_toml
 from monarch_titan.data.reading import sampling
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
-from monarch_titan.resume.one_time import apply_once, chosen_for_model
+from monarch_titan.resume.one_time_options import apply_once, chosen_for_model
 from monarch_titan.resume.phase_defaults import fit_to_phase
 from monarch_titan.titan import installed
 from tests.support.chats import PLAIN, configured, write_rows

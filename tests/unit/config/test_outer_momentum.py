@@ -4,7 +4,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.resolve import resolve
 from monarch_titan.config.writer import to_toml

@@ -10,9 +10,9 @@ from monarch_titan import upstream
 from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
-from monarch_titan.config.published import COPIES, REMAT
+from monarch_titan.config.pretrained_defaults import COPIES, REMAT
 from monarch_titan.config.writer import to_toml
-from monarch_titan.estimate import job, throughput
+from monarch_titan.estimate import job_fit, throughput
 from monarch_titan.launch import local
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
@@ -145,7 +145,7 @@ def test_local_gpus_are_divided_among_replicas(tiny, monkeypatch):
 def test_least_recomputation_that_fits_is_chosen(tiny, monkeypatch, mode):
     edit_config(tiny, num_hidden_layers=4)
     options = ("monarch.scheduler=slurm", "monarch.target_gpu=H200")
-    needed = job.measure(loaded(*options, f"{REMAT}={mode}").config).worst.memory.total
+    needed = job_fit.measure(loaded(*options, f"{REMAT}={mode}").config).worst.memory.total
     monkeypatch.setattr(throughput, "capacity", lambda _: needed * 1.26)
     assert chosen(*options)[REMAT] == mode
 

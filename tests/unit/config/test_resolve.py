@@ -11,7 +11,7 @@ import pytest
 import torchtitan.config
 
 import monarch_titan as mt
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.config.checks import check
 from monarch_titan.config.copies import copy_tree
 from monarch_titan.config.defaults import FOLLOWS

@@ -10,7 +10,7 @@ import torch.distributed.checkpoint as dcp
 from tokenizers import Tokenizer, models, normalizers
 
 from monarch_titan.checkpoints.bucket.download import StoredStep
-from monarch_titan.checkpoints.folder.choice import NEW_RUN
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import read_manifest
 from monarch_titan.cli.main import main

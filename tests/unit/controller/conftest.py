@@ -6,7 +6,7 @@ import gc
 
 import pytest
 
-from monarch_titan.controller import end_barrier, lighthouse
+from monarch_titan.controller import end_barrier, lighthouse_restart
 from monarch_titan.runtime import tasks
 
 
@@ -20,7 +20,7 @@ def _frozen():
 def _at_once(monkeypatch):
     """Nothing in these tests happens by time alone: changes are looked at one by one."""
     monkeypatch.setattr(tasks, "COALESCE_SECONDS", 0.0)
-    monkeypatch.setattr(lighthouse, "LAST_ANSWER_SECONDS", 0.0)
+    monkeypatch.setattr(lighthouse_restart, "LAST_ANSWER_SECONDS", 0.0)
 
 
 @pytest.fixture

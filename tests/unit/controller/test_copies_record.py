@@ -2,10 +2,10 @@
 
 import pytest
 
-from monarch_titan.control.copies import RESTORES, CopyLocation, StateFault
 from monarch_titan.control.data_positions import KEPT, PINNED, DataLedger
 from monarch_titan.control.events import CopiesOff
-from monarch_titan.control.reports import CopyKept
+from monarch_titan.control.in_memory_checkpoint_rules import RESTORES, CopyLocation, StateFault
+from monarch_titan.control.trainer_reports import CopyKept
 from tests.support.controller import SavedSteps, differ, fail, needs_copy, own_copy, policy, settle, train
 
 HERE = CopyLocation(writer="a", stores=())

@@ -8,7 +8,7 @@ import tracemalloc
 import pytest
 
 from monarch_titan.control.events import ReplicasDiffer
-from monarch_titan.control.reports import OuterStepCommitted, QuorumFormed, QuorumRequested, WindowTimed
+from monarch_titan.control.trainer_reports import OuterStepCommitted, QuorumFormed, QuorumRequested, WindowTimed
 from monarch_titan.controller.replica_record import ReplicaRecord
 from tests.support.controller import fail, state, train
 

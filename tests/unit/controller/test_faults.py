@@ -19,7 +19,7 @@ from monarch_titan.control.events import (
     ReplicaStarted,
     Step,
 )
-from monarch_titan.control.faults import KINDS, FaultInjector, FaultOptions, ScheduledFault
+from monarch_titan.control.fault_injection import KINDS, FaultInjector, FaultOptions, ScheduledFault
 from tests.simulators.histories.clock import VirtualTime
 
 FIRST, SECOND = {0: 100, 1: 101}, {0: 200, 1: 201}

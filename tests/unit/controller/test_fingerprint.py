@@ -4,7 +4,7 @@ import pytest
 
 from monarch_titan.control.events import ReplicaFailed, ReplicasDiffer
 from monarch_titan.control.fingerprint import StateFingerprint, difference, right_members
-from monarch_titan.control.reports import MembersDiffer
+from monarch_titan.control.trainer_reports import MembersDiffer
 from tests.support.controller import settle, train
 
 SAME = StateFingerprint(attempt=0, step=20, lineage=1, settings=2, checksum=3)

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from monarch_titan.control.contracts import PeerGone, RestartCheckpoint
-from monarch_titan.control.copies import CopyLocation, StateFault
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import ReplicaFailed, Restarted, RunEnding
 from monarch_titan.control.folder.requests import RequestRefused
-from monarch_titan.control.reports import CopyKept, QuorumFormed, ShardOpened, TrainerFinished
-from monarch_titan.control.sources import OwnCopy, PeerCopy
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLocation, StateFault
+from monarch_titan.control.recovery_sources import OwnCopy, PeerCopy
+from monarch_titan.control.trainer_reports import CopyKept, QuorumFormed, ShardOpened, TrainerFinished
 from tests.support.controller import RESPAWN, SavedSteps, fail, needs_copy, own_copy, policy, settle, train
 
 HERE = CopyLocation(writer="a", stores=())

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from monarch_titan.control import events
-from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from tests.simulators.histories.clock import now
 from tests.simulators.month.allocations import Allocations
 from tests.simulators.month.case import DAY, HOUR, Case

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, ReplicaLost, Step
-from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from tests.support.controller import REALLOCATE, RESPAWN, START, fail, nothing, policy, settle, train
 
 

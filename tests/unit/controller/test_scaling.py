@@ -15,8 +15,8 @@ from monarch_titan.control.events import (
     Scaled,
 )
 from monarch_titan.control.folder.requests import RequestRefused
-from monarch_titan.control.recovery import Action
-from monarch_titan.control.reports import SaveStarted
+from monarch_titan.control.restart_policy import Action
+from monarch_titan.control.trainer_reports import SaveStarted
 from monarch_titan.options.sections import Monarch
 from tests.support.controller import Run, SavedSteps, fail, policy, settle, train
 

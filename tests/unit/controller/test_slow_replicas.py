@@ -8,7 +8,7 @@ import pytest
 
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import ReplicaFailed, ReplicaReplaced, SpareLeft, SpareReady
-from monarch_titan.control.reports import WindowTimed
+from monarch_titan.control.trainer_reports import WindowTimed
 from monarch_titan.controller import stragglers
 from monarch_titan.controller.straggler_replacement import SLOW_WINDOWS
 from tests.support.controller import fail, policy, settle, train

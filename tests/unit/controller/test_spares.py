@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed, SpareFailed, SpareReady
-from monarch_titan.control.recovery import Action
+from monarch_titan.control.restart_policy import Action
 from monarch_titan.controller import spares
 from monarch_titan.controller.spares import SparePool
 from monarch_titan.runtime.tasks import ConditionSignal

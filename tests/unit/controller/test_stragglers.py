@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from monarch_titan.control.events import ReplicaSlow
-from monarch_titan.control.reports import WindowTimed
+from monarch_titan.control.trainer_reports import WindowTimed
 from tests.support.controller import policy, settle, train
 
 RANKS = 2

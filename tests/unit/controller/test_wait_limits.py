@@ -2,7 +2,7 @@
 
 import asyncio
 
-from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.restart_policy import RecoveryPolicy
 from monarch_titan.controller.wait_limits import WaitLimits
 from monarch_titan.runtime.tasks import ConditionSignal
 

@@ -10,7 +10,7 @@ import pytest
 import transformers
 from torch.utils.data import DataLoader
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli.main import main
 from monarch_titan.config.vocabulary import template_notes

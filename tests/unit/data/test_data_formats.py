@@ -18,10 +18,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data import text_content
+from monarch_titan.data import decompression
 from monarch_titan.data.documents import TextChunk
+from monarch_titan.data.file_handles import OpenFile
 from monarch_titan.data.formats import text_formats, token_formats
-from monarch_titan.data.open_files import OpenFile
 from monarch_titan.data.reading.dealers import PieceDealer
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
@@ -58,7 +58,7 @@ def small_blocks():
             monkeypatch.setattr(text_formats, name, size)
         for name, size in {"PIECE": 100, "WHOLE_ARRAY": 200, "BLOCK_DOCUMENTS": 7}.items():
             monkeypatch.setattr(token_formats, name, size)
-        monkeypatch.setattr(text_content, "PART", 8)
+        monkeypatch.setattr(decompression, "PART", 8)
         yield
 
 

@@ -22,7 +22,7 @@ from monarch_titan.diloco.outer_optimizer import outer_optimizer, outer_sgd
 from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.quorum.manager import ReplicaManager
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.serialization import Snapshot
 from tests.support.outer_steps import (
     DESCRIPTION,
     TAIL,

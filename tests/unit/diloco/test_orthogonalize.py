@@ -15,7 +15,7 @@ from torch import nn
 
 from monarch_titan import load
 from monarch_titan.config.checks import check
-from monarch_titan.config.notes import loss_notes
+from monarch_titan.config.option_warnings import loss_notes
 from monarch_titan.config.origins import options_set
 from monarch_titan.config.writer import to_toml
 from monarch_titan.diloco import orthogonalize

@@ -7,7 +7,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from monarch_titan import load
-from monarch_titan.config.notes import notes
+from monarch_titan.config.option_warnings import notes
 from monarch_titan.config.writer import to_toml
 from monarch_titan.diloco.outer_optimizer import ramped_momentum
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer

@@ -26,7 +26,7 @@ from monarch_titan.diloco.outer_optimizer import outer_optimizer
 from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import memory, throughput
-from monarch_titan.estimate.job import measure, render
+from monarch_titan.estimate.job_fit import measure, render
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
 from monarch_titan.quorum import sum_check
 from monarch_titan.titan import installed

@@ -7,8 +7,8 @@ import pytest
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.estimate import overheads
-from monarch_titan.estimate.formats import format_error
-from monarch_titan.estimate.job import gpu_warnings, measure
+from monarch_titan.estimate.job_fit import gpu_warnings, measure
+from monarch_titan.estimate.number_formats import format_error
 from monarch_titan.estimate.plan import PlanAssumptions, plan
 from monarch_titan.estimate.rates import HardwareRates
 from monarch_titan.estimate.throughput import step

@@ -14,7 +14,7 @@ from monarch_titan.config import loader
 from monarch_titan.errors import ConfigError
 from monarch_titan.installation import stock, titan_releases, versions
 from monarch_titan.installation.titan_releases import RELEASES
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 
 REQUIRED = [
     "torch<2.17,>=2.13",
@@ -119,7 +119,7 @@ def test_port_follows_the_installed_torchtitan(installed, monkeypatch, titan, to
 )
 def test_torchtitan_that_cannot_run_here_is_one_line(installed, monkeypatch, capsys, titan, torch, problem, advised):
     installed.update(torchtitan=titan, torch=torch)
-    monkeypatch.setattr(moves, "release", moves.release.__wrapped__)
+    monkeypatch.setattr(moved_names, "release", moved_names.release.__wrapped__)
     assert main(["train", "llama3_debug"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.endswith(f"{problem}: pip install 'torchtitan{advised}'")
@@ -135,7 +135,7 @@ def test_vendors_torch_is_judged_by_what_it_has(installed, monkeypatch):
 
 
 def test_installed_torch_has_what_its_torchtitan_needs():
-    needs = moves.release().needs
+    needs = moved_names.release().needs
     assert not (needs and titan_releases.lacks(needs)) and titan_releases.lacks("torch.optim.no_such_name")
 
 

@@ -24,11 +24,11 @@ from kubernetes.client import (
 from kubernetes.client.exceptions import ApiException
 
 from monarch_titan.cli.main import main
-from monarch_titan.config.notes import scheduler_notes
+from monarch_titan.config.option_warnings import scheduler_notes
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
+from monarch_titan.launch.schedulers.controller_manifests import render
 from monarch_titan.launch.schedulers.kubernetes import KubernetesScheduler, label
-from monarch_titan.launch.schedulers.manifests import render
 from monarch_titan.options.schedulers import Kubernetes as Options
 from monarch_titan.options.sections import Monarch
 

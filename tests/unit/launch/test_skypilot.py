@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from monarch_titan.config.notes import scheduler_notes
+from monarch_titan.config.option_warnings import scheduler_notes
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.schedulers.skypilot import AGENT, SKYLET, SkyPilotScheduler
 from monarch_titan.options.schedulers import SkyPilot as Options

@@ -7,7 +7,7 @@ import pytest
 from rich.console import Console
 
 from monarch_titan.control import events
-from monarch_titan.monitor.history import PageData
+from monarch_titan.monitor.dashboard_data import PageData
 from monarch_titan.monitor.hour_shares import GpuTimeUse, HourShares
 from monarch_titan.monitor.prometheus import RunMetrics
 from monarch_titan.monitor.report import print_report

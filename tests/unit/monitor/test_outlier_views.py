@@ -9,9 +9,9 @@ from rich.console import Console
 
 from monarch_titan.checkpoints.folder.step_files import manifest_path
 from monarch_titan.control import events
-from monarch_titan.monitor import history as history_module
+from monarch_titan.monitor import dashboard_data as history_module
 from monarch_titan.monitor.dashboard import as_json, page
-from monarch_titan.monitor.history import MEAN, PageData
+from monarch_titan.monitor.dashboard_data import MEAN, PageData
 from monarch_titan.monitor.hour_shares import GpuTimeUse
 from monarch_titan.monitor.report import print_report
 from tests.support.made_events import START, STARTED, fold, outer

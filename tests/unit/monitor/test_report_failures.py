@@ -8,7 +8,7 @@ import io
 from rich.console import Console
 
 from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaStarted, RunFinished
-from monarch_titan.monitor.notes import paragraph
+from monarch_titan.monitor.event_messages import paragraph
 from monarch_titan.monitor.report import print_failures
 from tests.support.made_events import START, STARTED, failed, fold, outer
 

@@ -12,7 +12,7 @@ from rich.console import Console
 from monarch_titan.control.events import RunFinished, Step
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.monitor import event_file, trackers
-from monarch_titan.monitor.history import PageData
+from monarch_titan.monitor.dashboard_data import PageData
 from monarch_titan.monitor.prometheus import RunMetrics
 from monarch_titan.monitor.report import print_report, read_run
 from monarch_titan.monitor.terminal import frame

@@ -11,7 +11,7 @@ from rich.console import Console
 from monarch_titan.control import events
 from monarch_titan.monitor import prometheus
 from monarch_titan.monitor.dashboard import as_json, page
-from monarch_titan.monitor.history import PageData
+from monarch_titan.monitor.dashboard_data import PageData
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.saved_checkpoints import MAX_CHECKPOINTS, SavedCheckpoints
 from monarch_titan.monitor.summary import RunSummary

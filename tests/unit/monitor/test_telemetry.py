@@ -20,7 +20,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import StatusCode
 from prometheus_client.parser import text_string_to_metric_families
 
-from monarch_titan.config.notes import trace_protocol_notes
+from monarch_titan.config.option_warnings import trace_protocol_notes
 from monarch_titan.control.events import (
     CheckpointUploaded,
     HostsChanged,

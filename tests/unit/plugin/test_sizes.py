@@ -5,7 +5,7 @@ import pytest
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import measure
+from monarch_titan.estimate.job_fit import measure
 from monarch_titan.plugin.sizes import checked_at
 from monarch_titan.plugin.start_check import without_starting
 

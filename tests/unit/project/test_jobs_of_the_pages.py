@@ -10,8 +10,8 @@ import pytest
 
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import flash_attention_notes
-from monarch_titan.estimate.job import gpu_warnings
+from monarch_titan.config.option_warnings import flash_attention_notes
+from monarch_titan.estimate.job_fit import gpu_warnings
 from tests.support import ROOT
 from tests.support.published import save_model
 from tests.support.shell_blocks import FENCE, TEXT

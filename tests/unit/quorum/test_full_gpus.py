@@ -7,7 +7,7 @@ from monarch_titan.control.events import CopyRestored, FallbackUsed, OuterStep, 
 from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.errors import ConfigError
 from monarch_titan.quorum.replica_comparison import HAS_CHANGED, StateDamaged
-from monarch_titan.snapshots.slots import RankSlots
+from monarch_titan.snapshots.store_client import RankSlots
 from monarch_titan.training.recovery import snapshot_sizes
 from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories import seams

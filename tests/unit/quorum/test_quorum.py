@@ -14,8 +14,8 @@ import torchft
 
 from monarch_titan import upstream
 from monarch_titan.control.events import Quorum
-from monarch_titan.control.reports import QuorumFormed, QuorumRequested
-from monarch_titan.control.sources import NextQuorum, RecoverySources
+from monarch_titan.control.recovery_sources import NextQuorum, RecoverySources
+from monarch_titan.control.trainer_reports import QuorumFormed, QuorumRequested
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.quorum.manager import (
     NEEDS_STATE,

@@ -13,7 +13,7 @@ from monarch_titan.quorum.state_server import StateServer
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.connection import PeerRefused
-from monarch_titan.snapshots.memory import WriterMemory
+from monarch_titan.snapshots.memory_file import WriterMemory
 from tests.support.stores import context_of, memory_bytes, until
 
 SECONDS = timedelta(seconds=30)

@@ -18,7 +18,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from monarch_titan.config.loader import load
 from monarch_titan.control.contracts import LaunchSettings, PeerGone
 from monarch_titan.control.events import Event, Step, WriteFailed
-from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from monarch_titan.rank.context import ReplicaAssignment, ReplicaContext
 from monarch_titan.rank.progress import ProgressTracker, TrainingPhase
 from monarch_titan.replica.rank_runner import RankRunner, cause_of

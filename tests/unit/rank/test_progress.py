@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.restart_policy import RecoveryPolicy
 from monarch_titan.rank.progress import RECENT_STEPS, SILENCE_FACTOR, Heartbeat, ProgressTracker, TrainingPhase
 from monarch_titan.replica import hangs
 from monarch_titan.replica.hangs import hung_rank

@@ -10,7 +10,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
 
 from monarch_titan.rank.state_parts import StatePart, StateScope, StateTable
-from monarch_titan.snapshots.snapshot import Snapshot, as_bytes, load_parts
+from monarch_titan.snapshots.serialization import Snapshot, as_bytes, load_parts
 from monarch_titan.training.recovery.registered_states import RegisteredStates
 
 

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from monarch_titan.control.causes import FailureKind
+from monarch_titan.control.failure_causes import FailureKind
 from monarch_titan.host import processes
 from monarch_titan.host.processes import HUNG, LAST_BYTES, LAST_LINES, MemoryKills, last_lines, out_of_memory_kills
 from monarch_titan.replica import process_exit

@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 import monarch_titan as mt
-from monarch_titan.checkpoints.folder.choice import newest
+from monarch_titan.checkpoints.folder.resume_choice import newest
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.cli.main import main
 from monarch_titan.control.events import Resumed

@@ -15,9 +15,9 @@ import torch
 
 from monarch_titan.host.services import HostServer
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots.slots import SnapshotPlace
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
+from monarch_titan.snapshots.store_client import SnapshotPlace
 from tests.support.stores import slots_in
 
 LABEL = SnapshotLabel(1, 0, "", "writer", 0)

@@ -15,14 +15,14 @@ import psutil
 import pytest
 import torch
 
-from monarch_titan.control.copies import StoreAddress
+from monarch_titan.control.in_memory_checkpoint_rules import StoreAddress
 from monarch_titan.runtime import tasks
-from monarch_titan.snapshots import memory, rdma, transfer
+from monarch_titan.snapshots import memory_file, rdma, transfer
 from monarch_titan.snapshots.connection import NONCE_BYTES, PeerRefused, connect
 from monarch_titan.snapshots.host_memory import cgroup_headroom
-from monarch_titan.snapshots.slots import SnapshotPlace
-from monarch_titan.snapshots.snapshot import VERSION, Snapshot, identity
+from monarch_titan.snapshots.serialization import VERSION, Snapshot, identity
 from monarch_titan.snapshots.store import SnapshotLabel
+from monarch_titan.snapshots.store_client import SnapshotPlace
 from monarch_titan.upstream import LOOPBACK
 from tests.support.stores import SECRET, Line, memory_bytes, slots_in, until
 
@@ -63,7 +63,7 @@ def ends(new_store):
 def test_state_is_read_back_exactly(ends, monkeypatch, piece):
     (writer, reader), twice = ends, torch.arange(5)
     monkeypatch.setattr(transfer, "PIECE_BYTES", piece)
-    monkeypatch.setattr(memory, "SEGMENT_BYTES", 256)
+    monkeypatch.setattr(memory_file, "SEGMENT_BYTES", 256)
     tensors = {
         "weight": torch.randn(6, 5).bfloat16(),
         "turned": torch.randn(4, 3).t(),
@@ -89,7 +89,7 @@ def test_state_is_read_back_exactly(ends, monkeypatch, piece):
 
 
 def test_many_segments_take_few_descriptors(new_store, monkeypatch):
-    monkeypatch.setattr(memory, "SEGMENT_BYTES", 64)
+    monkeypatch.setattr(memory_file, "SEGMENT_BYTES", 64)
     slots, before = slots_in(new_store()), psutil.Process().num_fds()
     for step in (1, 2):
         slots.write(label(step), Snapshot({"values": [torch.ones(16) for _ in range(300)]}))
@@ -107,7 +107,7 @@ def test_reader_keeps_its_snapshot_however_long_its_first_connection_is_idle(end
         write(writer, 3)
         fetch(*arguments)
 
-    monkeypatch.setattr("monarch_titan.snapshots.slots.over_tcp", late)
+    monkeypatch.setattr("monarch_titan.snapshots.store_client.over_tcp", late)
     with reader.read(far(writer, 1)) as received:
         assert received.parts["values"].tolist() == [1] * 5
 
@@ -503,9 +503,11 @@ def test_other_hosts_can_only_read_and_mirror(ends):
 
 
 def test_memory_that_cannot_be_pinned_is_used_with_a_warning(new_store, monkeypatch):
-    pin = memory.WriterMemory.pin
-    monkeypatch.setattr(memory.WriterMemory, "pin", lambda self, offset, _: pin(self, offset, torch.device("cuda")))
-    monkeypatch.setattr(memory.upstream, "pin_memory", lambda *_: "the driver's error 2")
+    pin = memory_file.WriterMemory.pin
+    monkeypatch.setattr(
+        memory_file.WriterMemory, "pin", lambda self, offset, _: pin(self, offset, torch.device("cuda"))
+    )
+    monkeypatch.setattr(memory_file.upstream, "pin_memory", lambda *_: "the driver's error 2")
     warnings = {}
     slots = slots_in(new_store(), warn=warnings.__setitem__)
     write(slots, 1)

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from monarch_titan.checkpoints.folder.choice import for_replicas, writer
+from monarch_titan.checkpoints.folder.resume_choice import for_replicas, writer
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import FINGERPRINTS, PACKAGE_VERSION
 from monarch_titan.config.loader import load
@@ -21,7 +21,7 @@ from monarch_titan.resume.data import list_data
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.stored.config import read_config
 from monarch_titan.stored.step import config_of
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.configuration.stored_options import keep_latest_k
 from tests.support import RELEASED_RUNS
 from tests.support.runs.released import unpack
@@ -54,7 +54,7 @@ def job(tmp_path, monkeypatch):
 
     def enter(commit):
         archive, name = JOBS[commit]
-        folder = RELEASED_RUNS[moves.release().minor if commit == "67ffcbf3" else 3]
+        folder = RELEASED_RUNS[moved_names.release().minor if commit == "67ffcbf3" else 3]
         monkeypatch.chdir(unpack(folder / f"{archive}.tar.xz", tmp_path) / name)
         return RunFolder(tmp_path / name / "run")
 

@@ -11,7 +11,7 @@ import transformers
 import monarch_titan as mt
 from monarch_titan.checkpoints.folder.step_files import write_options
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.checks.weight_checks import check_resumed, check_weights
 from monarch_titan.titan.export import CheckpointExport
@@ -132,6 +132,6 @@ def test_another_torchtitan_may_not_change_a_constant_but_a_later_start_may(mode
     options[RECORD]["config"]["rope_theta"] = 5e6
     write_options(step, options)
     check_resumed(configured(model), step)
-    write_options(step, options | {VERSION: 4 if moves.release().minor != 4 else 5})
+    write_options(step, options | {VERSION: 4 if moved_names.release().minor != 4 else 5})
     with pytest.raises(ConfigError, match=r"the model's rope_theta must be 5000000\.0, as when TorchTitan 0\.\d saved"):
         check_resumed(configured(model), step)

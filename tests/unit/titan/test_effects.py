@@ -10,7 +10,7 @@ from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.recipes.composition import available
 from monarch_titan.config.writer import load_for_export, to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import measure
+from monarch_titan.estimate.job_fit import measure
 from monarch_titan.options.overlay import paths
 from monarch_titan.options.sections import Base
 from monarch_titan.resume.data import local_sources

@@ -16,8 +16,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder import step_files as checkpoint_files
-from monarch_titan.checkpoints.folder.choice import newest_step_dir
 from monarch_titan.checkpoints.folder.history import RunHistory
+from monarch_titan.checkpoints.folder.resume_choice import newest_step_dir
 from monarch_titan.checkpoints.folder.retention import retire
 from monarch_titan.checkpoints.folder.step_files import step_folder
 from monarch_titan.cli.main import main

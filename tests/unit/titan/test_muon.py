@@ -12,7 +12,7 @@ from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.model.model_size import costs
 from monarch_titan.titan.stepping import muon
 from tests.bench import loss_muon
@@ -35,7 +35,7 @@ def loaded(tmp_path):
         (["parallelism.tensor_parallel_degree=2"], "parallelism.tensor_parallel_degree must be 1 with torchtitan.opt"),
         (
             ["training.enable_cpu_offload=true"],
-            f"{moves.path('training.enable_cpu_offload')} must be false with torchtitan.optimizer",
+            f"{moved_names.path('training.enable_cpu_offload')} must be false with torchtitan.optimizer",
         ),
         ([GROUPS.format("attention", REST)], "one optimizer's pattern must match all matrices"),
         (

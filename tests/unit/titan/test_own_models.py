@@ -15,7 +15,7 @@ from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.plan import PlanAssumptions, plan
 from monarch_titan.plugin.prepare import prepare
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.compat import owner, transformers_unpatched
 from monarch_titan.titan.export import NO_EXPORT, CheckpointExport, is_exportable
@@ -82,7 +82,7 @@ def test_failed_estimate_is_a_note_of_validate_and_the_answer_of_plan(function):
 @pytest.mark.parametrize("degree", ["expert", "pipeline"])
 def test_rules_on_sharding_are_only_for_known_models(degree):
     options = [f"parallelism.{degree}_parallel_degree=2", "monarch.procs_per_host=2"]
-    is_titans_rule = degree == "expert" and moves.since(5)
+    is_titans_rule = degree == "expert" and moved_names.since(5)
     with pytest.raises(ConfigError, match="no routed experts") if is_titans_rule else contextlib.nullcontext():
         check(configured("other_arguments", *options), files=False)
     with pytest.raises(ConfigError, match=r"has no experts|stages"):

@@ -12,7 +12,7 @@ import transformers
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
 
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import notes
+from monarch_titan.config.option_warnings import notes
 from monarch_titan.data.reading import long_documents
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError

@@ -15,7 +15,7 @@ from monarch_titan.checkpoints.folder.step_files import write_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import REPLACED, to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import compat, installed, moves
+from monarch_titan.titan import compat, installed, moved_names
 from monarch_titan.titan.checks.weight_checks import check_resumed, check_weights, model_notes
 from monarch_titan.titan.configuration.rope import set_llama_factor
 from monarch_titan.titan.export import CheckpointExport, is_exportable
@@ -274,7 +274,7 @@ def with_option(part, name, **options):
     [
         ("llama_tied", lambda config: with_option(layer(config), "ffn_norm", eps=0.5), "layers.1.ffn_norm.eps is 0.5"),
         ("llama_tied", lambda config: with_option(layer(config).attention, "rope", theta=7.0), "rope.theta is 7.0"),
-        ("llama_scaled", with_other_scaling, "(factor=1.0," if moves.since(5) else "factor is 1.0 and"),
+        ("llama_scaled", with_other_scaling, "(factor=1.0," if moved_names.since(5) else "factor is 1.0 and"),
         ("llama_tied", with_layer_norm, "norm is LayerNorm, where transformers has RMSNorm"),
         ("qwen3", lambda config: with_option(layer(config), "attention", qk_norm=None), "qk_norm is missing"),
         ("qwen3_moe", lambda config: with_option(moe_of(layer(config)), "router", route_scale=3.0), "scale is 3.0"),

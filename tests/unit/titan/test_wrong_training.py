@@ -6,11 +6,11 @@ import torch
 from safetensors.torch import load_file, save_file
 
 import monarch_titan as mt
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check, check_outcome
 from monarch_titan.config.loader import find, load, load_given
-from monarch_titan.config.mounts import check_mount
+from monarch_titan.config.mounted_buckets import check_mount
 from monarch_titan.config.recipes.composition import available
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError

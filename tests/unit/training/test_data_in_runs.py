@@ -8,7 +8,7 @@ import pytest
 
 from monarch_titan.checkpoints.folder.step_files import DATA_LAYOUT, read_options
 from monarch_titan.control.events import BatchesSkipped, DataEnded, Step
-from monarch_titan.control.reports import (
+from monarch_titan.control.trainer_reports import (
     ShardOpened,
 )
 from monarch_titan.errors import ConfigError

@@ -22,7 +22,7 @@ from monarch_titan.control.events import (
     Restarted,
     SourceUsed,
 )
-from monarch_titan.control.recovery import Action
+from monarch_titan.control.restart_policy import Action
 from monarch_titan.controller.end_barrier import EndBarrier
 from monarch_titan.controller.full_restart import FullRestart
 from monarch_titan.diloco.fragments import Fragment

@@ -17,7 +17,7 @@ from monarch_titan.control.events import (
     Step,
     Validation,
 )
-from monarch_titan.control.reports import OuterStepCommitted, TrainerFinished, WindowTimed
+from monarch_titan.control.trainer_reports import OuterStepCommitted, TrainerFinished, WindowTimed
 from monarch_titan.errors import ConfigError
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.training.loop import TrainLoop

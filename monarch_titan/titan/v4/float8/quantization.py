@@ -25,7 +25,7 @@ from torchtitan.tools.utils import has_cuda_capability, has_rocm_capability
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, require
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
 from monarch_titan.titan.v4 import compat, models
@@ -33,7 +33,7 @@ from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 
 logger = logging.getLogger(__name__)
 
-Converter = moves.imported("config.transform.QuantizationConverter")
+Converter = moved_names.imported("config.transform.QuantizationConverter")
 
 ALIGNMENT = 16
 """FP8 kernels need matrices whose sizes are multiples of this."""
@@ -146,10 +146,10 @@ def _compiles(model: Any) -> bool:
 CONVERTERS: dict[str, Any] = {
     "float8_linear": Float8LinearConverter,
     "float8_grouped_experts": Float8GroupedExpertsConverter,
-    "mxfp8_linear": moves.imported("config.transform.MXFP8LinearConverter"),
-    "mxfp8_grouped_experts": moves.imported("config.transform.MXFP8GroupedLinearConverter"),
-    "nvfp4_linear": moves.imported("config.transform.NVFP4LinearConverter"),
-    "nvfp4_grouped_experts": moves.imported("config.transform.NVFP4GroupedLinearConverter"),
+    "mxfp8_linear": moved_names.imported("config.transform.MXFP8LinearConverter"),
+    "mxfp8_grouped_experts": moved_names.imported("config.transform.MXFP8GroupedLinearConverter"),
+    "nvfp4_linear": moved_names.imported("config.transform.NVFP4LinearConverter"),
+    "nvfp4_grouped_experts": moved_names.imported("config.transform.NVFP4GroupedLinearConverter"),
 }
 """The tables' names and classes, in the order in which they are applied."""
 
@@ -255,7 +255,7 @@ def _require_plain(fqn: str, layer: Any, option: str) -> None:
         kind = compat.owner(type(layer)).__name__
         cause = " (asynchronous tensor parallelism)" if kind.startswith("Async") else ""
         raise ConfigError(
-            f"{OPTION}.{option} must exclude {fqn}: {moves.release().name} cannot quantize {kind}{cause}.",
+            f"{OPTION}.{option} must exclude {fqn}: {moved_names.release().name} cannot quantize {kind}{cause}.",
             option=f"{OPTION}.{option}",
         )
 
@@ -291,5 +291,5 @@ def _remarks(config: TrainerConfig, pattern: str, patterns: list[str]) -> Iterat
         yield "matches no layer of this model"
     for fqn in layers:
         if len({any(each in name for each in patterns) for name in _old_names(fqn)}) > 1:
-            yield f"applies to both w1 and w3, which are one layer in {moves.release().name}, such as {fqn}"
+            yield f"applies to both w1 and w3, which are one layer in {moved_names.release().name}, such as {fqn}"
             return

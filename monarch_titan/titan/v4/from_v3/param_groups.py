@@ -14,7 +14,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import NO_EFFECT
 from monarch_titan.options.overlay import apply, expressible, field_types, is_plain
 from monarch_titan.options.settings import Settings, with_value
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.configuration.names import OPTIMIZERS
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 from monarch_titan.titan.v4.models import package_of
@@ -84,9 +84,8 @@ def _translate_pattern(model: Any, settings: Settings, path: str) -> None:
     before = {name: [name] if ".wqkv." in name else names_in_0_3(name, module) for name in names}
     matches = {name: {bool(search(old)) for old in before[name]} for name in names}
     for name, found in matches.items():
-        rule = (
-            f"match both or neither of {' and '.join(before[name])}, which are one parameter on {moves.release().name}"
-        )
+        release = moved_names.release().name
+        rule = f"match both or neither of {' and '.join(before[name])}, which are one parameter on {release}"
         settings.require(len(found) == 1, path, rule)
     selected = [name for name in names if True in matches[name]]
     if not selected or selected == list(filter(search, names)):
@@ -107,7 +106,7 @@ def take_optimizers(present: list[Any], settings: Settings) -> list[Any]:
         table = f"{OPTIMIZERS}.{index}"
         old = present[index] if index < len(present) else None
         name = settings.value(f"{table}.name", "AdamW" if tables else name_of(old))
-        rule = f"be {' or '.join(CLASSES)} on {moves.release().name}, unless the configuration function makes it"
+        rule = f"be {' or '.join(CLASSES)} on {moved_names.release().name}, unless the configuration function makes it"
         settings.require(name in (*CLASSES, name_of(old)), f"{table}.name", rule)
         if name in CLASSES and (name != name_of(old) or (tables and type(old) is CLASSES[name])):
             old = CLASSES[name](pattern="") if tables else derive(present[index], CLASSES[name])

@@ -16,7 +16,7 @@ from torchtitan.components.data import GrainDataLoader
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.reader_keys import RANK, readers_in
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.saving.checkpoint_reader import load_alone
 from monarch_titan.titan.v4 import datasets
 from monarch_titan.titan.v4.from_v3 import epochs
@@ -52,7 +52,7 @@ def require_position(previous: Mapping[str, Any], loader: Any) -> None:
 def lost_position(case: str) -> ConfigError:
     return ConfigError(
         "checkpointer.exclude_from_loading must contain 'dataloader' to resume this checkpoint of TorchTitan 0.3, "
-        f"because {moves.release().name} cannot read its position in a Hugging Face dataset {case}: set it to "
+        f"because {moved_names.release().name} cannot read its position in a Hugging Face dataset {case}: set it to "
         "['dataloader'] for one start, which reads the data from its beginning, or finish the run on TorchTitan 0.3.",
         option="checkpointer.exclude_from_loading",
     )

@@ -10,7 +10,7 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.configuration.registry import nearest
 
 
@@ -169,7 +169,7 @@ def preset_of(base: Base) -> FunctionPreset | None:
     if base.config and base.config not in PRESETS[module]:
         raise ConfigError.about(
             "torchtitan.config",
-            f"{module} has no function {base.config!r} on {moves.release().name}, whose own are in the "
+            f"{module} has no function {base.config!r} on {moved_names.release().name}, whose own are in the "
             f'module "torchtitan_recipes.tests.models.{module}"{nearest(base.config, PRESETS[module])}',
         )
     preset = PRESETS[module].get(base.config, FunctionPreset())

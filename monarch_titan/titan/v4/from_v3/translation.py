@@ -11,7 +11,7 @@ from monarch_titan.errors import ConfigError, UnknownOption, closest
 from monarch_titan.options.given import NO_EFFECT, SourcedValue, is_within, leaves, lookup
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.options.settings import Settings, with_value
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.configuration import names
 from monarch_titan.titan.configuration.names import (
     ASYNC_TP,
@@ -40,9 +40,9 @@ MODEL_OPTIONS = [path for path in (CONTEXT, REGIONS) if is_within(path, "model")
 """The only fields of a model that a file can set."""
 
 GRAPHS_OFF = {
-    moves.path("training.disable_cuda_graphs"): True,
-    moves.path("training.cuda_graph_per_microbatch_group"): False,
-    moves.path("optim.enable_cuda_graph"): False,
+    moved_names.path("training.disable_cuda_graphs"): True,
+    moved_names.path("training.cuda_graph_per_microbatch_group"): False,
+    moved_names.path("optim.enable_cuda_graph"): False,
 }
 
 
@@ -100,12 +100,12 @@ def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None
         return
     if key in names.IGNORED:
         default, reason = names.IGNORED[key]
-        settings.reasons[key] = NO_EFFECT if value in (default, False) else f"{moves.release().name} {reason}"
+        settings.reasons[key] = NO_EFFECT if value in (default, False) else f"{moved_names.release().name} {reason}"
         return
     if (values := names.VALUES.get(key)) is not None:
         if value not in list(values):
             choices = " or ".join(map(json.dumps, values))
-            raise ConfigError.must(key, f"be {choices} on {moves.release().name}", repr(value), where=item.where)
+            raise ConfigError.must(key, f"be {choices} on {moved_names.release().name}", repr(value), where=item.where)
         item = with_value(item, values[value])
     _refuse_unknown(base, key, item)
     settings.put(key, path, item)
@@ -113,7 +113,7 @@ def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None
         only, reason = names.REMOVED[removed]
         allowed = json.dumps(only) if key == removed else "left out"
         settings.require(
-            key == removed and value == only, path, f"be {allowed} on {moves.release().name}, which {reason}"
+            key == removed and value == only, path, f"be {allowed} on {moved_names.release().name}, which {reason}"
         )
         settings.drop(path, NO_EFFECT)
 
@@ -121,7 +121,7 @@ def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None
 def _refuse_unknown(base: Any, key: str, item: SourcedValue) -> None:
     """Refuse a misspelled name of 0.3, for which the fields of 0.4 would give a misleading suggestion."""
     section, _, name = key.partition(".")
-    if section == "model" and moves.path(key) not in MODEL_OPTIONS:
+    if section == "model" and moved_names.path(key) not in MODEL_OPTIONS:
         allowed = " and ".join(MODEL_OPTIONS)
         raise ConfigError(f"{key} is code and cannot be set here; of [model], only {allowed} can.", where=item.where)
     known = hasattr(getattr(base, section, None), name.partition(".")[0])
@@ -155,9 +155,9 @@ def _batch(base: Any, settings: Settings, given: SourcedValue) -> None:
     for path in (CONTEXT, MICROBATCH, MICROBATCHES, LOCAL_BATCH, PIPELINE_BATCH):
         settings.require(settings.value(path, 1, int) >= 1, path, "be at least 1")
     settings.require(settings.value(GLOBAL_BATCH, 1, int) != 0, GLOBAL_BATCH, "be -1 or at least 1")
-    before = moves.read(base, CONTEXT)
+    before = moved_names.read(base, CONTEXT)
     length = settings.value(CONTEXT, before)
-    stated = [item for key, item in leaves(given) if moves.path(key) == CONTEXT]
+    stated = [item for key, item in leaves(given) if moved_names.path(key) == CONTEXT]
     _follow_seq_len(settings, max(stated, key=lambda item: item.layer, default=None), length)
     _compute(settings, GLOBAL_BATCH, STEP_BATCH, max(-1, settings.value(GLOBAL_BATCH, -1) * length))
     step = base.training.num_tokens_per_train_step
@@ -215,7 +215,7 @@ def _compile(base: Any, settings: Settings) -> None:
         valid = isinstance(value, list) and all(isinstance(each, str) for each in value)
         settings.require(valid, path, "be a list of strings")
         for item in settings.below(path):
-            settings.require(False, item, f"be set with the whole list {path} on {moves.release().name}")
+            settings.require(False, item, f"be set with the whole list {path} on {moved_names.release().name}")
     regions = settings.value(REGIONS, models.regions_of(base.model))
     enabled = settings.value(enable, bool(regions), bool)
     if listed in settings.items or not regions:
@@ -224,7 +224,7 @@ def _compile(base: Any, settings: Settings) -> None:
     _compute(settings, last, REGIONS, regions if enabled else [])
     if enabled and settings.keys.get(REGIONS) == last:
         settings.paths[first].append(REGIONS)
-        settings.reasons[last] = f"{moves.release().name} compiles these functions, not whole layers"
+        settings.reasons[last] = f"{moved_names.release().name} compiles these functions, not whole layers"
     _retire(settings, enable, listed)
     preset = preset_of(base.torchtitan)
     tables = (preset.converters if preset else {}) | base.torchtitan.converters
@@ -233,7 +233,9 @@ def _compile(base: Any, settings: Settings) -> None:
             if not models.has_async_tp(base.model):
                 settings.drop(ASYNC_TP, "it has no effect with parallelism.tensor_parallel_degree = 1")
         elif any(name.endswith("_linear") and table.get("enable", True) for name, table in tables.items()):
-            settings.drop(ASYNC_TP, f"the asynchronous layers of {moves.release().name} have no low-precision version")
+            settings.drop(
+                ASYNC_TP, f"the asynchronous layers of {moved_names.release().name} have no low-precision version"
+            )
     for path, is_on in ((ASYNC_TP, models.has_async_tp), (BALANCED, models.is_balanced)):
         if settings.value(path, None, bool) is False and not is_on(base.model):
             settings.drop(path, NO_EFFECT)
@@ -244,7 +246,7 @@ def _remat(settings: Settings) -> None:
     path = "activation_remat.mode"
     mode = settings.value(path, None, str)
     rule = 'be one of "selective", "full", "none"'
-    reason = f" on {moves.release().name}, which has no memory budget" if mode == "memory_budget" else ""
+    reason = f" on {moved_names.release().name}, which has no memory budget" if mode == "memory_budget" else ""
     settings.require(mode in ("selective", "full", "none"), path, rule + reason)
     for other in settings.below("activation_remat"):
         if settings.layer(other) < settings.layer(path) and (mode == "none" or other.endswith("_regions")):
@@ -278,5 +280,5 @@ def _loader(loader: Any, settings: Settings, section: str) -> None:
         if is_local and replaced and name in grain - local | {"max_num_documents"}:
             settings.drop(path, NO_EFFECT)
         elif not is_local and name in local - grain - {"dataset_path"}:
-            reason = f"only {LOCAL_TEXT} has this option on {moves.release().name}, whose loader reads in threads"
+            reason = f"only {LOCAL_TEXT} has this option on {moved_names.release().name}, whose loader reads in threads"
             settings.drop(path, reason if settings.value(path) and not replaced else NO_EFFECT)

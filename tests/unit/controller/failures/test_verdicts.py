@@ -10,12 +10,12 @@ from types import SimpleNamespace
 import pytest
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import CheckpointSaved, RepeatEnded, ReplicaFailed, RunEnding
 from monarch_titan.control.folder.last_failure import LastFailure
-from monarch_titan.control.reports import CopyKept
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLocation
+from monarch_titan.control.trainer_reports import CopyKept
+from monarch_titan.controller.failures.final_message import FatalFailure, SavedBatches
 from monarch_titan.controller.failures.incidents import FailureBlame, FailureIncident
-from monarch_titan.controller.failures.verdict import FatalFailure, SavedBatches
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import JOB_VARIABLE

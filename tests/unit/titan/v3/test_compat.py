@@ -149,7 +149,7 @@ def test_init_optim_state_counts_a_step():
     optimizer = torch.optim.Adam([torch.nn.Parameter(torch.ones(1))])
     installed.trainer().init_optim_state(optimizer)
     assert [int(entry["step"]) for entry in optimizer.state.values()] == [1], (
-        "init_optim_state counts no step any more: the comment on it in training/recovery/healing.py can go."
+        "init_optim_state counts no step any more: the comment on it in training/recovery/trainer_state.py can go."
     )
 
 

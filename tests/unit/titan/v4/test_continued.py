@@ -8,7 +8,7 @@ import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 from torchtitan.components.optim import EMA
 
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import read_options, write_options
 from monarch_titan.cli.main import main
@@ -18,7 +18,7 @@ from monarch_titan.control.events import Resumed, Step
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.checks import changed_options
 from monarch_titan.resume.run import SavedRun
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.checks.checkpoint_checks import (
     change_notes,
     check_changes,
@@ -65,7 +65,7 @@ def test_released_run_continues_keeps_its_files_and_is_exported(released, warm_p
     assert {file: file.read_bytes() for file in before} == before
     assert {step.name for step in released.glob("replica_0/checkpoint/*")} == {"step-8", "step-16", "step-20"}
     last = released / "replica_0/checkpoint/step-20"
-    assert read_options(last)[VERSION] == moves.release().minor
+    assert read_options(last)[VERSION] == moved_names.release().minor
     old, new = (tensors(dcp.FileSystemReader(step)) for step in (released / SAVED, last))
     assert new["optimizer.state.layers.0.feed_forward.w13.weight.step"] >= 20
 
@@ -153,7 +153,7 @@ def test_changes_are_noted_and_refused_in_the_names_of_0_4():
 def test_move_that_changes_the_tokens_of_titans_tokenizer_gets_a_note(tmp_path, tokenization, saved_on):
     config = named(tmp_path, "llama3", "llama3_debugmodel", f"torchtitan.tokenization={tokenization}")
     notes = change_notes(recorded(config) | {VERSION: saved_on}, config, ResumePoint(step=5))
-    is_changed = tokenization == "torchtitan" and (saved_on == 5) != moves.since(5)
+    is_changed = tokenization == "torchtitan" and (saved_on == 5) != moved_names.since(5)
     assert any("BOS token" in note for note in notes) == is_changed
 
 

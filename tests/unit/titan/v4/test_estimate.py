@@ -17,7 +17,7 @@ from torchtitan.models.common.aux_loss import AuxLoss
 from torchtitan.models.common.linear import GroupedLinear
 
 from monarch_titan.config.loader import load
-from monarch_titan.estimate.job import measure
+from monarch_titan.estimate.job_fit import measure
 from monarch_titan.estimate.plan import PlanAssumptions, layout, plan
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.model_size import costs

@@ -21,7 +21,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.float8 import fsdp
 from monarch_titan.options.sections import Float8Comm
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.float8 import quantization
 from monarch_titan.titan.v4.float8.float8_layers import REGION
@@ -103,7 +103,7 @@ def routed(model):
     x = values(8, 37, module.w13.in_features).requires_grad_()
     scores, chosen = values(9, 37, 6).topk(module.token_dispatcher.top_k)
     is_chosen = nn.functional.one_hot(chosen, module.w13.group_size).any(1)
-    output = module(x, scores, chosen, is_chosen if moves.since(5) else is_chosen.sum(0))
+    output = module(x, scores, chosen, is_chosen if moved_names.since(5) else is_chosen.sum(0))
     output.backward(x.detach())
     return {"output": output.detach(), "input": x.grad} | {name: each.grad for name, each in module.named_parameters()}
 
@@ -162,7 +162,7 @@ def test_float8_dispatch_keeps_the_padding():
 
 
 def apply_local_compile(regions):
-    if moves.since(5):
+    if moved_names.since(5):
         local_compile.LocalCompileConfig(regions=regions).apply()
     else:
         local_compile.apply_local_compile(regions)

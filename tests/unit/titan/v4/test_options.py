@@ -20,7 +20,7 @@ from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.installation.titan_releases import RELEASES
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.configuration.names import MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH, option_name
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
@@ -273,7 +273,7 @@ def test_each_key_has_an_outcome(file):
 def test_cuda_graphs_are_off_with_replicas(file, replicas):
     options = ["training.disable_cuda_graphs=false", f"fault_tolerance.enable={replicas}"]
     loaded = load_given(find(file(NEW), [*options, "monarch.scheduler=slurm"]))
-    assert moves.read(loaded.config, "training.disable_cuda_graphs") == replicas
+    assert moved_names.read(loaded.config, "training.disable_cuda_graphs") == replicas
 
 
 def test_loading_logs_no_warning_about_a_default(file, caplog):
@@ -348,8 +348,10 @@ def test_value_that_a_function_assigns_after_titans_own_check_gets_one_line(file
 
 
 def test_every_option_of_an_earlier_release_with_this_adapter_can_still_be_set():
-    now = record.read(moves.release())["options"]
-    earlier = [each for each in RELEASES if each.adapter == moves.release().adapter and moves.since(each.minor)]
+    now = record.read(moved_names.release())["options"]
+    earlier = [
+        each for each in RELEASES if each.adapter == moved_names.release().adapter and moved_names.since(each.minor)
+    ]
     vanished = {option for each in earlier for option in record.read(each)["options"]} - now.keys()
     not_applied = {"profiler.cuspy", "profiler.cuspy.enable_event_node_ids"}  # validate says so
     assert vanished - not_applied - installed.options().native_paths() == set()

@@ -10,7 +10,7 @@ from datasets.distributed import split_dataset_by_node
 
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import moves
+from monarch_titan.titan import moved_names
 from monarch_titan.titan.v4 import datasets
 from monarch_titan.titan.v4.from_v3.positions import accept_positions_of_0_3
 from tests.support import ROOT, python_with
@@ -64,7 +64,7 @@ def test_stream_repeats_its_last_row_on_request(saved, kind):
 
 def test_position_of_every_third_row_is_refused_where_it_cannot_be_read(saved):
     """datasets 5 saves it. Neither datasets 4 nor a reader of whole files has a stage for it."""
-    stream = split_dataset_by_node(streams.whole(saved[0], "json"), 0, 2 if moves.since(5) else 3)
+    stream = split_dataset_by_node(streams.whole(saved[0], "json"), 0, 2 if moved_names.since(5) else 3)
     place = {"shard_idx": 0, "shard_example_idx": 3}
     state = {"examples_iterable": {"examples_iterable": place, "stepped": 0, "type": "StepExamplesIterable"}}
     with pytest.raises(ConfigError, match="cannot read this position in a stream"):

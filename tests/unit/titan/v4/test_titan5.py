@@ -10,10 +10,10 @@ import torch
 
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import notes
+from monarch_titan.config.option_warnings import notes
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import compat, installed, moves
+from monarch_titan.titan import compat, installed, moved_names
 from monarch_titan.titan.base_adapter import BaseAdapter
 from monarch_titan.titan.model.trained_model import merge_adapters
 from tests.support import python_with
@@ -34,7 +34,9 @@ print(json.dumps([(describe(model) or {}) | {"max_position_embeddings": 0} for m
 def test_each_flavor_of_a_short_name_is_the_model_of_0_3(monkeypatch, capsys):
     python = python_with(3)
     modules = ("llama3", "qwen3", "deepseek_v3", "gpt_oss")
-    flavors = [(module, flavor) for module in modules for flavor in moves.imported(f"models.{module}.MODEL_FLAVORS")]
+    flavors = [
+        (module, flavor) for module in modules for flavor in moved_names.imported(f"models.{module}.MODEL_FLAVORS")
+    ]
     argument = json.dumps([each for each in flavors if not each[1].startswith("debugmodel_")])
     expected = subprocess.check_output([python, "-c", FLAVORS, argument], text=True, timeout=200)
     monkeypatch.setattr(sys, "argv", ["", argument])
@@ -78,7 +80,7 @@ def test_traces_are_numbered_by_the_step_after_healing(tmp_path, monkeypatch):
 
 
 def test_skipped_validation_can_restore_the_clock_of_the_throughput():
-    monitor = moves.imported("observability.metrics.build_device_memory_monitor")()
+    monitor = moved_names.imported("observability.metrics.build_device_memory_monitor")()
     processor = load("llama3_debug").metrics.build(parallelism_context=None, device_memory_monitor=monitor)
     before = dict(vars(processor))
     counters = BaseAdapter.throughput_counters(SimpleNamespace(metrics_processor=processor))
@@ -112,7 +114,7 @@ def test_policy_of_single_blocks_is_stored_and_gets_a_note(tmp_path):
 @pytest.mark.parametrize("replicas", [False, True])
 def test_own_logger_gets_a_note_unless_replicas_write_to_it(replicas):
     config = load("llama3_debug", "metrics.enable_tensorboard=true", f"monarch.tracker.replicas={replicas}")
-    config.metrics.loggers.append(moves.imported("observability.metrics.BaseLogger").Config())
+    config.metrics.loggers.append(moved_names.imported("observability.metrics.BaseLogger").Config())
     named = [note.split()[1] for note in notes(config) if note.startswith("metrics.loggers")]
     assert named == ([] if replicas else ["BaseLogger"])
 
@@ -133,12 +135,12 @@ def test_option_is_refused_by_its_name(option):
 
 def test_classes_are_refused_by_their_options():
     config = load("llama3_debug", "dataloader.dataset=c4", "checkpoint.enable=true")
-    config.dataloader.balancer = moves.imported("components.data.balancing.LocalBalancer").Config()
+    config.dataloader.balancer = moved_names.imported("components.data.balancing.LocalBalancer").Config()
     check(config, files=False)
-    config.dataloader.balancer = moves.imported("components.data.balancing.GlobalBalancer").Config()
+    config.dataloader.balancer = moved_names.imported("components.data.balancing.GlobalBalancer").Config()
     with pytest.raises(ConfigError, match=r"dataloader\.balancer must .* got GlobalBalancer"):
         check(config, files=False)
-    config.checkpointer.model_param_checkpoint_type_map = moves.imported("config.CallableFunction").Config(fn=str)
+    config.checkpointer.model_param_checkpoint_type_map = moved_names.imported("config.CallableFunction").Config(fn=str)
     with pytest.raises(ConfigError, match="model_param_checkpoint_type_map must"):
         check(config, files=False)
 
@@ -147,7 +149,7 @@ def test_classes_are_refused_by_their_options():
 def test_adapters_that_experts_share_are_merged(name):
     config = load("deepseek_v3_debug")
     installed.cpu().adapt_to_device(config)
-    lora = moves.imported("config.transform.LoRATransform")(rank=8, alpha=8, expert_adapter_layout="shared_outer")
+    lora = moved_names.imported("config.transform.LoRATransform")(rank=8, alpha=8, expert_adapter_layout="shared_outer")
     experts = lora.transform(config.model.layers[1].feed_forward.routed_experts)
     model = torch.nn.ModuleDict({name: getattr(experts, name).build()}).requires_grad_(False)
     torch.manual_seed(0)

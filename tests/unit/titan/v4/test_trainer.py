@@ -16,7 +16,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.rank.data_position import ShardBatches
-from monarch_titan.titan import installed, moves
+from monarch_titan.titan import installed, moved_names
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v4 import compat
@@ -32,7 +32,7 @@ def assert_same_with_gradients(ours, expected, inputs, **tolerance):
     torch.testing.assert_close(*results, **tolerance)
 
 
-if moves.since(5):
+if moved_names.since(5):
     from torchtitan.models.common.attention.attention import SlidingWindowVarlenInnerAttention
 
     FLEX_OF_5 = SlidingWindowFlexInnerAttention.Config(sliding_window_size=5)

@@ -9,17 +9,17 @@ import pytest
 import torch
 
 from monarch_titan.control import events
-from monarch_titan.control.copies import CopyLost, CopySchedule, automatic_interval
-from monarch_titan.control.reports import CopyKept
-from monarch_titan.control.sources import NextQuorum, OwnCopy, RecoverySources
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLost, CopySchedule, automatic_interval
+from monarch_titan.control.recovery_sources import NextQuorum, OwnCopy, RecoverySources
+from monarch_titan.control.trainer_reports import CopyKept
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.sections import Monarch
 from monarch_titan.quorum.replica_sync import ReplicaSync
 from monarch_titan.rank.data_position import CommittedBatches, ShardBatches, ShardReader
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
-from monarch_titan.snapshots.memory import WriterMemory
-from monarch_titan.snapshots.slots import WrittenSnapshot
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.memory_file import WriterMemory
+from monarch_titan.snapshots.serialization import Snapshot
+from monarch_titan.snapshots.store_client import WrittenSnapshot
 from monarch_titan.training.recovery import in_memory_checkpoints, recovery
 from tests.support.stores import context_of, memory_bytes
 

@@ -5,7 +5,6 @@ import math
 import pytest
 import torch
 
-from monarch_titan.control.copies import CopyLost
 from monarch_titan.control.events import (
     CheckpointSaved,
     CopyRestored,
@@ -17,7 +16,8 @@ from monarch_titan.control.events import (
     Restarted,
     SourceUsed,
 )
-from monarch_titan.control.reports import StateAdopted
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLost
+from monarch_titan.control.trainer_reports import StateAdopted
 from monarch_titan.quorum import peer_status
 from monarch_titan.training.recovery import recovery
 from monarch_titan.training.trainer import rank_of

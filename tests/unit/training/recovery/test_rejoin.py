@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import ReplicaRejoined, SourceUsed
-from monarch_titan.control.sources import NextQuorum, PeerCopy, PeerSource, RecoverySources
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLocation
+from monarch_titan.control.recovery_sources import NextQuorum, PeerCopy, PeerSource, RecoverySources
 from monarch_titan.options.sections import Monarch
 from monarch_titan.quorum import snapshot_requests, state_server
 from monarch_titan.quorum.manager import ReplicaManager
@@ -34,10 +34,10 @@ from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import digest
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.connection import PeerRefused
-from monarch_titan.snapshots.memory import WriterMemory
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.memory_file import WriterMemory
+from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.snapshots.store import SnapshotLabel
-from monarch_titan.training.recovery import healing, recovery, rejoin
+from monarch_titan.training.recovery import recovery, rejoin, trainer_state
 from tests.simulators.fake_trainer import FakeTrainer
 from tests.support import outer_steps
 from tests.support.stores import context_of, until
@@ -184,7 +184,7 @@ class Member(outer_steps.Replica):
         until(lambda: self.source.status().snapshot is None)
 
     def moments(self):
-        return digest(healing.optimizer_tensors(self.trainer.optimizers))
+        return digest(trainer_state.optimizer_tensors(self.trainer.optimizers))
 
     def sources(self):
         return [event.source for event in self.reports if isinstance(event, ReplicaRejoined)]

@@ -13,7 +13,7 @@ from torch.distributed.checkpoint import FileSystemReader
 
 from monarch_titan.checkpoints.folder.step_files import RankManifest, read_manifest, read_positions, verified
 from monarch_titan.control.events import CheckpointSaved, Resumed, Step, WriteFailed
-from monarch_titan.control.reports import OuterStepCommitted, SaveStarted, TrainerFinished
+from monarch_titan.control.trainer_reports import OuterStepCommitted, SaveStarted, TrainerFinished
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.training.saving.manifest_writer import ManifestWriter
 from monarch_titan.training.saving.save import _captured

@@ -5,13 +5,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from monarch_titan.checkpoints.folder.choice import NEW_RUN, ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
 from monarch_titan.cli.demo import demo_config
 from monarch_titan.cli.trial_folder import trial_folder
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.resolve import resolve
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job import check_disk
+from monarch_titan.estimate.job_fit import check_disk
 from monarch_titan.titan import installed
 from tests.support.checkpoints import seal
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.fingerprint import StateFingerprint
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLocation
 
 FIRST_BATCHES = 8
 """The first batches of each shard, which are compared between shards."""

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from monarch_titan.host.orphans import LocalRanks, follow_agent
+from monarch_titan.host.orphan_checkpoint import LocalRanks, follow_agent
 from monarch_titan.host.services import HostServer
 from monarch_titan.launch.agents.leases import SessionLease
 from monarch_titan.snapshots.store import SnapshotStore

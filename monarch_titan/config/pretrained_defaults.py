@@ -270,7 +270,7 @@ def _remat(
 ) -> Setting:
     """Choose the least recomputation with which the estimate of ``validate`` fits in memory."""
     from monarch_titan.config.checks import check
-    from monarch_titan.estimate.job import GIB, measure
+    from monarch_titan.estimate.job_fit import GIB, measure
 
     try:
         if not (memory := _rank_memory(monarch, cpu=cpu)):

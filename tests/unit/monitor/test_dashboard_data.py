@@ -22,8 +22,8 @@ from monarch_titan.control.events import (
     to_json,
 )
 from monarch_titan.monitor import event_file
+from monarch_titan.monitor.dashboard_data import MEAN, PageData
 from monarch_titan.monitor.event_file import EventFile
-from monarch_titan.monitor.history import MEAN, PageData
 from monarch_titan.monitor.step_means import StepMeans
 from tests.support.faulty_run import START, run_with_a_fault
 

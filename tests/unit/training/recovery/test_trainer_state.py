@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from monarch_titan.rank.tensors import digest
-from monarch_titan.training.recovery import healing
+from monarch_titan.training.recovery import trainer_state
 from tests.simulators.fake_trainer import FakeTrainer
 
 KEYS = ["parameters", "frozen_parameters", "model_buffers", "transient_buffers", "optimizer", "lr_scheduler", "trainer"]
@@ -34,7 +34,9 @@ def assert_same(one, other):
                 for optimizer, group in ((mine, my_group), (theirs, their_group))
             ]
             torch.testing.assert_close(*states, rtol=0, atol=0)
-    assert digest(healing.optimizer_tensors(one.optimizers)) == digest(healing.optimizer_tensors(other.optimizers))
+    assert digest(trainer_state.optimizer_tensors(one.optimizers)) == digest(
+        trainer_state.optimizer_tensors(other.optimizers)
+    )
     assert (one.step, one.ntokens_seen) == (other.step, other.ntokens_seen)
 
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed
-from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.controller.lighthouse import LighthouseSupervisor
+from monarch_titan.control.restart_policy import RecoveryPolicy
+from monarch_titan.controller.lighthouse_restart import LighthouseSupervisor
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.tasks import ConditionSignal, first_result
 from tests.simulators.histories.clock import VirtualTime

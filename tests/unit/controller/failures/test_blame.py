@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from monarch_titan.control.causes import FailureKind
-from monarch_titan.control.copies import StateFault
-from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.controller.failures.decision import FailureContext, decide
+from monarch_titan.control.failure_causes import FailureKind
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
+from monarch_titan.controller.failures.blame import FailureContext, decide
 from monarch_titan.controller.failures.incidents import FailureBlame, FailureIncident
 
 POLICY = RecoveryPolicy()

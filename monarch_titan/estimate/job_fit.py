@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from monarch_titan import upstream
-from monarch_titan.checkpoints.folder.choice import ResumePoint
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.formats import format_error
 from monarch_titan.estimate.host import HostMemory, count_host, gib, usual_free_bytes
+from monarch_titan.estimate.number_formats import format_error
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.runtime.plurals import plural
 from monarch_titan.titan import installed

@@ -19,7 +19,7 @@ from monarch_titan.quorum.memory_headroom import MemoryHeadroom
 from monarch_titan.rank.host_tensors import HostTensors
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.rank.tensors import local, local_gradient, shard_like
-from monarch_titan.snapshots.snapshot import is_plain
+from monarch_titan.snapshots.serialization import is_plain
 
 logger = logging.getLogger(__name__)
 

@@ -16,12 +16,12 @@ from typing import Any
 
 from monarch_titan.control import events
 from monarch_titan.monitor.curves import CURVE_POINTS, MetricCurve, width_for
+from monarch_titan.monitor.event_messages import outlier_line, paragraph
 from monarch_titan.monitor.formats import duration, first_line, loss_text, spaced
-from monarch_titan.monitor.notes import outlier_line, paragraph
 from monarch_titan.monitor.outliers import DISCARDING
-from monarch_titan.monitor.readings import READINGS
 from monarch_titan.monitor.replica_summary import ReplicaStatus
 from monarch_titan.monitor.step_means import StepMeans
+from monarch_titan.monitor.step_statistics import READINGS
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.timeline import ReplicaTimeline
 from monarch_titan.monitor.trained_lines import token_lines

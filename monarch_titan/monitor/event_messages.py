@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from monarch_titan.control import events
-from monarch_titan.monitor import repeats
+from monarch_titan.monitor import repeated_failures
 from monarch_titan.monitor.formats import duration, first_line, spaced
 from monarch_titan.monitor.host_states import UNUSABLE
 from monarch_titan.monitor.outliers import DISCARDING, is_refused
@@ -203,7 +203,7 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
         case events.ReplicaFailed():
             yield "bad", _replica_failed(event, run)
             if run.is_first_repeat(event):
-                yield "bad", repeats.warning(event, len(run.replicas))
+                yield "bad", repeated_failures.warning(event, len(run.replicas))
         case events.RepeatEnded(outcome="trained"):
             yield "good", f"{event.place} has been trained after all"
         case events.RepeatEnded(outcome="untrained"):

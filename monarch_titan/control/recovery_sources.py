@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import ClassVar, TypeAlias
 
-from monarch_titan.control.copies import CopyLocation
+from monarch_titan.control.in_memory_checkpoint_rules import CopyLocation
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -15,13 +15,13 @@ from typing import Any
 
 import torch
 
-from monarch_titan.control.copies import SLOTS, StoreAddress
 from monarch_titan.control.data_interface import data_address
+from monarch_titan.control.in_memory_checkpoint_rules import SLOTS, StoreAddress
 from monarch_titan.runtime.timeouts import COPY_SILENCE_SECONDS, PEER_STATUS_SECONDS
 from monarch_titan.snapshots.connection import MessageConnection, connect
-from monarch_titan.snapshots.memory import BlockLoan, SharedMapping, WriterMemory
+from monarch_titan.snapshots.memory_file import BlockLoan, SharedMapping, WriterMemory
 from monarch_titan.snapshots.rdma import RdmaTransport
-from monarch_titan.snapshots.snapshot import Parts, PickledPart, Snapshot, load_parts
+from monarch_titan.snapshots.serialization import Parts, PickledPart, Snapshot, load_parts
 from monarch_titan.snapshots.store import Range, SnapshotLabel, send_ranges
 from monarch_titan.snapshots.transfer import ByteMove, over_tcp
 

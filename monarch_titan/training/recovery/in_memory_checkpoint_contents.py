@@ -7,7 +7,7 @@ import torch
 from monarch_titan.quorum.replica_sync import ReplicaSync
 from monarch_titan.rank.state_parts import StateScope, StateTable
 from monarch_titan.rank.tensors import has_finite_norm, local, sharded
-from monarch_titan.snapshots.snapshot import Snapshot
+from monarch_titan.snapshots.serialization import Snapshot
 
 
 class CopyContents:

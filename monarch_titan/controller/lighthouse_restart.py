@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from monarch_titan.control.contracts import LighthouseServer
 from monarch_titan.control.events import Event, LighthouseFailed
-from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.restart_policy import RecoveryPolicy
 from monarch_titan.errors import one_line
 from monarch_titan.runtime.tasks import ConditionSignal, finish_uncancelled, first_result
 from monarch_titan.runtime.timeouts import LAST_ANSWER_SECONDS

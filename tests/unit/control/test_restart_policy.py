@@ -2,7 +2,7 @@
 
 import pytest
 
-from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 
 RESPAWN, REALLOCATE, GIVE_UP = Action.RESPAWN, Action.REALLOCATE, Action.GIVE_UP
 

@@ -12,8 +12,8 @@ import zlib
 from collections.abc import Iterator
 from typing import Any
 
+from monarch_titan.data.file_handles import OpenFile
 from monarch_titan.data.file_ranges import FileRange, suffixes
-from monarch_titan.data.open_files import OpenFile
 
 UTF_8 = "utf-8"
 

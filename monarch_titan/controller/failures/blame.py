@@ -11,9 +11,9 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from monarch_titan.control.causes import FailureKind
-from monarch_titan.control.copies import StateFault
-from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.failure_causes import FailureKind
+from monarch_titan.control.in_memory_checkpoint_rules import StateFault
+from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from monarch_titan.controller.failures.incidents import (
     HOST_SETS,
     FailureBlame,

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.snapshots.snapshot import as_bytes
+from monarch_titan.snapshots.serialization import as_bytes
 from monarch_titan.snapshots.store import Range
 
 ALIGNMENT = 64

@@ -16,7 +16,7 @@ import pytest
 import requests
 import torch
 
-from monarch_titan.control.causes import FailureKind, kind_of
+from monarch_titan.control.failure_causes import FailureKind, kind_of
 
 STALE = OSError(errno.ESTALE, "any text")
 

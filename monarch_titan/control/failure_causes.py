@@ -1,6 +1,6 @@
 """The kind of a failure, from the types and error numbers of an exception and its causes.
 
-A kind is only a hint: ``controller.failures.decision`` finds the origin of an ``UNCLEAR`` failure from where it
+A kind is only a hint: ``controller.failures.blame`` finds the origin of an ``UNCLEAR`` failure from where it
 repeats. Classes are matched by name, so that no library is imported for this.
 """
 
