@@ -148,7 +148,7 @@ class TrainedData:
         for number, position in enumerate(self.positions(up_to_commit, earlier)):
             shard = self._shards[number]
             counted = first = self._first_of(number, earlier)
-            if self._uncounted and number < len(earlier):  # the data goes on, and a dead controller misses reports
+            if self._continues_data and number < len(earlier):  # a dead controller misses reports
                 batches[number] += max(0, first - earlier[number])
             for reader, read in shard.read.items():
                 counted += read.up_to(up_to_commit)
@@ -156,6 +156,13 @@ class TrainedData:
             if position > counted:  # its reader has failed between the commit and the report
                 batches[shard.reader] += position - counted - sum(gap.skipped for gap in shard.gaps_before(position))
         return {replica: -(-count // self._step_batches) for replica, count in batches.items()}
+
+    @property
+    def _continues_data(self) -> bool:
+        """Whether this start may have begun after the first batch."""
+        if not self._step_tokens:  # such as an image model
+            return bool(self._resumed and self._resumed.step)
+        return bool(self._uncounted)
 
     def _first_of(self, number: int, earlier: Sequence[int]) -> int:
         """Return a shard's position at this start. If nobody has reported a window of it, it has not moved."""
@@ -275,7 +282,7 @@ class TrainedData:
         if self._uncounted is None:
             self._uncounted = self._tokens_before(event, seen)
             for number in range(len(event.seen_batches)):
-                self._shard(number).first = None if self._uncounted else 0
+                self._shard(number).first = None if self._continues_data else 0
         self._advance(event.outer_step, event.step, seen - self._uncounted)
         if event.outer_step == self._newest_commit:
             self._positions = event.seen_batches

@@ -5,11 +5,12 @@ import io
 import os
 import re
 import shutil
+from dataclasses import replace
 
 import pytest
 from rich.console import Console
 
-from monarch_titan.control.events import RunFinished, Step
+from monarch_titan.control.events import RunFinished, RunStarted, Step
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.monitor import event_file, trackers
 from monarch_titan.monitor.dashboard_data import PageData
@@ -102,6 +103,14 @@ def test_views_agree_with_each_other_and_with_the_weights(seed, tmp_path, monkey
         seconds = sum(float(each.split()[1]) for each in shown)
         assert len(shown) == metrics["monarch_titan_recovery_seconds_count"]
         assert seconds == pytest.approx(metrics["monarch_titan_recovery_seconds_sum"], abs=0.051 * len(shown))
+
+    # An image model has batches, but no tokens.
+    without_tokens = (
+        replace(event, step_tokens=0) if isinstance(event, RunStarted) else event
+        for events in result.starts
+        for event in events
+    )
+    assert sum(trained_steps(fold(*without_tokens)).values()) * live.started.step_batches == result.batches
 
     steps = [index for index, event in enumerate(last) if isinstance(event, Step)]
     for index in steps[:: max(1, len(steps) // 8)]:
