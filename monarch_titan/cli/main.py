@@ -46,7 +46,6 @@ from monarch_titan.installation import versions
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import install_cpu_device
-from monarch_titan.titan.configuration.names import option_name
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -319,7 +318,7 @@ def chaos(options: argparse.Namespace) -> int:
         titan_options = installed.titan_options(config)
         with previous_of(config) as previous:
             if previous.step:
-                option = option_name("checkpoint.folder") if titan_options.bucket else "dump_folder"
+                option = "checkpoint.folder" if titan_options.bucket else "dump_folder"
                 rule = "have no checkpoints, from which chaos would resume"
                 location = titan_options.bucket or config.dump_folder
                 raise ConfigError.must(option, rule, f"{location!r} with one of step {previous.step}")
@@ -393,6 +392,7 @@ def _loaded_config(
     from monarch_titan.config.pretrained_defaults import setting_line
     from monarch_titan.host.forkserver_early import early_server_for
     from monarch_titan.options.given import NO_EFFECT, REPLACES, located
+    from monarch_titan.titan.configuration.names import current_name
 
     given = find(options.config, options.overrides)
     if hardware and names_model(given):
@@ -409,7 +409,7 @@ def _loaded_config(
         if notes:
             for note in loaded.notes:
                 print(f"{PROGRAM}: {note}", file=sys.stderr)
-        with located(loaded.rows, given.source):
+        with located(loaded.rows, given.source, current_name):
             yield loaded.config
 
 

@@ -109,7 +109,7 @@ def validate_options(given: SourcedValue) -> ValidationResult:
     from monarch_titan.plugin.start_check import without_starting
 
     rows = loaded.rows + loaded.settings
-    with located(rows, given.source), without_starting(loaded.config) as start:
+    with located(rows, given.source, current_name), without_starting(loaded.config) as start:
         notes = list(loaded.notes)
         estimate, failure, host_error = _check_and_measure(start, rows, given.source, notes)
     config = start.config
@@ -160,7 +160,7 @@ def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[Op
                 given = _without(given, error.option)
                 last = []
                 continue
-            last = [error if error.where else with_location(error, places, given.source)]
+            last = [error if error.where else with_location(error, places, given.source, current_name)]
             if not _may_follow(error, missing):
                 found += last
 
@@ -228,7 +228,7 @@ def _check_and_measure(
 
     estimate = None
     try:
-        with located(rows, source):
+        with located(rows, source, current_name):
             start.check_job()
             estimate = _measure(start.config, notes)
             if estimate is not None and (shortage := estimate.shortage()):

@@ -38,7 +38,6 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import check_schedule
 from monarch_titan.titan.checks.muon_checks import check_muon
 from monarch_titan.titan.checks.wrong_training import check_attention, check_new_run
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.hf.published_weights import check_published
 from monarch_titan.titan.model.lora import check_lora
 from monarch_titan.titan.model.matrices import block_matrices
@@ -163,7 +162,7 @@ def _check_skip_data(config: MonarchTrainer.Config) -> None:
     options = installed.titan_options(config)
     require(len(skip) == 2 and min(skip) > 0, option, "be [step, steps to skip], both at least 1", skip)
     require(options.checkpoints, option, "be empty while checkpoints are off", skip)
-    rule = f"begin with {option_name('checkpoint.load_step')} ({options.load_step})"
+    rule = f"begin with checkpoint.load_step ({options.load_step})"
     require(options.load_step in (-1, skip[0]), option, rule, skip)
 
 

@@ -10,7 +10,6 @@ import psutil
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import option_name
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -26,7 +25,7 @@ def check_mount(config: MonarchTrainer.Config) -> None:
     if (kind := _file_system_of(Path(config.dump_folder))) in MOUNTED_BUCKETS:
         cause = (
             f"on a mounted bucket ({kind}), a saved checkpoint may not be stored yet, and hosts do not see each "
-            f"other's files in time. Give the bucket's URL as {option_name('checkpoint.folder')}."
+            f"other's files in time. Give the bucket's URL as checkpoint.folder."
         )
         raise ConfigError.must("dump_folder", "be on a shared file system", repr(config.dump_folder), cause=cause)
 

@@ -16,7 +16,6 @@ from monarch_titan.resume.earlier_starts import recorded_model
 from monarch_titan.resume.previous import run_folder
 from monarch_titan.stored.step import vocabulary_checksum
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.hugging_face import tokenizer_settings
@@ -118,7 +117,7 @@ def _of_initial_weights(config: MonarchTrainer.Config) -> _Trained | None:
     base = config.torchtitan
     if not base.model or base.train_from_scratch:
         return None
-    options = f"{option_name('checkpoint.initial_load_path')} and initial_load_in_hf"
+    options = "checkpoint.initial_load_path and initial_load_in_hf"
     remedy = f"leave it out or, to replace the vocabulary on purpose, name the weights with {options}"
     return _Trained(weights=f"the initial weights {base.model!r}", source=str(hub.model_folder(base)), remedy=remedy)
 

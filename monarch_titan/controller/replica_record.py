@@ -287,7 +287,7 @@ class ReplicaRecord:
 
     def note_wrong_numbers(self) -> None:
         """Record that its hosts show silent data corruption."""
-        self.bad_hosts = "a replica computed wrong numbers there"
+        self.bad_hosts = "a replica had silent data corruption there"
         self.changes.notify()
 
     def save_only(self) -> None:

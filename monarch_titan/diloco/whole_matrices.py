@@ -1,4 +1,4 @@
-"""Trades the shards of many matrices for a few whole matrices on each rank of a replica, and back.
+"""Gathers each sharded matrix on one rank of its replica with an all-to-all, and scatters it again.
 
 The ranks undo one axis of the mesh at a time, with an all-to-all in the process group that this axis has already:
 

@@ -26,7 +26,6 @@ from monarch_titan.estimate.number_formats import format_error
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.runtime.plurals import plural
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.user_code.inspection import InspectionFailed, builds_stock, inspecting
 
 if TYPE_CHECKING:
@@ -236,7 +235,7 @@ def check_disk(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
     folder = Path(config.dump_folder).absolute()
     disk = shutil.disk_usage(next(each for each in (folder, *folder.parents) if os.path.isdir(each)))
     if disk.total and disk.free < needed:  # some network file systems report no size
-        ways = f"choose another disk, or keep no model with {option_name('checkpoint.enable')} = false"
+        ways = "choose another disk, or keep no model with checkpoint.enable = false"
         rule = f"have room for a checkpoint of at least {needed / GIB:,.1f} GiB"
         raise ConfigError.must("dump_folder", rule, f"{config.dump_folder!r} with {disk.free / GIB:,.1f} GiB: {ways}")
 
@@ -309,7 +308,7 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
         gathered.insert(0, 'parallelism.fsdp_reshard_after_forward = "default"')
     full = options.recomputed == 1
     tokens = [f"smaller {options.batch_option}"] if options.local_batch > 1 else []
-    tokens += ["more parallelism.context_parallel_degree", f"smaller {option_name('training.seq_len')}"]
+    tokens += ["more parallelism.context_parallel_degree", "smaller training.seq_len"]
     fragments = [] if fault_tolerance.semi_sync_method != "diloco" else ["more fault_tolerance.num_fragments"]
     on_host = ['fault_tolerance.outer_state = "auto"'] if fault_tolerance.outer_state == "gpu" else []
     return {

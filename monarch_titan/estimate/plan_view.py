@@ -28,7 +28,7 @@ MANY_REPLICAS = f"More than {diloco_cost.CHEAP_REPLICAS} replicas can cost more 
 
 ONLY_TIME = "This is time alone. Long windows also raise the loss (docs/reference/sync_steps.md)"
 
-ROUGH = "A rough figure: published speeds with experts on AMD differ widely (docs/reference/benchmarks.md)"
+ROUGH = "A rough figure: published speeds with experts on AMD differ widely (docs/reference/planning.md)"
 
 BAR_WIDTH = 24
 """Characters of the longest bar."""
@@ -130,7 +130,8 @@ def _overhead_lines(job: JobPlan) -> Iterator[str]:
         seconds = f"{job.exchange.streaming_seconds(job.assumed.rates):.2f} s{of_wait}"
         yield f"- the outer state is in host memory: each GPU moves {decimal(int(streamed))} per window, in {seconds}"
     if job.exchange.saved:
-        yield f"- the GPUs are full, so {decimal(int(job.exchange.saved))} of gradients go to the host during that sum"
+        saved = decimal(int(job.exchange.saved))
+        yield f"- the GPUs are full, so {saved} of gradients go to the host during the all-reduce"
     if interval := job.copies.interval:
         cost = "" if job.assumed.speed else f": {shares['copies']:.2%} of the time"
         steps = "step" if interval == 1 else f"{round(interval, 1):g} steps"

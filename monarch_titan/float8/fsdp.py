@@ -268,7 +268,9 @@ class Float8ReduceScatter(_Allocator):
         ValueError for anything but a synchronous sum.
         """
         if op != dist.ReduceOp.SUM or async_op:
-            raise ValueError(f"FP8 gradients support only a synchronous sum, got {op} with async_op={async_op}.")
+            raise ValueError(
+                f"FP8 gradients support only a synchronous reduction by sum, got {op} with async_op={async_op}."
+            )
         message = self._layout.message(output_tensor.numel(), input_tensor.dtype)
         if message is None:
             dist.reduce_scatter_single(output_tensor, input_tensor, op=op, group=group)

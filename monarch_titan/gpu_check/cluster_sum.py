@@ -60,12 +60,17 @@ def finding_of(results: dict[str, list[dict[str, Any]]]) -> CheckFinding:
             failed.setdefault(error, {})[host] = None
     if failed:
         causes = "; ".join(f"{_first(list(hosts))}: {error}" for error, hosts in failed.items())
-        return CheckFinding(subject=subject, wrong=True, message=f"no sum between the hosts: {causes}", figures=results)
+        return CheckFinding(
+            subject=subject,
+            wrong=True,
+            message=f"the all-reduce between the hosts has failed: {causes}",
+            figures=results,
+        )
     # In a ring, each rank sends all but its own chunk of the tensor twice.
     rate = 8 * BYTES * 2 * (1 - 1 / len(results)) / max(result["seconds"] for result in every)
     used = sorted({transport for result in every for transport in result["transports"]})
     named = " and ".join(f"{name} (TCP, not RDMA)" if name == "NET/Socket" else name for name in used)
-    message = f"{len(every)} GPUs of {_first(list(results))} sum at once, each sends {gigabits(rate)} over "
+    message = f"{len(every)} GPUs of {_first(list(results))} all-reduce at once, each sends {gigabits(rate)} over "
     message += named or "a transport that its log does not name"
     figures = {"gigabits": rate / 1e9, "transports": used, "hosts": results}
     return CheckFinding(subject=subject, message=message, figures=figures)

@@ -179,7 +179,7 @@ class HostCheck:
             for exchange in [overheads.count_exchange(backend, size // 4, replicas=2, float8=float8)]
         ]
         on_wire = max(seconds[0] - 2 * size / rates.pinned, seconds[0] / 10)
-        message = f"the sum of {size / 1e9:.2g} GB of two GPUs"
+        message = f"the all-reduce of {size / 1e9:.2g} GB of two GPUs"
         measured = {"gloo": size / on_wire} if backend == "gloo" else {}
         return CheckFinding(subject=nccl.library_name(backend), message=message, rows=rows, rates=measured)
 
@@ -209,7 +209,7 @@ class HostCheck:
             if backend == "nccl":
                 message += " To avoid it between replicas, set fault_tolerance.process_group=gloo."
             return CheckFinding(subject="exchange", wrong=True, message=message)
-        message = f"{library} sums {recovery.gigabytes:.3g} GB/s, gives up a sum with a dead process in "
+        message = f"{library} all-reduces {recovery.gigabytes:.3g} GB/s, aborts an all-reduce with a dead process in "
         message += f"{recovery.let_go:.1f} s and joins its replacement in {recovery.reconnected:.1f} s"
         return CheckFinding(subject="exchange", message=message, figures=asdict(recovery))
 

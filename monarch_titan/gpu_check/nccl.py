@@ -96,7 +96,7 @@ def run_survivor(index: int, store: str, backend: str, size: int) -> AbortMeasur
         members.gone(VICTIM)
         work.wait()
         if group.errored() is None:
-            raise ValueError("a sum without the peer reports no error, so an outer step could commit it")
+            raise ValueError("an all-reduce without the peer reports no error, so an outer step could commit it")
     group.abort()
     let_go = time.monotonic() - begin
     begin = time.monotonic()
@@ -175,5 +175,5 @@ def time_sum(group: Group, numbers: torch.Tensor, start: Callable[[], Any] | Non
     if (error := group.errored()) is not None:
         raise ValueError(str(error))
     if wrong := int((~((numbers - group.size()).abs() <= (1e-5 if start else 0))).sum()):  # FP8's scales are rounded
-        raise ValueError(f"{wrong:,} of {numbers.numel():,} sums are wrong")
+        raise ValueError(f"{wrong:,} of {numbers.numel():,} all-reduces are wrong")
     return seconds

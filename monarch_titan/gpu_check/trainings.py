@@ -141,9 +141,9 @@ class TrialTrainings:
         options = "training.steps=10", "fault_tolerance.semi_sync_method=none"
         run = self._runner.run("synchronous", self._job, *options)
         if failed := [each.error for each in run.of(OuterStep) if not each.committed]:
-            raise ProbeFailed(f"a sum of gradients did not commit: {failed[0]}")
+            raise ProbeFailed(f"an all-reduce of gradients did not commit: {failed[0]}")
         figures = {"tokens": _speed(run), "waiting": statistics.median(each.seconds for each in run.of(OuterStep))}
-        message = "2 replicas stayed equal for 10 steps; {tokens:,.0f} tokens/s per replica, {waiting:.2f} s for a sum"
+        message = "2 replicas stayed equal for 10 steps; {tokens:,.0f} tokens/s each, all-reduce in {waiting:.2f} s"
         return CheckFinding(subject="synchronous", message=message.format(**figures), figures=figures)
 
     def table(self) -> Iterator[CheckFinding]:
@@ -197,7 +197,7 @@ class TrialTrainings:
             TableRow(
                 "outer step", statistics.median(each.seconds for each in run.of(OuterStep)), "s", predicted.waiting
             ),
-            *([] if off else [TableRow("delay of a step by a copy", copy, "s", predicted.copies.seconds)]),
+            *([] if off else [TableRow("pause for an in-memory checkpoint", copy, "s", predicted.copies.seconds)]),
             TableRow("GPU memory in use", max(step.memory for step in steps), "GiB", estimate.worst.memory.total / GIB),
             TableRow("GPU memory reserved", reserved, "GiB"),
             TableRow(

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import json
 import re
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -21,9 +21,6 @@ NO_EFFECT = "it has no effect"
 
 FREE_TABLES = ("monarch.callback_options.", "monarch.kubernetes.resources.", "monarch.kubernetes.controller_resources.")
 """Tables whose keys may have dots, such as ``"amd.com/gpu"``. A path quotes such a key, as TOML does."""
-
-EVERYDAY = ("optimizer.lr", "training.seq_len", "checkpoint.enable", "checkpoint.interval", "lr_scheduler.warmup_steps")
-"""Options that everybody changes. Messages call them so on both versions of TorchTitan, as the manual does."""
 
 QUOTED_KEY = r'"(?:\\.|[^"\\])*"'
 
@@ -243,7 +240,7 @@ def applied_rows(given: SourcedValue, prefix: str = "") -> list[OptionStatus]:
 
 
 @contextlib.contextmanager
-def located(rows: Sequence[OptionStatus], source: str) -> Generator[None]:
+def located(rows: Sequence[OptionStatus], source: str, one_name: Callable[[str], str] = str) -> Generator[None]:
     """Give a ConfigError the file and line of its option.
 
     Checks across options run on the finished configuration, which no longer knows its sources.
@@ -251,22 +248,26 @@ def located(rows: Sequence[OptionStatus], source: str) -> Generator[None]:
     try:
         yield
     except ConfigError as error:
-        raise with_location(error, rows, source) from error
+        raise with_location(error, rows, source, one_name) from error
 
 
-def with_location(error: ConfigError, rows: Sequence[OptionStatus], source: str) -> ConfigError:
-    """Return the error with the place, and the user's name, of the first of its options that the user has set."""
+def with_location(
+    error: ConfigError, rows: Sequence[OptionStatus], source: str, one_name: Callable[[str], str] = str
+) -> ConfigError:
+    """Return the error with the place, and the user's name, of the first of its options that the user has set.
+
+    Args:
+        one_name: gives the same path for all names that the releases of TorchTitan have for an option.
+    """
     at = functools.partial(ConfigError, option=error.option, related=error.related)
     placed = [row for row in reversed(rows) if row.where and row.new]
     for option in filter(None, (error.option, *error.related)):
         for row in placed:
-            if is_within(option, row.new):
-                name = option if row.old == row.new else f"{row.old} ({option} now)"
-                if row.old in EVERYDAY and option == row.new:
-                    name = row.old
+            if one_name(option) == one_name(row.old):
+                return at(str(error).replace(option, row.old, 1), where=row.where)
+            if is_within(one_name(option), one_name(row.new)):
+                name = option if one_name(row.old) == one_name(row.new) else f"{row.old} ({option} now)"
                 return at(str(error).replace(option, name, 1), where=row.where)
-            if option == row.old:
-                return at(error, where=row.where)
     return at(error, where=source)
 
 

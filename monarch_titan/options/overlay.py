@@ -18,7 +18,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union
 
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, closest, message_of
-from monarch_titan.options.given import EVERYDAY, SourcedValue, with_source
+from monarch_titan.options.given import SourcedValue, with_source
 from monarch_titan.runtime.secret_values import redacted, with_references
 
 T = TypeVar("T")
@@ -263,10 +263,7 @@ def _with_tuples(new: Any, old: Any) -> Any:
 def _type_error(given: SourcedValue, hint: Any, option: str) -> ConfigError:
     value = given.as_written() if isinstance(given.value, dict | list) else with_references(given.plain(), option)
     shown = textwrap.shorten(redacted(json.dumps(value, ensure_ascii=False, default=str)), 80, placeholder=" ...")
-    name = given.legacy_name or option
-    if name != option and name not in EVERYDAY:
-        name += f" ({option} now)"
-    error = WrongKey.must(name, f"be {_rule(hint)}", shown)
+    error = WrongKey.must(given.legacy_name or option, f"be {_rule(hint)}", shown)
     kinds, _ = _kinds(hint)
     # In a DictConfig, YAML has already turned 24:00:00 into 86400, and off into false.
     lacks_quotes = isinstance(given.value, int | float) and (str in kinds or "off" in _choices(kinds))

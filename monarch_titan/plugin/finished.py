@@ -20,7 +20,7 @@ from monarch_titan.resume.data import has_same_files
 from monarch_titan.stored.config import has_this_version, parse_config, read_config
 from monarch_titan.stored.ending import success_in_events
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import everyday_name
+from monarch_titan.titan.configuration.names import manual_name
 from monarch_titan.titan.configuration.stored_options import final_outputs, target_step
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def require_work(
     has_same_outputs = outputs == final_outputs(earlier_config)
     wants_model = bool(outputs["last_save_model_only"] or outputs["last_save_in_hf"])
     if wants_model and not has_same_outputs:  # a new export may need other options
-        names = ", ".join(map(everyday_name, _unused(changed)))
+        names = ", ".join(map(manual_name, _unused(changed)))
         return [f"the run {end}, so the exported model is not trained with the changed {names}"] if names else []
     lacks_model = wants_model and not any(folder.model(each, point.step).is_dir() for each in folder.replicas())
     is_finished = last is not None and not last.missed_on_end and has_same_outputs and not lacks_model
@@ -151,7 +151,7 @@ def require_work(
 
 def _require_no_change(changed: dict[str, tuple[Any, Any]], folder: RunFolder, end: str) -> None:
     if unused := _unused(changed):
-        option = everyday_name(unused[0])
+        option = manual_name(unused[0])
         before, now = changed[unused[0]]
         trained = f"without {option}" if before is ... else f"with {option} = {inline(before)}"
         change = "leaving it out" if now is ... else inline(now)

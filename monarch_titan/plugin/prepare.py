@@ -100,7 +100,7 @@ class RunPlan:
     job: str
     """The id of the controller's own job, if it has one."""
     last_failure: LastFailure | None
-    """That of the start before. Its file is deleted by now."""
+    """The failure that ended the previous start. Its file is deleted by now."""
     trained_seconds: float
     """The time for which earlier starts have trained, up to ``REPEAT_SECONDS``."""
 

@@ -70,7 +70,7 @@ class MemoryHeadroom:
         if self._may_overlap is None and self._steps:
             self._may_overlap = on_all_ranks(self.fits_now(self._working_bytes + bucket_bytes), self._device)
             if not self._may_overlap:
-                logger.warning("A GPU is nearly full, so the sum between replicas follows the backward pass.")
+                logger.warning("A GPU is nearly full, so the all-reduce between replicas follows the backward pass.")
         return bool(self._may_overlap)
 
     def _total(self) -> int:

@@ -31,7 +31,7 @@ from monarch_titan.stored.step import has_one_of_several_shards
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes
 from monarch_titan.titan.checks.weight_checks import check_resumed, model_notes
-from monarch_titan.titan.configuration.names import everyday_name
+from monarch_titan.titan.configuration.names import manual_name
 from monarch_titan.titan.configuration.stored_options import shared_options, with_items
 from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, is_of_installed_release
 from monarch_titan.training.callbacks import SHARDS
@@ -98,7 +98,7 @@ def upgrade_notes(point: ResumePoint, resolved: str) -> list[str]:
     changes = []
     for name, (before, now) in _differences(point, resolved, also=[*itertools.chain(*NEW_DEFAULTS)]).items():
         if before is not ... and not name.endswith(OF_ONE_START):
-            changes.append(f"{everyday_name(name)} = {json.dumps(now)} (was {json.dumps(before)})")
+            changes.append(f"{manual_name(name)} = {json.dumps(now)} (was {json.dumps(before)})")
     changes += new_behaviours(point, tomli.loads(resolved))
     if not changes:
         return []

@@ -25,7 +25,6 @@ from monarch_titan.resume.data import has_other_parts, local_sources
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.stored.step import rank_degrees
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, load_alone
 from monarch_titan.titan.text.local_text import DATA_RANKS
 from monarch_titan.training.saving.rank_layout import RankLayout
@@ -112,7 +111,7 @@ def _refusal(point: ResumePoint, before: _Processes, now: _Processes, reason: st
     options = ["monarch.num_replicas", "monarch.procs_per_host", "dataloader.num_workers"]
     if before.stages != now.stages or before.sharing != now.sharing:
         options += [f"parallelism.{kind}_parallel_degree" for kind in ("tensor", "context", "pipeline")]
-    exclude = option_name("checkpoint.exclude_from_loading")
+    exclude = "checkpoint.exclude_from_loading"
     return ConfigError(
         f"{', '.join(options[:-1])} and {options[-1]} must give {before}, as when step {point.step} was saved, got "
         f"{now}: {reason}. Either {remedy}, or read the data from its beginning with {exclude} = ['dataloader'].",

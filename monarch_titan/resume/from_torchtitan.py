@@ -42,7 +42,7 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.file_io import link_folder, write_atomically
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.plain_checks import check_entries, check_version
-from monarch_titan.titan.configuration.names import MICROBATCH, STEP_BATCH, option_name
+from monarch_titan.titan.configuration.names import MICROBATCH, STEP_BATCH
 from monarch_titan.titan.saving.plain_step import StepEntries
 from monarch_titan.training.saving.rank_layout import RankLayout
 from monarch_titan.training.saving.rank_values import DATALOADER
@@ -72,10 +72,10 @@ def check_step(config: MonarchTrainer.Config, folder: Path) -> CheckedStep:
 
     options = installed.titan_options(config)
     entries = StepEntries(folder)
-    remedy = f"name an earlier step in {option_name('checkpoint.load_step')}"
+    remedy = "name an earlier step in checkpoint.load_step"
     rule = "have a whole checkpoint of TorchTitan as its newest, or none"
     if is_model(folder):
-        weights = f"or begin a new run from these weights with {option_name('checkpoint.initial_load_path')}"
+        weights = "or begin a new run from these weights with checkpoint.initial_load_path"
         raise ConfigError.must("dump_folder", rule, f"{str(folder)!r}, which has only weights: {remedy}, {weights}")
     try:
         problem = f"{name} is missing or cut short" if (name := entries.short_file()) else ""
@@ -133,7 +133,7 @@ def require_whole_initial_positions(config: MonarchTrainer.Config) -> None:
             or config.monarch.data_shards > 1
             or read_options(folder).get(DATA_LAYOUT)
         ):
-            option = option_name("checkpoint.initial_load_path")
+            option = "checkpoint.initial_load_path"
             rule = "have the data position of every replica, or some would train their data again"
             raise ConfigError.must(option, rule, f"{str(folder)!r}: {_branch_remedy(folder)}")
 
@@ -142,7 +142,7 @@ def _branch_remedy(step_dir: Path) -> str:
     run = RunFolder.of_step_dir(step_dir)
     source = [str(step_dir)] if run is None else [str(run.path), "--step", step_dir.name.removeprefix("step-")]
     command = shlex.join(["monarch-titan", "branch", source[0], "NEW_FOLDER", *source[1:]])
-    schedule = f"{option_name('checkpoint.exclude_from_loading')} = ['lr_scheduler']"
+    schedule = "checkpoint.exclude_from_loading = ['lr_scheduler']"
     return f"in place of that option, run {command}, and train that folder on, for a new schedule with {schedule}"
 
 
@@ -152,7 +152,7 @@ def _require_same_readers(config: MonarchTrainer.Config, folder: Path, loaders: 
     shards = config.monarch.data_shards
     found = len(readers_in(loaders))
     before = world_size_in(loaders)
-    exclude = option_name("checkpoint.exclude_from_loading")
+    exclude = "checkpoint.exclude_from_loading"
     anew = f"read the data from its beginning with {exclude} = ['dataloader']"
     lacks_own_state = not loaders and options.loads_data_position and options.data.name == "local_text"
     if is_of_torchft(folder) and 0 < found < before:

@@ -17,7 +17,6 @@ from monarch_titan.stored.config import config_text
 from monarch_titan.stored.options import step_options
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import EXCLUDED, schedule_options
-from monarch_titan.titan.configuration.names import option_name
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -66,10 +65,10 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     branch = f"monarch-titan branch {shlex.quote(options.bucket or config.dump_folder)} NEW_FOLDER"
     if spent:
         again = f"to reset that a second time, train a branch of the run: {branch}"
-        notes.append(f"{option_name(EXCLUDED)} = {spent} has acted before step {point.step}: {again}")
+        notes.append(f"{EXCLUDED} = {spent} has acted before step {point.step}: {again}")
     if given.load_step not in (-1, point.step) and point.step and given.load_step == before.one_time.load_step:
         loading.load_step = -1
-        option = f"{option_name('checkpoint.load_step')} = {given.load_step}"
+        option = f"checkpoint.load_step = {given.load_step}"
         again = f"to go back a second time, train a branch of the run: {branch} --step {given.load_step}"
         notes.append(f"{option} has acted before step {point.step}: {again}")
     goes_back = point.step in (given.load_step, *given.skip_data[:1])

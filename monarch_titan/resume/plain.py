@@ -15,7 +15,6 @@ from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import option_name
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -49,12 +48,12 @@ def _newer_of_both(
     # But TorchTitan's step 900 may also be from before the run, which was started from its step 400 on purpose. Taking
     # the higher number would then drop all that the run has trained.
     if not _continues(run, own.step, newest):
-        load_step = option_name("checkpoint.load_step")
+        load_step = "checkpoint.load_step"
         note = f"TorchTitan has saved the later {steps[newest]}: to resume from that, set {load_step} = {newest}"
         return replace(own, notes=[*own.notes, note])
     if _is_passed_over(config, steps[newest]):
         # That step cannot be resumed. Without a note, the run would silently repeat torchrun's steps.
-        advice = f"to begin with them, name it in {option_name('checkpoint.initial_load_path')} of a new run"
+        advice = "to begin with them, name it in checkpoint.initial_load_path of a new run"
         note = f"TorchTitan's later {steps[newest]} has only weights, which are not loaded: {advice}"
         return replace(own, notes=[*own.notes, note])
     return ResumePoint(step=newest, plain=steps[newest], ignored=own.ignored)

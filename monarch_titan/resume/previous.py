@@ -17,7 +17,6 @@ from monarch_titan.resume.read_only import find_run, look, look_with_run, requir
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
-from monarch_titan.titan.configuration.names import option_name
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -31,7 +30,7 @@ def run_folder(config: MonarchTrainer.Config) -> RunFolder:
 def saved_run(config: MonarchTrainer.Config) -> SavedRun:
     """Return the owner of the checkpoints for one start. Raises ConfigError for a wrong URL."""
     options = installed.titan_options(config)
-    bucket = Bucket(options.bucket, option_name("checkpoint.folder")) if options.bucket else None
+    bucket = Bucket(options.bucket, "checkpoint.folder") if options.bucket else None
     return SavedRun(run_folder(config), bucket, saves=options.checkpoints and not options.load_only)
 
 
@@ -62,7 +61,7 @@ def looking_at(config: MonarchTrainer.Config) -> Generator[tuple[SavedRun, Resum
     options = installed.titan_options(config)
     saves = options.checkpoints and not options.load_only
     if options.bucket:
-        require_own_bucket(folder, Bucket(options.bucket, option_name("checkpoint.folder")))
+        require_own_bucket(folder, Bucket(options.bucket, "checkpoint.folder"))
     with look_with_run(folder, options.bucket, functools.partial(choose, config), saves=saves) as found:
         yield found
 

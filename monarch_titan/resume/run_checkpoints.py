@@ -29,7 +29,6 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import BUCKET_OUTAGE_SECONDS, MAX_UPLOAD_RETRY_SECONDS, RETRY_SECONDS
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import option_name
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -166,7 +165,7 @@ class RunCheckpoints:
             raise RunFailed(f"no intact checkpoint is left to resume from: {reason}")
         skip = self._config.monarch.skip_data
         if installed.titan_options(self._config).load_step not in (-1, point.step):
-            raise RunFailed(f"the step of {option_name('checkpoint.load_step')} is damaged: {reason}")
+            raise RunFailed(f"the step of checkpoint.load_step is damaged: {reason}")
         if skip and point.step != skip[0] and point.record.one_time.skip_data != skip:
             raise RunFailed(f"the step of {SKIP_DATA} is damaged: {reason}")
 

@@ -20,7 +20,6 @@ from monarch_titan.resume.data_layout import loader_states, merged
 from monarch_titan.resume.plain import TORCHFT_POSITIONS, is_of_torchft, note_handed_over
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime.file_io import link_or_copy, sync_paths
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.saving.checkpoint_reader import is_of_installed_release, written_by
 from monarch_titan.titan.saving.plain_step import StepEntries
 from monarch_titan.training.saving.rank_values import DATALOADER, hash_of
@@ -63,13 +62,13 @@ def hand_over(saved: SavedRun, point: ResumePoint, checkpoint: Path, target: Pat
         raise ConfigError(f"{checkpoint} cannot be exported to {target}: {error.strerror or error}.") from error
     notes = [*_data_notes(point, states, target), *_model_notes(point, entries.keys())]
     if later := [step for step in steps_in(target.parent) if step > point.step]:
-        load_step = f"{option_name('checkpoint.load_step')} = {point.step}"
+        load_step = f"checkpoint.load_step = {point.step}"
         notes.append(f"TorchTitan would resume from its own step-{max(later)}, unless you set {load_step}")
     return notes
 
 
 def _data_notes(point: ResumePoint, states: list[dict[str, Any]], target: Path) -> Iterator[str]:
-    anew = f"set {option_name('checkpoint.exclude_from_loading')} = ['dataloader'], and the data begins anew"
+    anew = "set checkpoint.exclude_from_loading = ['dataloader'], and the data begins anew"
     loaders = named_part(merged(states))
     readers = world_size_in(loaders)
     if is_of_torchft(target):

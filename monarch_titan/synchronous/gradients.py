@@ -156,7 +156,9 @@ class GradientSync(PeerSync):
             self._writer.finish()
             self._in_place = InPlaceSum(self._writer, self._device)
             if not was_in_place:
-                logger.info("The GPU is full, so the sum overwrites the gradients, and the host keeps them meanwhile.")
+                logger.info(
+                    "The GPU is full, so the all-reduce is in place, with a backup of the gradients on the host."
+                )
 
     def _weight(self, tokens: StepTokens) -> torch.Tensor:
         """Return a float32 number on the device, without a wait for the device."""

@@ -210,6 +210,6 @@ class OverlappedAllReduce:
         self._paused_steps = self._next_pause
         self._next_pause = min(2 * self._next_pause, LONGEST_PAUSE_STEPS)
         logger.info(
-            "Gradients have changed after their sum began. For %d steps, the sum follows the backward pass.",
+            "Gradients have changed during their all-reduce. For %d steps, it follows the backward pass.",
             self._paused_steps,
         )

@@ -35,7 +35,6 @@ from monarch_titan.runtime import shared_files
 from monarch_titan.runtime.file_io import sync_paths
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import transformers_unpatched
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import blocks_of
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS, is_backend
 from monarch_titan.titan.hf.hub import INDEX
@@ -511,7 +510,7 @@ def is_exportable(config: Any, notes: list[str] | None = None, previous: ResumeP
     else:
         obstacle = export.obstacle(saved=False)
     if obstacle and options.exports and not previous.step and not _is_own(config, export):
-        option = option_name("checkpoint.last_save_in_hf")
+        option = "checkpoint.last_save_in_hf"
         problem = f"{option} must be false for this model, got true: {obstacle}{remedy}"
         raise ConfigError(f"{problem}. {INSTEAD}", option=option)
     if lacks_config and not obstacle:

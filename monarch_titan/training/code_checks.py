@@ -34,7 +34,8 @@ NO_TRAIN_STEP = "must take each step with self.train_step(), after which replica
 ONE_LOOP = "must run its loop once, because the run ends with it: begin each further phase in train_step"
 ONE_UPDATE = f'must compute the gradients once and step the trainer\'s optimizers, {SYNCHRONOUS}: use "diloco"'
 LATE_AVERAGE = (
-    f'clips gradients that are not averaged yet, {SYNCHRONOUS}: call the inherited passes and update, or use "diloco"'
+    f"clips gradients before the all-reduce, {SYNCHRONOUS}: "
+    'call the inherited forward pass, backward pass and optimizer step, or use "diloco"'
 )
 OUTSIDE_UPDATE = f"must step its optimizers in self.train_step(), {SYNCHRONOUS}: no replica averages another update"
 LOST_OPTIMIZER = "steps an optimizer whose state a failure would lose: return that from the trainer's state_dict"

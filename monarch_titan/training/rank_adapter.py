@@ -326,7 +326,7 @@ class RankAdapter(bases.Adapter):
         if self.config.monarch.callbacks:
             torch.compiler.reset()
             upstream.on_compilation(place.progress.note_compilation)
-        logger.info("A pass without an update has compiled the kernels in %.1f s.", time.monotonic() - began)
+        logger.info("The warm-up step compiled the kernels in %.1f s.", time.monotonic() - began)
 
     def _start_replica_trackers(self, context: ReplicaContext, *, wandb: bool) -> None:
         """Start the replica's TensorBoard and W&B. If they fail, training continues without them."""

@@ -33,7 +33,7 @@ ROCM_FAULTS = {
     "no revoke": RocmFault(
         fixed_in=(7, 14),
         effect="RCCL cannot interrupt a collective that waits for a peer to connect",
-        workaround="each quorum opens all its connections before its first sum",
+        workaround="each quorum opens all its connections before its first all-reduce",
         source="https://github.com/pytorch/pytorch/pull/194774",
     ),
     "blocking connect": RocmFault(

@@ -51,7 +51,7 @@ def install_stream_migration() -> None:
             if has_other_files or not is_upgrade:
                 raise ConfigError(
                     f"datasets {datasets.__version__} cannot read this position in a stream: resume with the version "
-                    "and the files that it was saved with, or add 'dataloader' to checkpointer.exclude_from_loading."
+                    "and the files that it was saved with, or add 'dataloader' to checkpoint.exclude_from_loading."
                 )
             split = self._distributed if _STEPPING in _kinds(own) else None
             reader, readers = (split.rank, split.world_size) if split else (0, 1)

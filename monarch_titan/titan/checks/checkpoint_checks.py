@@ -24,7 +24,7 @@ from monarch_titan.options.given import lookup, require, with_source
 from monarch_titan.runtime.file_io import write_atomically
 from monarch_titan.stored.config import config_text, read_config
 from monarch_titan.titan import installed, moved_names
-from monarch_titan.titan.configuration.names import oldest_release_for, option_name
+from monarch_titan.titan.configuration.names import oldest_release_for
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.saving.checkpoint_reader import kept_config, require_version
 from monarch_titan.titan.user_code.inspection import builds_stock
@@ -84,7 +84,7 @@ def check_schedule(config: TrainerConfig) -> None:
         rule = f"be at least {steps}, the steps from {start} to training.steps, so that the schedule covers its phase"
     ends_with_data = not options.data.infinite and options.schedule.min_lr_factor > 0  # the rest has the last rate
     is_enough = (options.schedule_steps or steps) >= steps or ends_with_data
-    require(is_enough, f"{option_name('lr_scheduler')}.total_steps", rule, options.schedule_steps)
+    require(is_enough, "lr_scheduler.total_steps", rule, options.schedule_steps)
 
 
 def _schedule_start(config: TrainerConfig) -> int:
@@ -92,7 +92,7 @@ def _schedule_start(config: TrainerConfig) -> int:
 
 
 def _from_beginning() -> str:
-    return f"to read the data from its beginning, set {option_name(EXCLUDED)} = ['dataloader']"
+    return f"to read the data from its beginning, set {EXCLUDED} = ['dataloader']"
 
 
 def _to_json(value: Any) -> Any:
@@ -143,7 +143,7 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
         dataset = "dataloader.dataset"
         _require_same(dataset, previous.get(dataset), current[dataset], _from_beginning())
     if "optimizer" not in excluded:
-        remedy = f"to reset the optimizer's state, set {option_name(EXCLUDED)} = {list(view.OPTIMIZER_PARTS)}"
+        remedy = f"to reset the optimizer's state, set {EXCLUDED} = {list(view.OPTIMIZER_PARTS)}"
         before = previous.get("torchtitan", {}).get("optimizer", "adamw")
         _require_same("torchtitan.optimizer", before, config.torchtitan.optimizer, remedy)
         saved_states = list(_optimizer_states(previous))
@@ -157,7 +157,6 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
 
 def _require_same(option: str, previous: Any, current: Any, remedy: str) -> None:
     if None not in (previous, current) and previous != current:
-        option = option_name(option)
         before = json.dumps(previous)
         value = json.dumps(current)
         raise ConfigError.must(option, f"be {before}, as when the checkpoint was written", f"{value}: {remedy}")
@@ -184,14 +183,14 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
         added = resume_point.record.make_up.added
         notes.append(f"a new learning-rate schedule runs from step {resume_point.step} to {end + added}")
         if end > options.steps:
-            total = f"{option_name('lr_scheduler.total_steps')} = {options.steps - resume_point.planned_step}"
+            total = f"lr_scheduler.total_steps = {options.steps - resume_point.planned_step}"
             notes[-1] += f", so training.steps ends it early: to end with its decay, set {total}"
     if not previous:
         return notes
     current = recorded(config)
     notes += view.change_notes(previous)
     notes += [
-        f"{option_name(name)} = {json.dumps(current[name])} is not applied: {reason}"
+        f"{name} = {json.dumps(current[name])} is not applied: {reason}"
         for name, reason in NOT_APPLIED.items()
         if name in previous and current[name] not in (None, previous[name])
     ]
@@ -218,7 +217,7 @@ def _lr_jump_notes(
     return [
         f"the learning rate jumps from {before:.2g} to {after:.2g} of its maximum, because its schedule now ends at "
         f"step {start + ends[1]}, not {start + ends[0]}. To avoid this, give every start of a run the same "
-        f"{option_name('lr_scheduler.total_steps')}"
+        f"lr_scheduler.total_steps"
     ]
 
 

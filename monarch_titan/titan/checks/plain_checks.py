@@ -10,7 +10,6 @@ from pathlib import Path
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import EXCLUDED, recorded
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.saving.checkpoint_reader import VERSION, require_version
 from monarch_titan.titan.user_code.inspection import builds_stock, has_own_overrides
@@ -46,7 +45,7 @@ def check_entries(config: TrainerConfig, step: Path, keys: list[str]) -> None:
 
     def require(holds: bool, what: str, parts: tuple[str, ...]) -> None:
         if not holds and parts[0] not in loading.exclude_from_loading:
-            remedy = f"use the options of the job that saved it, or set {option_name(EXCLUDED)} = {list(parts)}"
+            remedy = f"use the options of the job that saved it, or set {EXCLUDED} = {list(parts)}"
             raise ConfigError(f"{step} must have {what}, which this job loads, got none: {remedy}.")
 
     if builds_stock(loader := installed.titan_options(config).data.loader):

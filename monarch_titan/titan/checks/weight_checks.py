@@ -18,7 +18,6 @@ from monarch_titan.options.given import is_within, lookup
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.checks.routing_checks import check_routing
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import TrainerConfig, blocks_of
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import read_json
@@ -38,7 +37,7 @@ SCALES = ("_scale_inv", "_scales")
 HEAD = "lm_head.weight"
 EMBEDDING = "model.embed_tokens.weight"
 
-ONLY_A_PART = "to load only some of the weights, save those apart (docs/reference/checkpoints.md, Initial weights)"
+ONLY_A_PART = "to load only some of the weights, save those apart (docs/examples/cut_layers.py)"
 
 
 def first_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> str | None:
@@ -59,7 +58,7 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
     view = installed.checkpoint_format(config)
     loading = installed.titan_options(config).checkpoint_options
     in_hf = loading.initial_load_in_hf
-    option = option_name("checkpoint.initial_load_path") if loading.initial_load_path else "hf_assets_path"
+    option = "checkpoint.initial_load_path" if loading.initial_load_path else "hf_assets_path"
     if config.torchtitan.model and folder == config.hf_assets_path:
         option = "torchtitan.model"
     try:
@@ -73,9 +72,7 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
     model = installed.titan_options(config).model_name
     if difference := _difference(config, folder, in_hf=in_hf):
         if ".lora_a." in difference and difference.endswith("is missing"):
-            difference += (
-                f": export the checkpoint, and load the export with {option_name('checkpoint.initial_load_in_hf')}"
-            )
+            difference += ": export the checkpoint, and load the export with checkpoint.initial_load_in_hf"
         raise ConfigError.must(option, f"hold the weights of {model}", f"{folder!r}, where {difference}")
     if (before := lookup(read_options(Path(folder)), RECORD)) and before["adapters"]:
         then, now = (sorted({*each.values()}) for each in (before["adapters"], adapter_scales(model_to_train(config))))
@@ -220,7 +217,7 @@ def _dropped(
     if adapter := next((name for name in unused if name.endswith(DOWN)), None):
         ways = (
             "to train them further, set the same torchtitan.lora; to merge them, export that checkpoint and load the "
-            f"export with {option_name('checkpoint.initial_load_in_hf')}; to leave them out, load the weights that "
+            "export with checkpoint.initial_load_in_hf; to leave them out, load the weights that "
             "their run began with"
         )
         yield f"the LoRA adapters, such as {adapter}, would not be loaded" + ("" if is_resumed else f": {ways}")
@@ -327,9 +324,7 @@ def _check_files(option: str, folder: Path, *, in_hf: bool) -> None:
         if missing := sorted({*listed} - files):
             raise ConfigError.must(option, "have all files of its index", f"{got} without {missing[0]}")
     elif not (folder / ".metadata").is_file():
-        hint = (
-            f", which has safetensors: set {option_name('checkpoint.initial_load_in_hf')} to read them" if files else ""
-        )
+        hint = ", which has safetensors: set checkpoint.initial_load_in_hf to read them" if files else ""
         if steps := sorted(folder.glob("step-*")):
             hint = f", which has {steps[-1].name}"
         raise ConfigError.must(option, "be the folder of a checkpoint's step", f"{got}{hint}")

@@ -9,7 +9,6 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import require
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.weight_checks import may_change_model
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.hf.transformers_config import class_name
@@ -63,7 +62,7 @@ def _check_frozen_weights(config: TrainerConfig) -> None:
     ):
         return
     if not may_change_model(config):
-        weights = f"name trained ones in torchtitan.model or {option_name('checkpoint.initial_load_path')}"
+        weights = "name trained ones in torchtitan.model or checkpoint.initial_load_path"
         raise ConfigError.must(
             "torchtitan.lora.rank", "be 0 if the frozen weights are random", f"{base.lora.rank}: {weights}"
         )

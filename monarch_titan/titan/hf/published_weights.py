@@ -8,7 +8,6 @@ from __future__ import annotations
 from pathlib import Path
 
 from monarch_titan.options.given import require
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.architecture import PublishedArchitecture
@@ -25,12 +24,12 @@ def check_published(options: TitanOptions) -> None:
         return
     file = PublishedArchitecture(hub.model_folder(base))
     rule = f"be at most {file.context}, the max_position_embeddings of {base.model}"
-    require(options.seq_len <= file.context, option_name("training.seq_len"), rule, options.seq_len)
+    require(options.seq_len <= file.context, "training.seq_len", rule, options.seq_len)
     if not base.train_from_scratch:
         file.is_quantized()
-        load_only = option_name("checkpoint.load_only")
+        load_only = "checkpoint.load_only"
         rule = f"be true to load the model's weights (to save nothing, set {load_only})"
-        require(options.checkpoints, option_name("checkpoint.enable"), rule, False)
+        require(options.checkpoints, "checkpoint.enable", rule, False)
 
 
 def published_notes(options: TitanOptions) -> list[str]:

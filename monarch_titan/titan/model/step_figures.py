@@ -1,4 +1,4 @@
-"""The figures that TorchTitan's models note in a step's passes, and from which its optimizer hooks change the model."""
+"""Statistics from the forward pass, such as tokens per expert, from which optimizer hooks change the model."""
 
 from __future__ import annotations
 

@@ -7,7 +7,6 @@ from typing import Any
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan import moved_names
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.contract import TitanOptions, blocks_of
 from monarch_titan.titan.model.trained_model import own_parts
 from monarch_titan.titan.user_code.inspection import builds_stock
@@ -83,7 +82,7 @@ def check_stage_count(options: TitanOptions, parts: list[list[str]] | None) -> N
     pp = options.pp
     if parts is not None:
         rule = f"have a multiple of pipeline_parallel_degree ({pp}) parts"
-        require(len(parts) % pp == 0, option_name("parallelism.module_fqns_per_model_part"), rule, len(parts))
+        require(len(parts) % pp == 0, "parallelism.module_fqns_per_model_part", rule, len(parts))
     elif degrees.pipeline_parallel_layers_per_stage is None:
         layers = len(options.model.layers)
         schedule = degrees.pipeline_parallel_schedule
@@ -127,7 +126,7 @@ def check_on_cpu(options: TitanOptions, checkpointer: Any, gpu_modules: list[Any
     )
     mode = getattr(checkpointer, "async_mode", None)
     rule = 'be "async" or "disabled" without a GPU'
-    require(mode != "async_with_pinned_mem", option_name("checkpoint.async_mode"), rule, mode)
+    require(mode != "async_with_pinned_mem", "checkpoint.async_mode", rule, mode)
     for module in module_configs(options, *gpu_modules):
         kind = type(module).__qualname__.removesuffix(".Config")
         rule = f"give a model without {kind}, which needs a GPU"

@@ -20,7 +20,6 @@ from monarch_titan.errors import ConfigError, message_of, reason_of
 from monarch_titan.installation.stock import is_stock
 from monarch_titan.options.given import at_least, lookup, positive, require
 from monarch_titan.titan.compat import owner
-from monarch_titan.titan.configuration.names import option_name
 from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
 from monarch_titan.titan.hf.transformers_config import class_name
@@ -43,7 +42,7 @@ def check_intervals(options: TitanOptions) -> None:
     if not builds_stock(options.schedule):
         return
     schedule = options.schedule
-    path = option_name("lr_scheduler")
+    path = "lr_scheduler"
     at_least(0, schedule, path, "warmup_steps")
     for name in ("decay_ratio", "min_lr_factor"):
         value = getattr(schedule, name)
@@ -55,22 +54,22 @@ def check_checkpointer(options: TitanOptions, checkpointer: Any, *, seed: bool) 
     from torchtitan.components.checkpointer import CheckpointManager
 
     rule = "be false: a seed checkpoint is made by python -m torchtitan.train in one process"
-    require(not seed, option_name("checkpoint.create_seed_checkpoint"), rule, seed)
+    require(not seed, "checkpoint.create_seed_checkpoint", rule, seed)
     kind = type(checkpointer).__qualname__
     supported = not options.checkpoints or isinstance(checkpointer, CheckpointManager.Config)
     require(
         supported,
-        option_name("checkpoint"),
+        "checkpoint",
         "be TorchTitan's CheckpointManager or a subclass, which replicas can be resumed from",
         kind,
     )
     if "://" in options.checkpoint_location:
-        check_url(option_name("checkpoint.folder"), options.checkpoint_location)
+        check_url("checkpoint.folder", options.checkpoint_location)
     folder = options.checkpoint_folder
     below = not (os.path.isabs(folder) or ".." in Path(folder).parts)
-    require(below, option_name("checkpoint.folder"), "be a path below the folder of each replica", folder)
+    require(below, "checkpoint.folder", "be a path below the folder of each replica", folder)
     distinct = os.path.normpath(folder) != MODELS
-    require(distinct, option_name("checkpoint.folder"), "differ from the folder of the final model", folder)
+    require(distinct, "checkpoint.folder", "differ from the folder of the final model", folder)
 
 
 def check_max_norm(config: TrainerConfig, section: str) -> None:

@@ -75,7 +75,7 @@ class AverageReader(CheckpointReader):
         for match in filter(None, (pattern.fullmatch(key) for key in tensors for pattern in KEYS)):
             found[match["average"]][match["weight"]] = match.string
         if not found:
-            ways = "train with optim.ema.decays, or with the manual's callback Average"
+            ways = "train with optim.ema.decays, or with the callback Average of docs/examples"
             raise ConfigError(f"--ema must be omitted for {self.path}, which has no moving average: {ways}.")
         name = next(iter(found)) if self._average == ANY and len(found) == 1 else self._average
         if name not in found:

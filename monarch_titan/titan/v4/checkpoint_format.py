@@ -62,7 +62,7 @@ class CheckpointFormat:
             if not quantized:
                 raise
             raise ConfigError.must(
-                "checkpointer.initial_load_in_hf_quantized", "be false", "true", cause=error
+                "checkpoint.initial_load_in_hf_quantized", "be false", "true", cause=error
             ) from error
 
     def to_record(self) -> object:
@@ -91,7 +91,7 @@ class CheckpointFormat:
         if self._config.optim.ema is not None and not previous.get(EMA) and EMA not in excluded:
             raise ConfigError(
                 "optim.ema must be unset, as when the checkpoint was written: to start the average from the "
-                "checkpoint's weights, add 'ema' to checkpointer.exclude_from_loading.",
+                "checkpoint's weights, add 'ema' to checkpoint.exclude_from_loading.",
                 option="optim.ema",
             )
 
@@ -116,7 +116,7 @@ class CheckpointFormat:
             return [f"the run moves from TorchTitan 0.{then} to {now}; docs/upgrading.md says how to go back"]
         notes = [
             f"the checkpoint is migrated from TorchTitan 0.3 to {now}. The older checkpoints and {kept_config(3)} "
-            "stay until you delete them, regardless of checkpointer.keep_latest_k"
+            "stay until you delete them, regardless of checkpoint.keep_latest_k"
         ]
         if self._loads_into_grain:
             notes.append(positions.NOTE)

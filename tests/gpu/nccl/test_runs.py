@@ -92,7 +92,7 @@ def test_buckets_under_fsdp_survive_a_kill_within_the_backward_pass(tmp_path, gp
     assert_retried_at_once(run, survivors=(0,))
     commits = [event.committed for event in run.events(OuterStep) if event.replica == 0]
     assert commits == [True, False, True, True, True, True, True]
-    assert "after their sum began" not in run.terminal()
+    assert "during their all-reduce" not in run.terminal()
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,9 @@ def test_check_sums_between_hosts_and_names_the_transport(tmp_path, gpus, broken
     findings = {each["subject"]: each for each in json.loads((tmp_path / "report.json").read_text())["findings"]}
     assert [subject for subject, each in findings.items() if each["wrong"]] == ["NCCL"] * broken
     if broken:
-        assert f"no sum between the hosts: {names[0]}" in run.terminal()
+        assert f"the all-reduce between the hosts has failed: {names[0]}" in run.terminal()
     else:
-        line = r"NCCL +ok +4 GPUs of \S+, \S+ sum at once, each sends \S+ Gbit/s over NET/Socket \(TCP, not RDMA\)"
+        line = (
+            r"NCCL +ok +4 GPUs of \S+, \S+ all-reduce at once, each sends \S+ Gbit/s over NET/Socket \(TCP, not RDMA\)"
+        )
         assert re.search(line, run.terminal()) and findings["NCCL"]["figures"]["gigabits"] > 0.01

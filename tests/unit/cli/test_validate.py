@@ -11,7 +11,7 @@ from monarch_titan.cli.main import main
 from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.loader import find
 from monarch_titan.titan import installed
-from monarch_titan.titan.configuration.names import option_name
+from tests.support.titan import says
 
 NEW = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -65,6 +65,13 @@ def test_mistake_of_two_keys_together_is_told_once(write):
     text = "[checkpoint]\nenable = true\ninitial_load_in_hf = true\ninitial_load_model_only = false\n"
     (error,) = validate_options(find(write(NEW + text))).errors
     assert "initial_load_in_hf requires initial_load_model_only" in error
+
+
+@pytest.mark.parametrize("table", ["checkpoint", pytest.param("checkpointer", marks=pytest.mark.since(4, "its name"))])
+def test_error_spells_an_option_as_the_user_wrote_it(write, table):
+    file = write(NEW + f'[{table}]\nenable = true\nfolder = "../outside"\n')
+    (error,) = validate_options(find(file)).errors
+    assert re.match(rf".*run\.toml:\d+: {table}\.folder must be a path below", error)
 
 
 def test_base_that_is_wrong_is_told_once(write):
@@ -124,8 +131,7 @@ def test_printed(write, capsys):
     main(["validate", file, "--all"])
     assert applied in capsys.readouterr().out.splitlines()
     assert "not applied validation.seq_len = 64   TorchTitan 0.3 validates with training.seq_len" in lines
-    graphs = option_name("training.disable_cuda_graphs")
-    assert f"default     {graphs} = true   default of TorchTitan 0.1 and 0.2" in lines
+    assert says("\n".join(lines), "default     training.disable_cuda_graphs = true   default of TorchTitan 0.1 and 0.2")
 
 
 # A wrong key, type or value anywhere ---------------------------------------------------------------------------------
@@ -269,4 +275,4 @@ def test_key_is_named_without_which_torchtitan_accepts_its_section(write):
     file = write(NEW + "[checkpoint]\nenable = true\ninterval = 4\n")
     result = validate_options(find(file, ["checkpoint.keep_latest_k=1"]))
     assert [row.old for row in result.rows if row.status == "refused"] == ["checkpoint.keep_latest_k"]
-    assert result.errors[0].startswith(f"command line: {option_name('checkpoint')}: We need to maintain at least 2")
+    assert result.errors[0].startswith("command line: checkpoint: We need to maintain at least 2")

@@ -397,9 +397,9 @@ def test_filter_that_no_layer_has_is_noted(write):
         (
             "[profiling]\nprofile_freq = true\n",
             5,
-            "profiling.profile_freq (profiler.profile_freq now) must be an integer, got true.",
+            "profiling.profile_freq must be an integer, got true.",
         ),
-        ("[training]\ndataset = 5\n", 5, "training.dataset (dataloader.dataset now) must be a string, got 5."),
+        ("[training]\ndataset = 5\n", 5, "training.dataset must be a string, got 5."),
         ("[parallelism]\ndisable_loss_parallel = 1\n", 5, "disable_loss_parallel must be true or false, got 1."),
         ("[parallelism]\nexpert_tensor_parallel_degree = true\n", 5, "expert_tensor_parallel_degree must be a number"),
         ("[validation]\nseq_len = 'x'\n", 5, "validation.seq_len must be a number, got 'x'."),

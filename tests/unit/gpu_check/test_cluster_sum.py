@@ -28,7 +28,8 @@ def test_slowest_gpu_sets_the_rate_and_every_transport_is_named():
     finding = finding_of({"a": [fast, fast], "b": [fast, slow], "c": [fast, fast], "d": [fast, fast]})
     assert not finding.wrong
     assert finding.message == (
-        "8 GPUs of a, b, c and 1 more sum at once, each sends 1.5 Gbit/s over NET/IB and NET/Socket (TCP, not RDMA)"
+        "8 GPUs of a, b, c and 1 more all-reduce at once, "
+        "each sends 1.5 Gbit/s over NET/IB and NET/Socket (TCP, not RDMA)"
     )
 
 
@@ -36,5 +37,7 @@ def test_errors_are_grouped_by_cause():
     results = {f"n{index}": [{"error": "timed out"}] * 2 for index in range(5)} | {"bad": [{"error": "no GPU"}]}
     finding = finding_of(results)
     assert (
-        finding.wrong and finding.message == "no sum between the hosts: n0, n1, n2 and 2 more: timed out; bad: no GPU"
+        finding.wrong
+        and finding.message
+        == "the all-reduce between the hosts has failed: n0, n1, n2 and 2 more: timed out; bad: no GPU"
     )

@@ -224,7 +224,7 @@ class Clips(OwnUpdate):
 @pytest.mark.parametrize("trainer", [Clips, pytest.param(OwnPass, marks=pytest.mark.until(3, "it has that method"))])
 def test_own_passes_that_clip_before_the_average_are_refused(run, subclass, trainer):
     subclass(trainer)
-    assert_refused(run, "clips gradients that are not averaged yet", SYNCHRONOUS)
+    assert_refused(run, "clips gradients before the all-reduce", SYNCHRONOUS)
     run.train(SYNCHRONOUS, ALONE)
 
 

@@ -51,10 +51,10 @@ def require_position(previous: Mapping[str, Any], loader: Any) -> None:
 
 def lost_position(case: str) -> ConfigError:
     return ConfigError(
-        "checkpointer.exclude_from_loading must contain 'dataloader' to resume this checkpoint of TorchTitan 0.3, "
+        "checkpoint.exclude_from_loading must contain 'dataloader' to resume this checkpoint of TorchTitan 0.3, "
         f"because {moved_names.release().name} cannot read its position in a Hugging Face dataset {case}: set it to "
         "['dataloader'] for one start, which reads the data from its beginning, or finish the run on TorchTitan 0.3.",
-        option="checkpointer.exclude_from_loading",
+        option="checkpoint.exclude_from_loading",
     )
 
 

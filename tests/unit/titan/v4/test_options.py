@@ -21,7 +21,14 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.installation.titan_releases import RELEASES
 from monarch_titan.titan import installed, moved_names
-from monarch_titan.titan.configuration.names import MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH, option_name
+from monarch_titan.titan.configuration.names import (
+    MICROBATCH,
+    MICROBATCHES,
+    OPTIMIZERS,
+    STEP_BATCH,
+    current_name,
+    manual_name,
+)
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
 from monarch_titan.titan.v4.models import CONTEXT
@@ -338,8 +345,9 @@ def test_data_sources_select_local_text_and_are_written_back(file, base):
     assert load(file(to_toml(config))).dataloader == config.dataloader
 
 
-def test_messages_about_checkpoints_name_the_key_that_a_file_has():
-    assert option_name("optimizer.param_groups.0.optimizer_name") == "optim.optimizer.optimizers.0.name"
+@pytest.mark.parametrize("name", ["optimizer.lr", "training.seq_len", "checkpoint.load_step", "training.dtype"])
+def test_messages_name_an_option_as_the_manual_does(name):
+    assert manual_name(current_name(name)) == name
 
 
 def test_value_that_a_function_assigns_after_titans_own_check_gets_one_line(file):
