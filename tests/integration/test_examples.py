@@ -41,11 +41,8 @@ def saved(run, step, key):
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # about loading in a single process
 def test_examples_survive_a_kill_and_a_resume_on_other_ranks(tmp_path):
-    page = (ROOT / "docs/reference/your_code.md").read_text(encoding="utf-8")
-    section = page.partition("### Three examples")[2].partition("\n## ")[0]
-    (tmp_path / "my_callbacks.py").write_text(
-        "\n".join([*re.findall(r"```python\n(.*?)```", section, re.S), BREAKPOINT])
-    )
+    examples = (ROOT / "docs/examples/my_callbacks.py").read_text(encoding="utf-8")
+    (tmp_path / "my_callbacks.py").write_text(examples + BREAKPOINT)
 
     kill = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 3']"
     with TrainingRun(tmp_path, *OPTIONS, "monarch.num_replicas=2", PEER_WAITS, kill, "training.steps=6") as run:

@@ -112,7 +112,7 @@ def torchtitan() -> str:
         lines.append(f"| {each.version} | {torch} | `titan{each.minor}` | that of TorchTitan 0.{each.weights} |")
     moved = []
     for each in (each for each in RELEASES if each.moved_options):
-        rows = (f"| `{old}` | `{new}` |" for old, new in each.moved_options.items())
+        rows = (f"| `{old}` | `{new}` |" for old, new in each.moved_options.items() if not old.startswith("profiler."))
         moved.append("\n".join([f"| TorchTitan 0.{each.minor - 1} | {each.name} |", "|---|---|", *rows]))
     return _with_tables("reference/torchtitan.md", "\n".join(lines), "\n\n".join(moved))
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import sys
 
 import pytest
@@ -16,20 +17,17 @@ pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 
 def write_examples(folder):
-    section = (ROOT / "docs/reference/your_code.md").read_text(encoding="utf-8").partition("## Your own trainer")[2]
-    for file, language in (("my_job.py", "python"), ("my.toml", "toml")):
-        (folder / file).write_text("\n".join(re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)))
+    shutil.copytree(ROOT / "docs/examples", folder, dirs_exist_ok=True)
     rows = ({"question": f"What is {number} and {number}?", "answer": f"{2 * number}."} for number in range(300))
     (folder / "questions.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
 
 def test_functions_are_valid(tmp_path, monkeypatch, capsys):
     write_examples(tmp_path)
-    page = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8").partition("## A function on SLURM")[2]
-    (tmp_path / "my_configs.py").write_text(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1])
-    (tmp_path / "own.toml").write_text(re.search(r"`([^`]*)` into `own.toml`", page)[1])
+    example = (tmp_path / "my_configs.py").read_text(encoding="utf-8")
+    (tmp_path / "own.toml").write_text(re.search(r"``([^`]*)`` into own.toml", example)[1])
     (tmp_path / "texts").mkdir()
-    (tmp_path / "texts/page.txt").write_text(page)
+    (tmp_path / "texts/page.txt").write_text(example)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(DATASETS, "questions", DATASETS["c4"])  # so that the example's entry is removed afterwards

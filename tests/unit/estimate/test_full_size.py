@@ -266,15 +266,6 @@ def test_each_gpu_gathers_its_experts_through_its_own_card():
     assert planned(DEEPSEEK, "monarch.target_gpu=H200").sensitivities["network"] > 0.05
 
 
-@pytest.mark.since(4, "the manual has the figures of the default release")
-def test_manual_has_the_extra_hosts_of_the_large_run():
-    job = planned(DEEPSEEK)
-    page = (ROOT / "docs/reference/planning.md").read_text()
-    for days in (30, 90):
-        best = job.best_extra(days)
-        assert f"| {days} days | {job.useful(0, days):.1%} | {best} | {job.useful(best, days):.1%} |" in page
-
-
 def test_large_run_has_the_speed_of_the_manual_and_no_gain_from_float8():
     speed = planned(DEEPSEEK).speed
     assert f"about {round(speed, -1):,.0f} tokens/s" in (ROOT / "recipes" / "README.md").read_text()

@@ -233,7 +233,7 @@ def test_float8_gains_on_amd_what_was_published(name):
 
 
 def test_manual_has_the_errors_of_amds_runs():
-    page = (ROOT / "docs/reference/benchmarks.md").read_text()
+    page = (ROOT / "tests/bench/README.md").read_text()
     assert f"are fitted | up to {max(abs(run.error) for run in AMD_FITTED.values()):.0%} |" in page
     errors = sorted(abs(run.error) for run in AMD_HELD_OUT.values())
     assert "{:.0%}, {:.0%}, {:.0%} and {:.0%} too low; {:.0%} and {:.0%} too high".format(*errors) in page

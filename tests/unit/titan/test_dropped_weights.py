@@ -1,7 +1,6 @@
 """No trained tensor is dropped or replaced unasked, whether or not its folder has a record."""
 
 import copy
-import re
 
 import pytest
 import torch
@@ -91,8 +90,7 @@ def test_further_layers_are_refused_until_the_manuals_program_has_cut_them(model
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigError, match=r"layers\.1\.\S+ would not be loaded: to load only some"):
         load_initially(model, tmp_path / "outputs/replica_0/checkpoint/step-1000")
-    page = (ROOT / "docs/reference/checkpoints.md").read_text(encoding="utf-8").partition("## Initial weights")[2]
-    exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1].replace(">= 16", ">= 1"), {})
+    exec((ROOT / "docs/examples/cut_layers.py").read_text(encoding="utf-8").replace(">= 16", ">= 1"), {})
     load_initially(model, tmp_path / "part")
 
 
