@@ -94,7 +94,7 @@ def shown(console: Console, print_end: Callable[[Console, RunSummary], None]) ->
 class TerminalView:
     """Shows each event it is called with; use as a context manager around the run.
 
-    On a terminal, a table is redrawn in place and the sentences of :class:`Note` stay above it; elsewhere, or with
+    On a terminal, a table is redrawn in place and the sentences of ``RunNote`` stay above it; elsewhere, or with
     ``plain=True``, every note, outer step and checkpoint is one line without escape codes, flushed at once and never
     wrapped. ``summary`` holds the state of the run, for a report afterwards. Events may come from one thread only.
 

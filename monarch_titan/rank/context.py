@@ -175,7 +175,7 @@ class ReplicaContext:
         return hmac.digest(self.secret.encode(), key.encode(), "sha256").hex()[:16]
 
     def ids(self) -> dict[str, int]:
-        """Return the fields that identify the sender of a Report."""
+        """Return the fields that identify the sender of a TrainerReport."""
         return {"replica": self.replica, "attempt": self.attempt, "rank": self.rank}
 
 

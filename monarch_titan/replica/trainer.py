@@ -101,7 +101,7 @@ class TrainerActor(Actor):
         """Thread -> the messages that it has reported within ``_in_one_message``."""
         self.rank = current_rank().rank
         self.runner = RankRunner(self.rank, launch, self._report, self._become_replica)
-        self.place: Any = None  # an Assignment, once the libraries are loaded
+        self.place: Any = None  # a ReplicaAssignment, once the libraries are loaded
         self.loaded = threading.Event()
         self.actor_context: contextvars.Context | None = None
         """The context variables of the endpoint that trains."""

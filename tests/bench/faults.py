@@ -127,7 +127,7 @@ class Row:
     """Windows of survivors that were not committed."""
     lost: int
     repeated: int
-    """Batches, see Verdict."""
+    """Batches, see ChaosVerdict."""
     equal: bool
     """Whether all replicas had the same state when the next fault came."""
 

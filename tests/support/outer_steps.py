@@ -49,7 +49,7 @@ class Peers:
 
 
 class Manager:
-    """What OuterSync and TorchFT's DiLoCo use of a manager."""
+    """What our DiLoCo and TorchFT's use of a manager."""
 
     _use_async_quorum = False
     attempt = 0
@@ -161,7 +161,7 @@ class _Clock:
 
 
 class Replica:
-    """A model, its manager and its OuterSync. Without ``clock``, the test sets the step."""
+    """A model, its manager and its DiLoCo. Without ``clock``, the test sets the step."""
 
     def __init__(
         self,

@@ -89,7 +89,7 @@ class CapturedState(dcp.DefaultSavePlanner):
         whole = (item.index for item in self._local_plan.items if item.type is not WriteItemType.SHARD)
         self._compared = [index for index in whole if dist.get_world_size() > 1 and by_rank(self.mappings[index.fqn])]
         self.items: dict[MetadataIndex, tuple[CheckpointItem, TensorSharing]] = {}
-        """Equal tensors have the same Item."""
+        """Equal tensors have the same CheckpointItem."""
         known: dict[Hashable, tuple[CheckpointItem, TensorSharing]] = {}
         for request in self._local_plan.items:
             name = request.index.fqn

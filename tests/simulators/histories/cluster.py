@@ -101,7 +101,7 @@ class Hosts(HostAllocation):
 
 
 class Replica:
-    """The process of a replica or spare with one rank. Implements ``control.contracts.Replica``."""
+    """The process of a replica or spare with one rank. Implements ``control.contracts.ReplicaHandle``."""
 
     def __init__(self, cluster, hosts, launch, spare=None):
         self.hosts = hosts
@@ -257,7 +257,7 @@ class Replica:
 
 
 class Cluster:
-    """Runs one start. Implements ``control.contracts.Cluster``.
+    """Runs one start. Implements ``control.contracts.ClusterHandle``.
 
     Args:
         plan: the result of ``prepare`` for a local run.

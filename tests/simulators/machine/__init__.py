@@ -1,6 +1,6 @@
 """The kernels' machine code, executed on a CPU.
 
-The compilers' output for each GPU runs through the real ``Launcher`` into one of two interpreters: ``cdna`` for AMD's
+The compilers' output for each GPU runs through ``KernelLauncher`` into one of two interpreters: ``cdna`` for AMD's
 code objects, as llvm-objdump disassembles them, and ``ptx`` for NVIDIA's. ``gpu.Gpu`` compares the result with the
 reference, and counts bytes and write requests. In ``hip_runtime``, gfx942 also passes through ``HipDriver`` and AMD's
 own runtime and loader; only the Linux driver below them is a stand-in.

@@ -17,7 +17,7 @@ Kernel = code_object.Kernel | ptx_program.Kernel
 
 
 class Interpreter:
-    """The methods of ``float8.driver.Driver``. A launch runs to its end, or raises Fault."""
+    """The methods of ``float8.driver.GpuDriver``. A launch runs to its end, or raises Fault."""
 
     def __init__(self, architecture: str) -> None:
         self.architecture = architecture

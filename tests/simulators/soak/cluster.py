@@ -180,7 +180,7 @@ class Lighthouse:
 
 
 class Cluster:
-    """Implements ``control.contracts.Cluster``.
+    """Implements ``control.contracts.ClusterHandle``.
 
     Args:
         client: the command that forks the warm process.

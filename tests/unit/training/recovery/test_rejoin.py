@@ -119,7 +119,7 @@ class Manager(outer_steps.Manager):
 
 
 class Member(outer_steps.Replica):
-    """A trainer with the parts of a Loop that Recovery and Rejoin use."""
+    """A trainer with the parts of a TrainLoop that StateRecovery and WindowRejoin use."""
 
     def __init__(self, replica, peers, copies=()):
         self.trainer, self.reports, self.monarch = FakeTrainer(7 if peers or copies else 0), [], Monarch()
