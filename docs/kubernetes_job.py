@@ -1,4 +1,9 @@
-"""A factory for Monarch's ``KubernetesJob``. ``pod.yaml`` is a pod template with your image and the run's volume."""
+"""A factory for Monarch's ``KubernetesJob``. ``pod.yaml`` is a pod template with your image and the run's volume.
+
+Set ``monarch.job.python = "python"``. The cluster needs Monarch's operator, and you the right to create a
+NetworkPolicy. The controller's hostname must resolve to another address than loopback. Monarch cannot release pods that
+it has only attached to.
+"""
 
 import hashlib
 import os

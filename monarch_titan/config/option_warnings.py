@@ -17,7 +17,6 @@ from monarch_titan.launch.schedulers import kubernetes, skypilot
 from monarch_titan.options.given import lookup
 from monarch_titan.options.schedulers import Slurm
 from monarch_titan.titan import installed
-from monarch_titan.titan.hf.published_weights import published_notes
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -49,7 +48,6 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *loss_notes(config),
         *installed.rules().notes(config),
         *flash_attention_notes(config),
-        *published_notes(installed.titan_options(config)),
         *download_notes(config),
         *dataset_notes(config),
         *validation_notes(config),

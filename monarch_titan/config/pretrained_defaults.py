@@ -161,6 +161,8 @@ def _stored(config: MonarchTrainer.Config, given: SourcedValue) -> dict[str, Any
 
 
 def _training(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit, *, cpu: bool) -> Iterator[Setting]:
+    from monarch_titan.titan.hf.published_weights import lacks_balancing  # imports torch
+
     options = installed.titan_options(config)
     file = PublishedArchitecture(hub.model_folder(config.torchtitan))
     device = "a CPU" if cpu else "a GPU"
@@ -186,6 +188,8 @@ def _training(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit,
         trained = "adapters on a model"
     yield names.RATE, min(MAX_LR, float(f"{factor / file.dim:.2g}")), f"for {trained} of width {file.dim}"
     yield _warmup(config, options.schedule_steps or steps)
+    if lacks_balancing(options) and data.kept("torchtitan.routing") != "torchtitan":
+        yield "torchtitan.routing", "transformers", "adds the loss that balances the experts' load"
     if cpu:
         yield "metrics.log_freq", 1, "a step takes seconds on a CPU"
     if cpu and length * (options.local_batch if _is_set(given, "training.local_batch_size") else batch) <= file.dim:

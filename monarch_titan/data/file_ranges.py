@@ -28,6 +28,8 @@ FORMATS: dict[str, Format] = {
     ".txt": "text",
 }
 
+ROW_FORMATS = ("jsonl", "parquet", "arrow")
+
 COMPRESSIONS = (".bz2", ".gz", ".xz", ".zst", ".zstd")
 
 WHOLE_TEXT = 2**22

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -9,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from rich.filesize import decimal
 
-from monarch_titan.data.chat_rows import MESSAGES, PAIRS
+from monarch_titan.data.chat_rows import MESSAGES, PAIRS, ChatRow
 from monarch_titan.data.documents import TO_CHANGE_DATA
 from monarch_titan.data.file_ranges import suffixes
 from monarch_titan.data.reading.text_files import Corpus
@@ -24,6 +25,8 @@ from monarch_titan.runtime.plurals import plural
 SHOWN_REASONS = 4
 SHOWN_FOLDERS = 6
 SHOWN_KEYS = 12
+
+COMPARED_ROWS = 10
 
 QUESTIONS = (*PAIRS.values(), "question")
 
@@ -160,9 +163,22 @@ def _add(inventory: DataInventory, source: ConfiguredSource, listed: SourceAtSta
     elif unused := corpus.unused_keys():
         # The keys are always named, but most corpora have metadata beside "text", which needs no warning.
         may_be_answer = options.text_field != "text" or any(question in unused for question in QUESTIONS)
-        lines = inventory.warnings if may_be_answer else inventory.lines
-        has_chats = _has_unread_chats(source, listed.source)
-        lines.append(_describe_unread_chats(source) if has_chats else _describe_unused(source, unused))
+        if (as_chats := _unread_chats(source, listed.source)) is None:
+            lines = inventory.warnings if may_be_answer else inventory.lines
+            lines.append(_describe_unused(source, unused))
+            return
+        if not known and options.text_field == "text" and _has_only_titles(corpus, as_chats):
+            rule = 'hold chats without a field "text" that lacks their answers'
+            remedy = f'to train the chats, set {options.beside("text_field")} = "{MESSAGES}"'
+            raise options.error(rule, f"{source.path!r}: {remedy}")
+        inventory.warnings.append(_describe_unread_chats(source))
+
+
+def _has_only_titles(as_text: Corpus, as_chats: Corpus) -> bool:
+    """Return whether each of the first rows has a text that is shorter than its chat's last message."""
+    rows = itertools.islice(zip(as_text.documents(), as_chats.documents(), strict=False), COMPARED_ROWS)
+    pairs = [(text, chat) for text, chat in rows if isinstance(text, str) and isinstance(chat, ChatRow)]
+    return bool(pairs) and all(len(text) < len(chat.messages[-1]["content"].strip()) for text, chat in pairs)
 
 
 def _describe_unread_chats(source: ConfiguredSource) -> str:
@@ -182,13 +198,14 @@ def _describe_unused(source: ConfiguredSource, keys: list[str]) -> str:
     return f'data: {source.path}: "{options.text_field}" is read as plain text, without {names}; {remedy}'
 
 
-def _has_unread_chats(source: ConfiguredSource, listed: ListedSource) -> bool:
-    """Return whether rows that are read as text also have the shape of a chat."""
+def _unread_chats(source: ConfiguredSource, listed: ListedSource) -> Corpus | None:
+    """Return the first file as chats, if rows that are read as text also have that shape."""
     try:
         first_file = replace(listed, entries=listed.entries[:1], counts=[])
-        return Corpus.of(source.path, replace(source.options, text_field=MESSAGES), first_file).begins_with_chats()
+        corpus = Corpus.of(source.path, replace(source.options, text_field=MESSAGES), first_file)
+        return corpus if corpus.begins_with_chats() else None
     except ConfigError:  # a table without such columns
-        return False
+        return None
 
 
 def _describe(source: ConfiguredSource, listed: SourceAtStart) -> str:

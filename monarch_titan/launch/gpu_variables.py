@@ -2,6 +2,10 @@
 
 The table has only settings without which training fails or is wrong, no tuning. It goes by architecture, so that a new
 model with a known chip is covered. All of NVIDIA's GPUs count as one.
+
+What the last two cost in speed is not measured. With ``HSA_NO_SCRATCH_RECLAIM=1``, kernels keep their scratch memory.
+RCCL accepts 0 from MEC firmware 177 on gfx942, and 24 on gfx950. Before ROCm 10.0, expandable segments can need a file
+descriptor for each 20 MiB, and on a Radeon they have caused NaN losses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Takes a run from one size of its replicas to the next. Each size is an ordinary start, from the last checkpoint."""
+"""Takes a run from one size of its replicas to the next. Each size is an ordinary start, from the last checkpoint.
+
+So a change takes in new data files, and fails for a callback with other tensors on each rank.
+"""
 
 from __future__ import annotations
 

@@ -174,7 +174,10 @@ def _require_same_readers(config: MonarchTrainer.Config, folder: Path, loaders: 
 
 
 def _batch_notes(config: MonarchTrainer.Config, before: int) -> list[str]:
-    """Return a note unless a step has as many tokens as ``before``, which is 0 if that is not known."""
+    """Return a note unless a step has as many tokens as ``before``, which is 0 if that is not known.
+
+    Raises ConfigError if the configuration function's batch, which was that of all these ranks, is now each replica's.
+    """
     options = installed.titan_options(config)
     if not options.is_language_model:
         return []
@@ -188,7 +191,11 @@ def _batch_notes(config: MonarchTrainer.Config, before: int) -> list[str]:
     if not before:
         return [f"a step has {now:,} tokens in all replicas, because {option} is that of one: compare that with before"]
     change = f"a step had {before:,} tokens on average, and now has {now:,}"
-    return [f"{change}: to keep the number, set {option} = {before // replicas // unit}, which is for one replica"]
+    change += f": to keep the number, set {option} = {before // replicas // unit}, which is for one replica"
+    has_same_ranks = options.loads_data_position and config.monarch.data_shards == replicas
+    if has_same_ranks and now == replicas * before and option not in config.torchtitan.origins.sources:
+        raise ConfigError(f"{change}, or {before // unit} to accept the larger step.", option=option)
+    return [change]
 
 
 def _validation_notes(config: MonarchTrainer.Config) -> list[str]:

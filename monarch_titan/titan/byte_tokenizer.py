@@ -2,6 +2,8 @@
 
 Ids 0 to 255 are the UTF-8 bytes of the text, 256 is BOS and 257 is EOS. It needs no download, but sequences are about
 four times as long as with a trained vocabulary.
+
+llama.cpp loads an export with this tokenizer, but splits spaces differently, so it must be given ids.
 """
 
 from __future__ import annotations

@@ -79,7 +79,10 @@ class Callback:
         """Called on every rank after this replica has loaded a peer's state, including that of the callbacks."""
 
     def on_end(self) -> None:
-        """Called on every rank after the last step."""
+        """Called on every rank after the last step.
+
+        A run succeeds without the call of a replica that is given up. The same command then repeats it in all replicas.
+        """
 
     def on_failure(self, failure: ReplicaFailed) -> None:
         """Called on the controller, in a separate thread, when a replica has failed."""
@@ -109,7 +112,10 @@ class Callback:
         _rank(self.trainer).callbacks.request(saves=True)
 
     def set_lr_factor(self, factor: float) -> None:
-        """Scale the learning-rate schedule by ``factor`` from the next outer step on, replacing any earlier factor."""
+        """Scale the learning-rate schedule by ``factor`` from the next outer step on, replacing any earlier factor.
+
+        If replicas ask for different factors, that of the lowest-numbered one applies.
+        """
         if not 0 < factor < float("inf"):
             raise ValueError(f"factor must be greater than 0, got {factor}")
         _rank(self.trainer).callbacks.request(lr_factor=float(factor))

@@ -1,4 +1,7 @@
-"""Imports that leave a GPU's driver uninitialized, because it would not survive a fork."""
+"""Imports that leave a GPU's driver uninitialized, because it would not survive a fork.
+
+Beside AMD's wheels, PyPI's ``amdsmi`` can hide all GPUs from torch: https://github.com/pytorch/pytorch/issues/186516
+"""
 
 from __future__ import annotations
 

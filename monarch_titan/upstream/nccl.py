@@ -1,4 +1,7 @@
-"""NCCL groups that survive the failure of a peer. ``tests/gpu/nccl`` runs them with NCCL's own library."""
+"""NCCL groups that survive the failure of a peer. ``tests/gpu/nccl`` runs them with NCCL's own library.
+
+NCCL 2.29 hangs until the group's timeout if a foreign connection, as from a port scanner, reaches it while it connects.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """The file ``run.lock``: its locks, and its text, which names the controller and says whether that has ended.
 
 A held lock proves that a run is alive. A free one proves nothing, because some file systems keep locks to one host.
+
+With Lustre's ``localflock``, a second start is therefore refused only while the first controller answers. With NFS's
+``nocto``, locks must work between hosts, saves may take a minute longer, and requests can miss their time limits.
 """
 
 from __future__ import annotations

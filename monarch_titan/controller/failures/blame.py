@@ -2,6 +2,8 @@
 
 ``decide`` is a pure function, whose branches are the rows of "Who is to blame" in docs/reference/failures.md.
 ``controller.failures.history`` gathers its arguments, and ``controller.run_outcome`` decides about the run as a whole.
+
+If half of the hosts are bad, or the same ranks of half of the replicas, none stands out.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Tries the first chats of a source before a run, and describes how they are trained.
+"""Tries some chats of a source before a run, and describes how they are trained.
 
-It reads the first 1,000 rows, or 2 million tokens. The source is refused if more than half of the wanted rows would be
+It reads up to 1,000 rows, or 2 million tokens. The source is refused if more than half of the wanted rows would be
 skipped, or if more than 100 are malformed or make the template raise an error.
 """
 
@@ -35,7 +35,7 @@ SHOWN_CHARACTERS = 300
 
 
 class ChatCheck:
-    """The result for the first rows of a source."""
+    """The result for some rows of a source."""
 
     def __init__(
         self, documents: Iterable[Document], tokenizer: ChatTokenizer, seq_len: int, options: ReadOptions
@@ -53,6 +53,7 @@ class ChatCheck:
         """The special tokens that end the answers."""
         self.sample = ""
         """The first sequence that is trained, with one line for each stretch."""
+        self.has_read_all = False
         for document in itertools.islice(documents, CHECKED_ROWS):
             self._rows += 1
             if isinstance(document, ChatRow):
@@ -61,6 +62,8 @@ class ChatCheck:
                 self._skipped.append(document)
             if self._tokens > CHECKED_TOKENS:
                 break
+        else:
+            self.has_read_all = self._rows < CHECKED_ROWS
 
     def _try(self, chat: ChatRow) -> None:
         sequences: list[LabelledChat] = []
@@ -83,8 +86,8 @@ class ChatCheck:
             self._warnings[warning] += 1
             self._first_rows.setdefault(warning, chat.where)
 
-    def require_usable(self) -> None:
-        """Raise ConfigError if too many rows would be skipped."""
+    def require_usable(self, which: str = "the first") -> None:
+        """Raise ConfigError if too many rows would be skipped. ``which`` stands before their number in the message."""
         broken = [each for each in self._skipped if each.broken]
         unfit = sum(not each.is_unwanted for each in self._skipped)
         if len(broken) <= MAX_BROKEN_SHARE * CHECKED_ROWS and max(1, unfit) <= self._rows - len(self._skipped):
@@ -92,7 +95,7 @@ class ChatCheck:
         example = max(broken, [each for each in self._skipped if not each.broken], key=len)[0]
         remedy = f" ({CHAT_TEMPLATE} can name another)" if "chat template" in example.why else ""
         rule = "hold chats of which at most a tenth are broken, and at least half can be trained"
-        value = f"{len(self._skipped)} unusable among the first {self._rows}: {example}{remedy}"
+        value = f"{len(self._skipped)} unusable among {which} {self._rows}: {example}{remedy}"
         raise self._options.error(rule, value)
 
     def lines(self) -> list[str]:

@@ -2,6 +2,9 @@
 
 Each piece is tokenized behind the end of the text before it, whose ids are then removed. If these ids are the same with
 and without the piece, no token crosses the cut, and the result is that of tokenizing the whole document.
+
+A run of more than 8,000 digits or equal characters, or any run with a Unigram tokenizer, may be grouped differently
+after a cut between ranks. The text stays the same.
 """
 
 from __future__ import annotations

@@ -44,6 +44,14 @@ class MeasuredDocument:
 
 def measure(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[MeasuredDocument]:
     """Yield the usable documents of the sample, in their order. Raises ConfigError and OSError."""
+    for document, weight in sample(corpus):
+        lengths, answers = _lengths(document, corpus, tokenizer)
+        if lengths:
+            yield MeasuredDocument(lengths=lengths, answers=answers, weight=weight)
+
+
+def sample(corpus: Corpus) -> Iterator[tuple[Document, float]]:
+    """Yield documents from all over a source, each with the number that it stands for."""
     parts = list(_parts(corpus))
     chance = random.Random(0)
     for weight, size, blocks in parts:
@@ -52,11 +60,10 @@ def measure(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[MeasuredDocument]:
         drawn = []
         for block in blocks:
             rows = (row for row in range(block.documents) if chance.random() < share or not count + row)
-            drawn += [_lengths(block.read(row), corpus, tokenizer) for row in rows]
+            drawn += [block.read(row) for row in rows]
             count += block.documents
-        for lengths, answers in drawn:
-            if lengths:
-                yield MeasuredDocument(lengths=lengths, answers=answers, weight=weight * count / len(drawn))
+        for document in drawn:
+            yield document, weight * count / len(drawn)
 
 
 def sequences_in(documents: Iterable[MeasuredDocument], length: int) -> float:

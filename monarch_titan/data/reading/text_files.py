@@ -30,7 +30,7 @@ from monarch_titan.data.documents import (
     ReadOptions,
     blocks_of,
 )
-from monarch_titan.data.file_ranges import FileRange, fingerprint
+from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange, fingerprint
 from monarch_titan.data.formats import table_formats, text_formats
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.formats.rows import is_chat, open_rows
@@ -38,8 +38,6 @@ from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import list_files
 from monarch_titan.data.selection.manifest import ListedSource, probe
 from monarch_titan.errors import ConfigError
-
-ROW_FORMATS = ("jsonl", "parquet", "arrow")
 
 CHECKED = 100
 """Number of files whose content is sampled before a run."""

@@ -1,8 +1,9 @@
 """Refuse a path whose files may not be the data that its user means, and name a path that is clear.
 
 That is the case with several splits, with rows that have a card or splits beside ``.txt`` files, with several revisions
-in a cache of the Hub, with one kind of ignored file that has more bytes than all that is read, and with token files too
-large to be made from the text beside them.
+in a cache of the Hub, with the same rows in two formats, with a part of the data that cannot be read, with one kind of
+ignored file that has more bytes than all that is read, and with token files too large to be made from the text beside
+them.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from collections.abc import Iterator
 from typing import TypeAlias
 
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.file_ranges import COMPRESSIONS, FORMATS, FileRange, first_bytes, suffixes
-from monarch_titan.data.selection.listing import FileListing, IgnoreReason, list_files
+from monarch_titan.data.file_ranges import COMPRESSIONS, FORMATS, ROW_FORMATS, FileRange, first_bytes, suffixes
+from monarch_titan.data.formats.rows import first_row, have_same_first_row
+from monarch_titan.data.selection.listing import FileListing, IgnoreReason, list_files, without_compression
 from monarch_titan.data.selection.search import absolute, is_run_folder
 from monarch_titan.data.selection.splits import SPLITS
 from monarch_titan.errors import ConfigError
@@ -25,6 +27,8 @@ MAY_BE_DATA = IgnoreReason.UNKNOWN, IgnoreReason.NOT_LINES, IgnoreReason.LFS
 """Files that are ignored for these reasons may be the intended data, so they must not outweigh the files read."""
 
 REMEDIES = {IgnoreReason.LFS: ", run git lfs pull"}
+
+OTHER_COMPRESSIONS = (".7z", ".br", ".lz4", ".lzma", ".rar", ".snappy", ".zip")
 
 TOKEN_BYTES = 12
 """If token files have more than this many bytes per byte of the text beside them, they were not made from it."""
@@ -89,7 +93,40 @@ def _ambiguity(listing: FileListing, options: ReadOptions) -> Ambiguity | None:
     if listing.is_dataset and len({file.format == "text" for file in files}) == 2:
         text = next(found.name(file.path) for file in files if file.format == "text")
         return "hold only the files of one dataset", f"the plain text {text} beside them", _meant(listing, options)
-    return _mostly_ignored(listing)
+    return _in_two_formats(listing, options) or _mostly_ignored(listing) or _unreadable_part(listing)
+
+
+def _in_two_formats(listing: FileListing, options: ReadOptions) -> Ambiguity | None:
+    """Return the ambiguity of ``a.jsonl`` beside an ``a.parquet`` that was made from it."""
+    by_name: dict[str, FileRange] = {}
+    for file in (each for each in listing.files if each.format in ROW_FORMATS):
+        other = by_name.setdefault(os.path.splitext(without_compression(file.path))[0], file)
+        if other is not file and first_row(file, options) and have_same_first_row([other, file], options):
+            problem = f"the same rows in {listing.found.name(other.path)} and {listing.found.name(file.path)}"
+            wanted = [each.path for each in listing.files if suffixes(each.path) == suffixes(file.path)]
+            return "hold each document once", problem, wanted
+    return None
+
+
+def _unreadable_part(listing: FileListing) -> Ambiguity | None:
+    """Return the ambiguity of a file in its neighbors' format that is not fetched, or has another compression."""
+    files = [file for file in listing.files if file.format != "text"]
+    kinds = {(os.path.dirname(file.path), suffixes(file.path)[0]) for file in files}
+    read = {without_compression(file.path) for file in files}
+    for path, (reason, _) in listing.ignored.items():
+        stem, ending = os.path.splitext(path)
+        if reason is IgnoreReason.LFS:
+            plain = without_compression(path)
+            remedy = "run git lfs pull, or move it away"
+        elif reason is IgnoreReason.UNKNOWN and ending in OTHER_COMPRESSIONS:
+            plain = stem
+            remedy = "decompress it, or move it away"
+        else:
+            continue
+        is_held_out = any(SPLITS.get(word, "train") != "train" for word in re.findall("[a-z]+", os.path.basename(path)))
+        if (os.path.dirname(path), suffixes(plain)[0]) in kinds and plain not in read and not is_held_out:
+            return "hold only data that can be read", f"{listing.found.name(path)} ({reason}): {remedy}", None
+    return None
 
 
 def _mostly_ignored(listing: FileListing) -> Ambiguity | None:

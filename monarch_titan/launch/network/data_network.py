@@ -2,6 +2,9 @@
 
 One host is the reference. The others connect to each of its addresses, and their routes show which of their own
 interfaces is on that network, so neither names nor subnets have to match. The choice is repeated when hosts join.
+
+It must have the IP version of the control network. A user's ``NCCL_SOCKET_IFNAME`` or ``GLOO_SOCKET_IFNAME`` applies to
+that library, but not to healing.
 """
 
 from __future__ import annotations

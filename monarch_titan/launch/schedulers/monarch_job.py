@@ -1,4 +1,8 @@
-"""Any job of Monarch as a scheduler: a job from the user's factory for each replica."""
+"""Any job of Monarch as a scheduler: a job from the user's factory for each replica.
+
+The hosts need ``bash``. Such a job cannot avoid an excluded host, and holds its hosts until the next start if the
+controller's machine fails.
+"""
 
 from __future__ import annotations
 

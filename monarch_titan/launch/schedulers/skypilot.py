@@ -1,4 +1,9 @@
-"""SkyPilot: a cluster for each replica."""
+"""SkyPilot: a cluster for each replica.
+
+An evicted pod saves through a ``preStop`` hook, for which the image needs ``pkill`` and ``ps``. A user's own
+``preStop`` or ``hostPID`` belongs in the task: in SkyPilot's configuration, the first is replaced, and the second makes
+the pod invalid. Outside Kubernetes, SkyPilot cannot avoid an excluded host.
+"""
 
 from __future__ import annotations
 

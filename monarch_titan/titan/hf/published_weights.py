@@ -32,15 +32,13 @@ def check_published(options: TitanOptions) -> None:
         require(options.checkpoints, "checkpoint.enable", rule, False)
 
 
-def published_notes(options: TitanOptions) -> list[str]:
-    """Return a note if nothing balances the load of a published model's experts."""
+def lacks_balancing(options: TitanOptions) -> bool:
+    """Return whether nothing balances the load of a published model's experts, as for Qwen3 on TorchTitan 0.3."""
     layers = options.model.layers if options.config.torchtitan.model else ()
     experts = [moe for moe in map(moe_of, layers) if moe is not None]
-    if options.config.torchtitan.routing != "torchtitan" or all(
+    return options.config.torchtitan.routing == "torchtitan" and not all(
         moe.load_balance_coeff or getattr(moe.router, "aux_loss", None) for moe in experts
-    ):
-        return []
-    return ["torchtitan.model: the experts' load is not balanced; torchtitan.routing=transformers adds a loss for that"]
+    )
 
 
 def fetch_published(options: TitanOptions) -> None:

@@ -14,6 +14,7 @@ from monarch_titan.options.given import SourcedValue, with_source
 from monarch_titan.options.overlay import apply
 
 AUTO_FILTER = "auto_filter_small_kn"
+"""Leaves out the small layers. On TorchTitan 0.3, it leaves out all."""
 """The entry of ``filter_fqns`` that stands for all layers that are too small to gain from FP8."""
 
 ENABLE = "enable"

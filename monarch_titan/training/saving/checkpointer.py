@@ -176,13 +176,14 @@ class ReplicaCheckpoints(bases.Checkpointer):
             table.load(StateScope.CHECKPOINT, state)
         if manifest.within_window and not self.__has_own_batches(folder):
             self.__sync.restart_from_globals()  # the window's batches are read again
+        # The record's added steps move the last step. That must come before data that has ended sets it.
+        is_own = manifest.start == self.__context.start
+        self.__saved.recorder.note_loaded(RunRecord.of(read_options(folder)) if is_own else None)
         if self.__loads_positions:
             self.__saved.data.give_back(self.__context.sources.heirs)
             if not self.__has_own_batches(folder):
                 self.__saved.data.take_over_checkpoint(within_window=manifest.within_window)
             self.__saved.data.resume(folder, manifest.outer_step, within_window=manifest.within_window)
-        is_own = manifest.start == self.__context.start
-        self.__saved.recorder.note_loaded(RunRecord.of(read_options(folder)) if is_own else None)
 
     def __has_own_batches(self, folder: Path) -> bool:
         """Return whether this replica wrote a checkpoint, and the data has not been resharded since."""

@@ -12,6 +12,7 @@ from monarch_titan.data.formats import json_array
 from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.sources import configured
+from monarch_titan.errors import ConfigError
 from tests.support.chats import write_rows
 from tests.support.published import turns
 from tests.support.text_files import resumes_everywhere
@@ -108,6 +109,13 @@ def test_chat_that_is_read_as_plain_text_gets_a_warning(tmp_path, field):
     for path in saved(tmp_path, [{"instruction": "Q", "output": "A", "text": "Q A"}]):
         (warning,) = take_inventory(configured(str(path), [], ReadOptions(text_field=field))).warnings
         assert f'only the field "{field}" is read' in warning
+
+
+def test_title_in_the_field_text_does_not_replace_its_chat(tmp_path):
+    for path in saved(tmp_path, [{"text": "Hi", "messages": turns("Say it.", "Hello there.")}]):
+        with pytest.raises(ConfigError, match=r'"text" that lacks their answers.*text_field = "messages"'):
+            take_inventory(configured(str(path), [], ReadOptions()))
+        assert take_inventory(configured(str(path), [], ReadOptions(text_field="messages"))).chats
 
 
 def test_json_type_of_arrow_is_decoded_at_any_depth(tmp_path):

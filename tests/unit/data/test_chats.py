@@ -121,6 +121,16 @@ def test_few_bad_chats_are_named_and_many_are_refused(model, tmp_path, bad, why)
         listed(model, write(tmp_path / "many.jsonl", [CHAT, bad, bad]), length)
 
 
+def test_unfit_chats_after_the_first_rows_are_refused(model, tmp_path):
+    (tmp_path / "chats").mkdir()
+    write(tmp_path / "chats/a.jsonl", 1000 * [CHAT])
+    write(tmp_path / "chats/b.jsonl", 100 * [[CHAT[1], call(x=1)]])
+    assert "0 of the first 1000 rows are skipped" in listed(model, tmp_path / "chats").lines[-1]
+    write(tmp_path / "chats/c.jsonl", 2000 * [[CHAT[1], call(x=2)]])
+    with pytest.raises(ConfigError, match=r"unusable among a sample of 1000: .* that the chat template leaves out"):
+        listed(model, tmp_path / "chats")
+
+
 def test_chats_need_a_template(model, tmp_path):
     with pytest.raises(ConfigError, match="hf_assets_path must hold a tokenizer with a chat template"):
         listed(model, write(tmp_path / "chats.jsonl", [CHAT]), "hf_assets_path=byte_tokenizer")

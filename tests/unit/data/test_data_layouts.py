@@ -209,6 +209,23 @@ def test_data_that_git_lfs_has_not_fetched_is_refused(tmp_path, path):
         check_files(tmp_path / path)
 
 
+@pytest.mark.parametrize(("name", "content"), [("b.jsonl", pointer(99)), ("b.jsonl.lz4", "compressed")])
+def test_small_part_that_cannot_be_read_is_refused_unless_it_is_another_split_or_a_copy(tmp_path, name, content):
+    write(tmp_path, {"a.jsonl": ALL, f"test-{name}": content, "a.jsonl.lz4": "compressed"})
+    check_files(tmp_path)
+    write(tmp_path, {name: content})
+    with pytest.raises(ConfigError, match=rf"must hold only data that can be read, got .* with {name} "):
+        check_files(tmp_path)
+
+
+def test_same_rows_in_two_formats_are_refused(tmp_path):
+    write(tmp_path, {"a.jsonl": jsonl(TRAIN), "a.parquet": parquet(HELD_OUT)})
+    check_files(tmp_path)
+    write(tmp_path, {"a.parquet": parquet(TRAIN)})
+    with pytest.raises(ConfigError, match=r"the same rows in a\.jsonl and a\.parquet: set it to .*a\.parquet"):
+        check_files(tmp_path)
+
+
 def test_folder_of_the_run_is_left_out_before_it_exists_and_refused_as_the_data(tmp_path):
     write(tmp_path, {"a.jsonl": ALL, "run/logs/b.jsonl": HALF})
     for path in (tmp_path, tmp_path / "**" / "*.jsonl"):

@@ -2,9 +2,11 @@
 
 import gzip
 import shutil
+from dataclasses import replace
 
 import pytest
 
+from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN
 from monarch_titan.config.loader import load
 from monarch_titan.data.file_ranges import fingerprint
 from monarch_titan.errors import ConfigError
@@ -270,3 +272,23 @@ def test_validation_files_among_the_training_files_are_refused_unless_both_are_t
     with pytest.raises(ConfigError, match=r"^validator.* must share no file with dataloader\.dataset_path, got .*b/0"):
         validated(three, ".", "b")
     assert "it is also trained" in validated(three, "a", "a").lines[-1]
+
+
+def test_copy_of_a_validation_file_among_the_training_files_is_refused(three):
+    (three / "a/copy.jsonl").write_bytes((three / "b/0.jsonl").read_bytes())
+    with pytest.raises(ConfigError, match=r"must have no file of which the training data has a copy, got '0\.jsonl'"):
+        validated(three, "a", "b")
+
+
+def test_resumed_run_is_refused_only_validation_files_that_it_has_not_trained(three, monkeypatch):
+    def resumed_from(manifest):
+        with monkeypatch.context() as patch:
+            patch.setattr("monarch_titan.resume.data._manifest", lambda *_: manifest)
+            paths = f"dataloader.dataset_path={three / 'a'}", f"validator.dataloader.dataset_path={three / 'a/late'}"
+            return list_data(load("llama3_debug", "validator.enable=true", *paths), replace(NEW_RUN, step=1))
+
+    before = validated(three, "a", "a").inventories[0][1].manifest
+    (three / "b").rename(three / "a/late")
+    with pytest.raises(ConfigError, match="must share no file with"):
+        resumed_from(before)
+    assert "it is also trained" in resumed_from(validated(three, "a", "a").inventories[0][1].manifest).lines[-1]

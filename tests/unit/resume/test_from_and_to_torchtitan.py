@@ -77,6 +77,15 @@ def test_run_resumes_with_the_whole_state_and_changes_no_file(run, plain):
     run.assert_weights(Reference().synchronous_steps(10))
 
 
+def test_batch_of_the_function_is_not_multiplied_by_the_replicas_unless_it_is_set(plain, monkeypatch):
+    monkeypatch.setattr(TitanOptions, "is_language_model", True)
+    config = load(CONFIG, *SAVING, "training.global_batch_size=2")
+    assert "and now has 32" in " ".join(check_step(config, plain).notes)
+    del config.torchtitan.origins.sources["training.global_batch_size"]  # as if the function had returned it
+    with pytest.raises(ConfigError, match=r"had 16 tokens on average, and now has 32: .* to accept the larger step"):
+        check_step(config, plain)
+
+
 def test_start_says_that_diloco_and_another_batch_change_the_curve(plain, monkeypatch):
     def told(*options):
         return " ".join(check_step(load(CONFIG, *SAVING, *options), plain).notes)

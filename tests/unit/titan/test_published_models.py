@@ -16,6 +16,7 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.checks.weight_checks import first_weights
 from monarch_titan.titan.export import CheckpointExport
 from monarch_titan.titan.hf.hub import INDEX
+from monarch_titan.titan.hf.published_weights import lacks_balancing
 from tests.support import published
 from tests.support.published import MODELS, edit_config, reference_logits, save_model, titan_logits, titan_model
 
@@ -98,6 +99,12 @@ def test_quantized_weights_are_dequantized(tmp_path, float32_experts, name, meth
     model = titan_model(config := configured(tmp_path))
     assert (titan_logits(model) - expected).abs().max() < 1e-4
     assert (reference_logits(exported(config, model, tmp_path)) - expected).abs().max() < 1e-4
+
+
+@pytest.mark.parametrize("name", ["qwen3_moe", "deepseek", "gpt_oss"])
+def test_experts_are_balanced_by_default(tmp_path, name):
+    config = load_given(find(None, [f"torchtitan.model={save_model(tmp_path, name)}"])).config
+    assert not lacks_balancing(installed.titan_options(config))
 
 
 @pytest.mark.parametrize("name", ["llama_tied", "qwen3", "qwen3_moe", "deepseek", "gpt_oss"])

@@ -89,6 +89,16 @@ FOUND = {
         | {"fault_tolerance.semi_sync_method": "none", "dataloader.lengths": [9, 12], "torchtitan.config": "plain_job"},
         faults=[Fault("kill", 6, of=0), Fault("kill", 6, of=0)],
     ),
+    "a resume after the data has ended in added steps": FaultHistory(
+        options=PAIR
+        | {
+            "fault_tolerance.semi_sync_method": "none",
+            "dataloader.lengths": [12, 12],
+            "torchtitan.config": "plain_job",
+        },
+        faults=[Fault("kill_controller", 1, at="SourceUsed", seconds=30), Fault("kill", 1)],
+        timing=Timing(step=0.1, exchange=0.05),
+    ),
     "damage after outer steps without data": FaultHistory(
         options=PAIR
         | USER_CODE

@@ -37,5 +37,12 @@ def test_version_is_read_without_importing_torch(monkeypatch, tmp_path):
         assert upstream.rocm_version() == "10.0.0"
 
 
+@pytest.mark.parametrize("fault", upstream.ROCM_FAULTS.values(), ids=upstream.ROCM_FAULTS)
+def test_manual_has_each_fault(fault: upstream.RocmFault):
+    page = (ROOT / "docs/reference/gpus.md").read_text().replace("`", "")
+    major, minor = fault.fixed_in
+    assert f"| [{major}.{minor}]({fault.source}) | {fault.effect} | {fault.workaround} |" in page
+
+
 def test_recipes_are_tested_with_the_version_of_the_image():
     assert f":rocm{instinct.IMAGE}_" in (ROOT / "docs" / "rocm.Dockerfile").read_text()

@@ -10,6 +10,8 @@
 Optimizer states, global parameters, outer momentum and FP8 residuals have one element per element of their parameter,
 so they change in the same way. No file is rewritten: each rank reads the old rows that its shard needs, one tensor at a
 time, so the parallelism may differ from the checkpoint's.
+
+Fusing can move a weight to a neighboring fragment. It keeps its state, but takes its outer steps at other times.
 """
 
 from __future__ import annotations
