@@ -25,6 +25,7 @@ from monarch_titan.control.fault_injection import KINDS, ScheduledFault
 from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from monarch_titan.diloco.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.installation.stock import is_stock
 from monarch_titan.launch.local import local_devices
 from monarch_titan.launch.network.interfaces import is_network
 from monarch_titan.launch.schedulers import own_job
@@ -38,6 +39,7 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import check_schedule
 from monarch_titan.titan.checks.muon_checks import check_muon
 from monarch_titan.titan.checks.wrong_training import check_attention, check_new_run
+from monarch_titan.titan.compat import owner
 from monarch_titan.titan.hf.published_weights import check_published
 from monarch_titan.titan.model.lora import check_lora
 from monarch_titan.titan.model.matrices import block_matrices
@@ -265,7 +267,7 @@ def _check_monarch(config: MonarchTrainer.Config) -> None:
     _check_recovery(monarch.recovery)
     _check_copies(monarch)
     _check_faults(config)
-    _check_callbacks(monarch)
+    _check_callbacks(config)
 
 
 def _check_copies(monarch: Monarch) -> None:
@@ -337,7 +339,9 @@ def _check_orthogonalize(config: MonarchTrainer.Config) -> None:
         require(bool(matrices), option, rule, True)
 
 
-def _check_callbacks(monarch: Monarch) -> None:
+def _check_callbacks(config: MonarchTrainer.Config) -> None:
+    monarch = config.monarch
+    trainer = [each for each in getattr(owner(type(config)), "__mro__", ()) if not is_stock(each)]
     for index, path in enumerate(monarch.callbacks):
         option_path = f"monarch.callbacks.{index}"
         rule = "name a class derived from monarch_titan.Callback"
@@ -353,7 +357,7 @@ def _check_callbacks(monarch: Monarch) -> None:
             except Exception as error:
                 rule = "be picklable, to reach the ranks (open files in on_begin)"
                 raise ConfigError.must(option_path, rule, path_of(path), cause=one_line(error)) from error
-        if unknown := callbacks.unknown_hooks(callback):
+        if unknown := callbacks.unknown_hooks(callback, trainer):
             hooks = ", ".join(name for name in vars(callbacks.Callback) if name.startswith("on_"))
             problem = f"nothing calls {callback.__name__}.{unknown[0]}: give it the name of a hook ({hooks})"
             raise ConfigError.about(option_path, f"{problem}, or one without on_.")

@@ -27,6 +27,9 @@ NEGLIGIBLE = 0.01
 
 SURE_ROWS = 10
 
+STEP_TOKENS = 8192
+"""The tokens of a rank's step on a GPU. A longer sequence makes each step larger, and the steps of a pass fewer."""
+
 
 class DataFit:
     """Measures the training data of a configuration, at most once.
@@ -47,7 +50,8 @@ class DataFit:
     def length(self, default: int, context: int) -> tuple[int, str] | None:
         """Return a sequence length and its reason, if ``default`` does not do.
 
-        Raises ConfigError if too many chats are longer than ``context``, the model's limit.
+        Raises ConfigError if too many chats are longer than ``context``, the model's limit, or if a few would set a
+        length that suits no others.
         """
         kept = self.kept("training.seq_len")
         if kept and installed.titan_options(self._config).loads_data_position:
@@ -70,6 +74,8 @@ class DataFit:
             raise ConfigError.must(
                 "dataloader.dataset_path", f"hold chats that fit the model's {context:,} tokens", value
             )
+        if length > max(STEP_TOKENS, kept or default):
+            _require_many_long(chats, length)
         return None if length == default else (length, f"for the long chats; the model allows {context:,}")
 
     def steps(self, config: MonarchTrainer.Config) -> int | None:
@@ -98,3 +104,15 @@ class DataFit:
                 return [document for corpus in corpora for document in measure(corpus, tokenizer)]
         except ConfigError:  # the checks of every command report it, with its file and line
             return []
+
+
+def _require_many_long(chats: list[MeasuredDocument], length: int) -> None:
+    """Raise ConfigError if a few long chats would be lost at the usual length, but would leave few steps at theirs."""
+    long_chats = sum(each.weight for each in chats if max(each.lengths) > STEP_TOKENS)
+    if long_chats < NEGLIGIBLE * sum(each.weight for each in chats):
+        ways = (
+            f"{STEP_TOKENS} skips them, and {length} trains them, in steps of {length / STEP_TOKENS:.0f} times the size"
+        )
+        raise ConfigError.must(
+            "training.seq_len", "be set if a few chats are far longer than the rest", f"none: {ways}"
+        )

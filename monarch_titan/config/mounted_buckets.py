@@ -25,7 +25,7 @@ def check_mount(config: MonarchTrainer.Config) -> None:
     if (kind := _file_system_of(Path(config.dump_folder))) in MOUNTED_BUCKETS:
         cause = (
             f"on a mounted bucket ({kind}), a saved checkpoint may not be stored yet, and hosts do not see each "
-            f"other's files in time. Give the bucket's URL as checkpoint.folder."
+            f"other's files in time. Choose another folder, and give the bucket's URL as checkpoint.folder."
         )
         raise ConfigError.must("dump_folder", "be on a shared file system", repr(config.dump_folder), cause=cause)
 

@@ -161,13 +161,14 @@ def _stored(config: MonarchTrainer.Config, given: SourcedValue) -> dict[str, Any
 
 
 def _training(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit, *, cpu: bool) -> Iterator[Setting]:
-    from monarch_titan.titan.hf.published_weights import lacks_balancing  # imports torch
+    from monarch_titan.config.fit_data import STEP_TOKENS  # these import torch
+    from monarch_titan.titan.hf.published_weights import lacks_balancing
 
     options = installed.titan_options(config)
     file = PublishedArchitecture(hub.model_folder(config.torchtitan))
     device = "a CPU" if cpu else "a GPU"
     longest = 256 if cpu else 4096
-    tokens = 256 if cpu else 8192
+    tokens = 256 if cpu else STEP_TOKENS
     steps = options.steps if _is_set(given, "training.steps") else STEPS
     if data.is_one_pass and options.schedule_steps and not _is_set(given, "training.steps"):
         steps = data.kept("training.steps") or options.schedule_steps

@@ -26,7 +26,7 @@ from monarch_titan.estimate.number_formats import format_error
 from monarch_titan.estimate.throughput import capacity
 from monarch_titan.runtime.plurals import plural
 from monarch_titan.titan import installed
-from monarch_titan.titan.user_code.inspection import InspectionFailed, builds_stock, inspecting
+from monarch_titan.titan.user_code.inspection import InspectionFailed, has_own_setup, inspecting
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -231,7 +231,7 @@ def check_disk(config: MonarchTrainer.Config, previous: ResumePoint) -> None:
             state = state_memory(model.config, list(model.whole.named_parameters())).state
     except InspectionFailed:
         return
-    needed = state["parameters"] + (state["optimizer states"] if builds_stock(config) else 0)
+    needed = state["parameters"] + (0 if has_own_setup(config) else state["optimizer states"])  # it may freeze weights
     folder = Path(config.dump_folder).absolute()
     disk = shutil.disk_usage(next(each for each in (folder, *folder.parents) if os.path.isdir(each)))
     if disk.total and disk.free < needed:  # some network file systems report no size

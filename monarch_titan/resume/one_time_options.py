@@ -13,10 +13,12 @@ from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.run_record import OneTimeOptions, RunRecord
 from monarch_titan.checkpoints.folder.step_files import read_options
-from monarch_titan.stored.config import config_text
+from monarch_titan.stored.config import config_text, read_config
 from monarch_titan.stored.options import step_options
 from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import EXCLUDED, schedule_options
+from monarch_titan.titan.configuration.registry import LOCAL_TEXT
+from monarch_titan.titan.configuration.stored_options import stored_value
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -53,7 +55,7 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
     loading = installed.titan_options(config).checkpoint_options
     given = _given(config) if (begun := config.torchtitan.start.record) is None else begun.one_time
     before = _record_of(point)
-    spent = _spent(config, given, before, chosen)
+    spent = _spent(config, given, point, chosen)
     loading.exclude_from_loading = [part for part in given.excluded if part not in spent]
     start = point.planned_step if SCHEDULE in loading.exclude_from_loading else before.schedule_start
     options.schedule_steps = given.schedule.get("total_steps") or (max(1, options.steps - start) if start else None)
@@ -78,17 +80,30 @@ def apply_once(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collec
 def fresh_exclusions(config: MonarchTrainer.Config, point: ResumePoint, chosen: Collection[str]) -> list[str]:
     """Return the excluded parts that ``apply_once`` will leave in a configuration."""
     given = _given(config)
-    return [part for part in given.excluded if part not in _spent(config, given, _record_of(point), chosen)]
+    return [part for part in given.excluded if part not in _spent(config, given, point, chosen)]
 
 
 def _spent(
-    config: MonarchTrainer.Config, given: OneTimeOptions, before: RunRecord, chosen: Collection[str]
+    config: MonarchTrainer.Config, given: OneTimeOptions, point: ResumePoint, chosen: Collection[str]
 ) -> list[str]:
     if installed.titan_options(config).load_only:
         return []
+    before = _record_of(point)
     names = (before.one_time.schedule.keys() | given.schedule.keys()) - set(chosen)
-    is_other = any(before.one_time.schedule.get(name) != given.schedule.get(name) for name in names)
-    return [part for part in given.excluded if part in before.one_time.excluded and not (is_other and part == SCHEDULE)]
+    acts_again = {
+        SCHEDULE: any(before.one_time.schedule.get(name) != given.schedule.get(name) for name in names),
+        "dataloader": "dataloader" in given.excluded and _has_other_dataset(config, point),
+    }
+    return [part for part in given.excluded if part in before.one_time.excluded and not acts_again.get(part)]
+
+
+def _has_other_dataset(config: MonarchTrainer.Config, point: ResumePoint) -> bool:
+    """Return whether the checkpoint's data position is one in other data. ``local_text`` follows its own files."""
+    stored = read_config(point.config_file)
+    data = installed.titan_options(config).data
+    if (name := stored_value(stored, "dataloader.dataset")) is None:
+        return False
+    return name != data.name or (name != LOCAL_TEXT and stored_value(stored, "dataloader.dataset_path") != data.path)
 
 
 def chosen_for_model(config: MonarchTrainer.Config) -> set[str]:

@@ -54,13 +54,14 @@ def unpack(pickled: bytes, folder: Path, agree: Agree) -> Any:
     originals = {each[:2]: _original(*each[:2]) for each in program.patches if package_of(each.module) in LIBRARIES}
     read = ReadVariables()
     own, has_failed = _call_function(packed, read, folder) if packed.module else (None, False)
+    of_job = set(sys.modules)
     _import_patches(program)
     agreed = agree(_report(_differing_values(packed, own, read), read, packed.variables)) if packed.call else {}
     unpickler = _Unpickler(packed, own, originals)
     config = unpickler.load()
     _take_values(config, own, agreed)
     if program.is_users or has_failed:
-        _apply_patches(program, unpickler.load)
+        _apply_patches(program, unpickler.load, of_job)
         apply_settings(program.settings, defaults)
     return config
 
@@ -110,15 +111,18 @@ def _import_patches(program: ProgramState) -> None:
         try_import(module)
 
 
-def _apply_patches(program: ProgramState, load_values: Callable[[], dict[ModulePatch, Any]]) -> None:
-    """Give this rank the controller's patches that it has not made itself."""
+def _apply_patches(program: ProgramState, load_values: Callable[[], dict[ModulePatch, Any]], of_job: set[str]) -> None:
+    """Give this rank the controller's patches that it has not made itself. ``of_job`` are the modules that it needs."""
     missing = _missing_patches(program)
+    # A program may keep what cannot be pickled, such as its log file, in a module that the job never imports.
+    needed = [each for each in missing if each.source or each.module in of_job]
     try:
         values = load_values() if missing else {}
     except Exception:  # a patch may need a module that this host lacks
         logger.exception("the patches cannot be loaded in this rank")
         values = {}
-    if lost := [str(each) for each in missing if each not in values and not each.is_by_library]:
+        needed = missing
+    if lost := [str(each) for each in needed if each not in values and not each.is_by_library]:
         raise CodeUnfit(UNSENT.format(listed(lost)))
     for patch in missing:
         if patch in values:

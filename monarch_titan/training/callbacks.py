@@ -194,9 +194,9 @@ def call(callbacks: Mapping[str, Callback], method: str, *arguments: Any) -> Non
             raise CallbackFailed(f"{path}.{method} raised {with_users_line(error, is_users=True)}") from error
 
 
-def unknown_hooks(callback: type[Callback]) -> list[str]:
-    """List the methods that are named like hooks, but that neither the run nor the class's own methods call."""
-    used = names_in(*callback.__mro__)
+def unknown_hooks(callback: type[Callback], callers: Iterable[type]) -> list[str]:
+    """List the methods that are named like hooks, but that neither the run, the class itself nor ``callers`` call."""
+    used = names_in(*callback.__mro__, *callers)
     named = [name for name in dir(callback) if name.startswith("on_") and callable(getattr(callback, name))]
     prefixes = tuple(each for each in used if each.startswith("on_") and each.endswith("_"))  # f"on_{phase}"
     return [name for name in named if not (hasattr(Callback, name) or name in used or name.startswith(prefixes))]

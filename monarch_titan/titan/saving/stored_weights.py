@@ -44,9 +44,10 @@ def have_equal_values(reader: CheckpointReader, names: Sequence[str]) -> bool:
 
 
 def is_trained(folder: str) -> bool:
-    """Return whether a folder's last norm has moved from its initial ones, unlike that of a seed checkpoint."""
+    """Return whether a folder's last norm has moved from its initial value, unlike that of a seed checkpoint."""
     try:
-        return not _read(CheckpointReader(folder), ["norm.weight"])[0].eq(1).all()
+        (norm,) = _read(CheckpointReader(folder), ["norm.weight"])
+        return not (norm.eq(1).all() or norm.eq(0).all())  # that of Qwen3.5 is added to 1
     except (Exception, CheckpointException):  # noqa: BLE001 (another kind of model, or damage that is reported later)
         return False
 

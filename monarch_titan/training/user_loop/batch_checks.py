@@ -28,8 +28,8 @@ class UsersBatches:
         self._rank = rank
         self._first: list[tuple[int, bytes]] = []
         """The fingerprint of each of the first batches, and the dataloader's state after it."""
-        self._pulled: list[int] = []
-        """The fingerprints of the first batches that a user's generator has taken from the dataloader."""
+        self._pulled: dict[int, int] = {}
+        """Fingerprint of each of the first batches -> the step in which a user's generator has taken it."""
         self._compared_inputs = 0
 
     @functools.cached_property
@@ -46,7 +46,7 @@ class UsersBatches:
         def pull() -> Any:
             batch = next(batches)
             if len(self._first) < PROBED_STEPS and len(self._pulled) < MOST_PULLS:
-                self._pulled.append(fingerprint(batch))
+                self._pulled[fingerprint(batch)] = self._rank.step
             return batch
 
         return BatchDraws(pull) if self._rank.shares_shards and self._rank.has_users_generator else batches
@@ -66,7 +66,8 @@ class UsersBatches:
         rank.checks.report_batch(found, shard, number, name, is_users=self._is_users)
         if not probes:
             return
-        if found and found in self._pulled and found != self._pulled[-1]:
+        # A generator may take the micro-batches of one step together, as to sort them. It holds none at a checkpoint.
+        if found and self._pulled.get(found, rank.step) < rank.step:
             generator = next(each for each in rank.generator_names() if each in rank.methods)
             rank.checks.refuse(generator, READS_AHEAD)
         self._first.append((found, pickle.dumps(rank.dataloader.state_dict())))

@@ -62,6 +62,15 @@ def test_length_leaves_out_less_than_a_hundredth_of_the_answers(chosen, answers,
     assert chosen(answers).seq_len == length
 
 
+def test_few_chats_do_not_make_every_step_many_times_as_large(chosen, monkeypatch):
+    monkeypatch.setattr("monarch_titan.config.fit_data.STEP_TOKENS", 256)
+    with pytest.raises(
+        ConfigError, match=r"seq_len must be set .* 256 skips them, and 1024 trains them, in steps of 4 "
+    ):
+        chosen([20] * 200 + [700])
+    assert chosen([20] * 200 + [700] * 5).seq_len == 1024
+
+
 def test_chats_beyond_the_context_are_refused_unless_the_user_sets_the_length(chosen):
     with pytest.raises(ConfigError, match=r"model's 1,500 tokens, got 8\d% .* training\.seq_len=1500"):
         chosen([20] * 20 + [2000])

@@ -69,6 +69,7 @@ def from_weights(folder, norm=0.5, *options):
         ("converted", 0.5, "fault_tolerance.outer_optimizer.lr=0.7", DILOCO),
         ("converted", 0.5, "checkpoint.initial_load_model_only=false", DILOCO),
         ("seed", 1.0, "debug.seed=0", DILOCO),
+        ("seed_of_offset_norms", 0.0, "debug.seed=0", DILOCO),
         ("run/replica_0/model/step-9", 0.5, "debug.seed=0", DILOCO),
     ],
 )

@@ -7,13 +7,16 @@ import shutil
 import pytest
 
 import monarch_titan as mt
-from monarch_titan.checkpoints.folder.resume_choice import newest
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint, newest
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
+from monarch_titan.checkpoints.folder.run_record import OneTimeOptions, RunRecord
 from monarch_titan.cli.main import main
+from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import Resumed
 from monarch_titan.errors import ConfigError
 from monarch_titan.plugin.finished import AlreadyFinished
 from monarch_titan.plugin.prepare import prepare
+from monarch_titan.resume.one_time_options import fresh_exclusions
 from tests.support.threads.actions import kill
 from tests.support.threads.model import batch
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
@@ -45,6 +48,27 @@ def branch(run, *options):
     target = run.folder.with_name("branch")
     assert main(["branch", str(run.folder), str(target), *options]) == 0
     run.folder = target
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "acts"),
+    [
+        ("c4 a", "c4 a", False),
+        ("c4 a", "c4 b", True),
+        ("c4 a", "local_text a", True),
+        ("local_text a", "local_text b", False),
+    ],
+)
+def test_excluded_dataloader_begins_anew_again_with_another_dataset(tmp_path, monkeypatch, before, now, acts):
+    def job(data):
+        name, path = data.split()
+        return mt.load(
+            "llama3_debug", CHECKPOINTS, DATA_ANEW, f"dataloader.dataset={name}", f"dataloader.dataset_path={path}"
+        )
+
+    (file := tmp_path / "config.toml").write_text(to_toml(job(before)))
+    monkeypatch.setattr(ResumePoint, "record", RunRecord(one_time=OneTimeOptions(excluded=["dataloader"])))
+    assert fresh_exclusions(job(now), ResumePoint(step=4, config_file=file), ()) == acts * ["dataloader"]
 
 
 @pytest.mark.parametrize("options", [(), WITHOUT_PEERS], ids=str)

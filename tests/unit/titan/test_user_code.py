@@ -24,7 +24,7 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.late_sources import LateSources
 from monarch_titan.titan import compat, installed
-from monarch_titan.titan.rank_setup import unpack
+from monarch_titan.titan.rank_setup import CodeUnfit, unpack
 from monarch_titan.titan.user_code import packing
 from monarch_titan.titan.user_code.agreement import ConfigValue, OwnValues, RankValues
 from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_replica, from_entry_point
@@ -373,6 +373,15 @@ def test_assignments_in_the_programs_text_reach_the_rank(project, knobs):
     found = knobs_in_rank(project, config, knobs)
     assert found is not knobs and (found.FRACTION, found.TABLE, found.part()) == (0.5, {"a": 2}, 7)
     assert sys.modules[f"{project.name}_user"].SCALE == 2
+
+
+def test_value_that_cannot_be_sent_is_refused_only_in_a_module_of_the_job(project, knobs):
+    knobs.SCALE = threading.Lock()
+    assert knobs_in_rank(project, project.load("pass"), knobs).SCALE == 1
+    sys.modules[knobs.__name__] = knobs
+    del sys.modules[project.name]
+    with pytest.raises(CodeUnfit, match="SCALE cannot be sent"):
+        knobs_in_rank(project, project.load("pass", top=f"import {knobs.__name__}"), knobs)
 
 
 def test_flag_that_the_function_sets_is_the_ranks_own(project, knobs):

@@ -11,7 +11,7 @@ from monarch_titan import Callback
 from monarch_titan.control.events import CodeWarning, Metrics, ReplicaFailed, ReplicaFinished
 from monarch_titan.errors import CallbackFailed, ConfigError, RunFailed
 from monarch_titan.replica.rank_runner import cause_of
-from monarch_titan.training.callbacks import call
+from monarch_titan.training.callbacks import call, unknown_hooks
 from monarch_titan.training.recovery.erased_state import erased, values_of
 from monarch_titan.training.trainer import rank_of
 from tests.support.threads.actions import kill, kill_for, scale_weights, wait_until
@@ -473,6 +473,15 @@ def test_method_that_nobody_calls_is_refused(run):
         run.train(chosen(Habit))
     assert not run.replicas
     run.train(chosen(Hooks))
+
+
+def test_method_that_the_users_trainer_calls_is_accepted():
+    class Caller:
+        def train_step(self):
+            self.habit.on_step_end()
+
+    assert unknown_hooks(Habit, []) == ["on_step_end"]
+    assert unknown_hooks(Habit, [Caller]) == []
 
 
 def test_error_names_the_users_line_and_the_log_ends_with_its_traceback(capsys):

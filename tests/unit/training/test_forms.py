@@ -57,7 +57,7 @@ monarch.recovery = {{ backoff_seconds = 0, copy_interval = 0 }}
 """
 
 
-def train(folder, form, names, *, for_monarch):
+def train(folder, form, names, *options, for_monarch):
     """Return the weights, calls, outer steps and messages of two replicas, of which one is killed."""
     package, source = forms.rewritten(inspect.getsource(patterns), form)
     module = f"{package}.{folder.name}" if package else folder.name
@@ -75,7 +75,7 @@ def train(folder, form, names, *, for_monarch):
         if names not in REFUSED:
             run.before(step=6, replica=1, do=kill)
         try:
-            run.train(config=folder / "job.toml", survives=ConfigError)
+            run.train(*options, config=folder / "job.toml", survives=ConfigError)
         except RunFailed as failure:
             return {"refusal": str(failure), "outer steps": run.events(OuterStep)}
     return {
@@ -100,6 +100,15 @@ def test_plain_trainer(trained, name, form):
     expected = trained(forms.as_written, PROJECTS[name], for_monarch=False)
     assert expected["warnings"] == []
     assert trained(form, PROJECTS[name], for_monarch=False) == expected
+
+
+def test_generator_may_take_the_micro_batches_of_a_step_together(trained):
+    accumulating = "training.global_batch_size=3"
+    together = trained(forms.as_written, "generator_of_whole_steps", accumulating, for_monarch=False)
+    assert (
+        together["weights"]
+        == trained(forms.as_written, "wrapped_generator", accumulating, for_monarch=False)["weights"]
+    )
 
 
 @pytest.mark.parametrize("form", [forms.as_written, *forms.FORMS], ids=lambda form: form.__name__)
