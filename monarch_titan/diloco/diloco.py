@@ -256,7 +256,10 @@ class DiLoCo(PeerSync):
     @property
     def steps_to_quorum(self) -> int:
         """Inner steps until this window's quorum."""
-        return self.interval - self._delay - self._steps
+        steps_left = self.interval - self._steps
+        # A single fragment has no outer step after the last window, so the steps of its delay would be lost.
+        is_last = len(self.fragments) == 1 and self._clock.step + steps_left >= self._clock.last_step
+        return steps_left if is_last else steps_left - self._delay
 
     @property
     def quorum_step(self) -> int:
@@ -538,8 +541,7 @@ class DiLoCo(PeerSync):
         # If the last checkpoint counted their batches as read, a resumed run would never train on them.
         if is_last and self._delay and len(self.fragments) == 1:
             self._batches.present.return_to(attempt.position)
-            if not self._clock.at_end:  # at the end, each repetition would lose them again
-                self._batches.uncounted_steps = 0.0
+            self._batches.uncounted_steps = 0.0
         self._synced_fragments += 1
 
     def _drop_window(self) -> None:

@@ -333,6 +333,8 @@ class ShardReader:
         """Shard -> ``trained`` of a loaded state, until the shard's dataloader has moved to that position."""
         self.uncounted_steps = 0.0
         """The steps that have trained its batches, and that no outer step has counted."""
+        self._delayed_steps: dict[int, float] = {}
+        """Another shard than the present one -> the steps of its last sync delay, which count when it is read again."""
 
     def __iter__(self) -> ShardReader:
         return self
@@ -374,6 +376,7 @@ class ShardReader:
         self.present = self.own
         own = self.own.shard
         self._ahead = {}
+        self._delayed_steps = {}
         self.uncounted_steps = 0.0
         self._seek(self.own)
         # Batches that we read before we own the shard again do not count.
@@ -386,6 +389,7 @@ class ShardReader:
         """
         self.present.return_to(position)
         self._ahead = {}
+        self._delayed_steps = {}
         self.uncounted_steps = 0.0
         self._needs_seek = {self.own.shard, *self._others} - {self.present.shard}
 
@@ -395,6 +399,7 @@ class ShardReader:
         own = self.own.shard
         owned = [shard for shard in self._consumed.owners.of(own) if not self._consumed.ended[shard]] or [own]
         shard = min(owned, key=lambda shard: (shard not in among, counts[shard], shard != own, shard))
+        self._keep_steps_with_their_shards(shard, owned)
         self._positions.learn(
             {other: each.loader_states for other, each in self._others.items() if self._consumed.ended[other]}
         )
@@ -408,6 +413,18 @@ class ShardReader:
         if shard in self._needs_seek or self.present.drawn < counts[shard]:
             self._seek(self.present)
         self._needs_seek.discard(shard)
+
+    def _keep_steps_with_their_shards(self, shard: int, owned: Collection[int]) -> None:
+        """Before a window in ``shard``, put the steps of a sync delay in another shard aside.
+
+        A peer that takes that shard over trains their batches again. If both counted, the run would end short.
+        """
+        previous = self.present.shard
+        if shard != previous and self.is_ahead and previous not in self._needs_seek:
+            self._delayed_steps[previous] = self.uncounted_steps
+            self.uncounted_steps = 0.0
+        self.uncounted_steps += self._delayed_steps.pop(shard, 0.0)
+        self._delayed_steps = {other: steps for other, steps in self._delayed_steps.items() if other in owned}
 
     def resume(
         self, loader_states: Mapping[int, dict[int, Any]], trained: Sequence[int] = (), *, within_window: bool = False

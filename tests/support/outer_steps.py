@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -155,6 +156,7 @@ class _Clock:
 
     passes_all_steps = False
     schedule_start = added_steps = 0
+    last_step = math.inf
     step = position = property(lambda self: self._replica.progress[0])
     schedule_steps = property(lambda self: self._replica.progress[1])
     at_end = property(lambda self: self._replica.at_end)

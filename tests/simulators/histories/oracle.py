@@ -211,8 +211,7 @@ class Oracle:
         passes = [self.passes[each + 1] for each in numpy.flatnonzero(reading.global_[:, 1:].any(0))]
         batches = len({(each.shard, each.batch) for each in passes})
         steps = self._config.training.steps
-        # With one fragment, the last outer step has no place for the steps of its delay.
-        least = min(self._plans) * (steps - 1 - (options.applied_delay if self._fragments == 1 else 0))
+        least = min(self._plans) * (steps - 1)
         if lengths:  # a replica without data owes nothing, but one batch in each step is always possible
             least = min(steps - 1 - options.applied_delay, sum(lengths))
         window = options.sync_steps if reading.has_windows else 1

@@ -70,7 +70,7 @@ def test_pass_that_outlasts_its_schedule_trains_the_rest_at_the_last_rate(run):
 
 
 def test_replica_with_several_shards_and_a_sync_delay_continues_each_after_its_last_batch(run):
-    for steps in (20, 32):
+    for steps in (20, 36):
         run.train(
             ALONE,
             CHECKPOINTS,
@@ -81,8 +81,7 @@ def test_replica_with_several_shards_and_a_sync_delay_continues_each_after_its_l
         assert set(run.commits("shard")) == {0, 1, 2}
     names = {tuple(batch(shard, number)[0][0].tolist()): (shard, number) for shard in range(3) for number in range(32)}
     trained = [names[tuple(tokens)] for tokens in run.inputs]
-    assert len(trained) == 32
-    del trained[19]  # the last outer step of a start discards its delay, so the next start trains that batch
+    assert len(trained) == 36
     for shard in range(3):
         numbers = [number for each, number in trained if each == shard]
         assert numbers == list(range(len(numbers)))

@@ -99,6 +99,15 @@ FOUND = {
         faults=[Fault("kill_controller", 1, at="SourceUsed", seconds=30), Fault("kill", 1)],
         timing=Timing(step=0.1, exchange=0.05),
     ),
+    "missed steps are made up in a last window with a delay": FaultHistory(
+        options={"fault_tolerance.sync_steps": 6} | DELAY | ALPHA, faults=[Fault("damage", 18, of=2)]
+    ),
+    "a peer trains the batches of a delay again": FaultHistory(
+        options={"fault_tolerance.sync_steps": 6, "fault_tolerance.num_fragments": 2} | DELAY,
+        faults=[Fault("damage", 20, skip=2), Fault("kill", 20, after=0.4027)],
+        timing=Timing(step=0.5, start=0.3, exchange=0.05),
+        is_local=True,
+    ),
     "damage after outer steps without data": FaultHistory(
         options=PAIR
         | USER_CODE
@@ -479,7 +488,7 @@ def test_cause_that_passes_ends_nothing(history):
         ("incidents.REPEAT_SECONDS", 600, an_hour_old(Plant("step", 22, seconds=1800)), "needless end"),
         ("incidents.FailureIncident.patience", 7200, an_hour_old(Plant("step", 22)), "late verdict"),
         (
-            "decision._is_excused",
+            "blame._is_excused",
             lambda *_: False,
             FaultHistory(
                 options=PLANTED | PAIR,
@@ -568,24 +577,24 @@ def test_kills_that_pile_up_may_end_a_young_run(history, place):
         pytest.param({"incidents.REPEAT_SECONDS": 850}, kills_at_step_2(4, start=290.0, age=900), id="before its age"),
         pytest.param(
             {
-                "decision._with_hosts": lambda *_: Action.RESPAWN,
+                "blame._with_hosts": lambda *_: Action.RESPAWN,
                 "incidents.RepeatedFailure.has_tried_other_hosts": True,
             },
             kills_at_step_2(5, is_local=False),
             id="a step on one host",
         ),
         pytest.param(
-            {"decision.host_sets": lambda _: 2},
+            {"blame.host_sets": lambda _: 2},
             kills_at_batch_0(6, is_local=True),
             id="a batch in one replica",
         ),
         pytest.param(
-            {"decision._needs_peer": lambda _: False},
+            {"blame._needs_peer": lambda _: False},
             dataclasses.replace(kills_at_batch_0(6), options=PAIR | {"training.steps": 200}),
             id="a batch that no peer has tried",
         ),
         pytest.param(
-            {"decision._needs_second_try": lambda *_: False},
+            {"blame._needs_second_try": lambda *_: False},
             dataclasses.replace(kills_at_step_2(0, start=500.0, age=900, is_local=False), faults=[FIRST_STEP] * 3),
             id="the first step on new hosts",
         ),
