@@ -167,18 +167,19 @@ def _add(inventory: DataInventory, source: ConfiguredSource, listed: SourceAtSta
             lines = inventory.warnings if may_be_answer else inventory.lines
             lines.append(_describe_unused(source, unused))
             return
-        if not known and options.text_field == "text" and _has_only_titles(corpus, as_chats):
+        if not (known or options.held_out) and options.text_field == "text" and _has_only_titles(corpus, as_chats):
             rule = 'hold chats without a field "text" that lacks their answers'
             remedy = f'to train the chats, set {options.beside("text_field")} = "{MESSAGES}"'
+            remedy += "; to train only the texts, remove the chats' fields"
             raise options.error(rule, f"{source.path!r}: {remedy}")
         inventory.warnings.append(_describe_unread_chats(source))
 
 
 def _has_only_titles(as_text: Corpus, as_chats: Corpus) -> bool:
-    """Return whether each of the first rows has a text that is shorter than its chat's last message."""
+    """Return whether most of the first rows have a text that is shorter than their chat's last message."""
     rows = itertools.islice(zip(as_text.documents(), as_chats.documents(), strict=False), COMPARED_ROWS)
     pairs = [(text, chat) for text, chat in rows if isinstance(text, str) and isinstance(chat, ChatRow)]
-    return bool(pairs) and all(len(text) < len(chat.messages[-1]["content"].strip()) for text, chat in pairs)
+    return 2 * sum(len(text) < len(chat.messages[-1]["content"].strip()) for text, chat in pairs) > len(pairs)
 
 
 def _describe_unread_chats(source: ConfiguredSource) -> str:

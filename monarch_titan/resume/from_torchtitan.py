@@ -194,7 +194,9 @@ def _batch_notes(config: MonarchTrainer.Config, before: int) -> list[str]:
     change += f": to keep the number, set {option} = {before // replicas // unit}, which is for one replica"
     has_same_ranks = options.loads_data_position and config.monarch.data_shards == replicas
     if has_same_ranks and now == replicas * before and option not in config.torchtitan.origins.sources:
-        raise ConfigError(f"{change}, or {before // unit} to accept the larger step.", option=option)
+        raise ConfigError(
+            f"{change}, or {before // unit} in a file or an argument to accept the larger step.", option=option
+        )
     return [change]
 
 

@@ -103,7 +103,16 @@ def _has_other_dataset(config: MonarchTrainer.Config, point: ResumePoint) -> boo
     data = installed.titan_options(config).data
     if (name := stored_value(stored, "dataloader.dataset")) is None:
         return False
-    return name != data.name or (name != LOCAL_TEXT and stored_value(stored, "dataloader.dataset_path") != data.path)
+    if name != data.name:
+        return True
+    return name != LOCAL_TEXT and not _is_same_path(stored_value(stored, "dataloader.dataset_path"), data.path)
+
+
+def _is_same_path(before: str | None, now: str | None) -> bool:
+    if not (before and now):
+        return not (before or now)
+    has_moved = Path(before).name == Path(now).name and Path(now).exists() and not Path(before).exists()
+    return has_moved or Path(before).resolve() == Path(now).resolve()
 
 
 def chosen_for_model(config: MonarchTrainer.Config) -> set[str]:

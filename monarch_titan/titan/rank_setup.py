@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Callable
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
@@ -127,6 +127,20 @@ def _apply_patches(program: ProgramState, load_values: Callable[[], dict[ModuleP
     for patch in missing:
         if patch in values:
             patch.apply(values[patch])
+        elif not patch.source:  # the job may yet import that module, within a function
+            patch.apply(_Unsent(patch))
+
+
+class _Unsent:
+    """Stands for a program's value that has not reached this rank, so that no code uses the module's own by mistake."""
+
+    def __init__(self, patch: ModulePatch) -> None:
+        self._patch = patch
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):  # libraries ask any object of a module for these
+            raise AttributeError(name)
+        raise CodeUnfit(UNSENT.format(self._patch))
 
 
 def _missing_patches(program: ProgramState) -> list[ModulePatch]:

@@ -53,6 +53,7 @@ class ChatCheck:
         """The special tokens that end the answers."""
         self.sample = ""
         """The first sequence that is trained, with one line for each stretch."""
+        self._sample_lines: list[str] = []
         self.has_read_all = False
         for document in itertools.islice(documents, CHECKED_ROWS):
             self._rows += 1
@@ -98,6 +99,12 @@ class ChatCheck:
         value = f"{len(self._skipped)} unusable among {which} {self._rows}: {example}{remedy}"
         raise self._options.error(rule, value)
 
+    def add_sample(self, sample: ChatCheck) -> None:
+        """Take in the check of rows from all over the source. Raises ConfigError if too many would be skipped."""
+        sample.require_usable("a sample of")
+        if skipped := sample._skipped:
+            self._sample_lines = [f"{len(skipped)} of a sample of {sample._rows} rows are skipped, as {skipped[0]}"]
+
     def lines(self) -> list[str]:
         """Return the warnings, and the counts."""
         of_all = f"of the first {self._rows} rows"
@@ -109,7 +116,8 @@ class ChatCheck:
             reason = "the chat template renders an answer differently once another turn follows"
             lines.append(f"{self._split_rows} {of_all} are trained as several sequences, because {reason}")
         example = f", as {self._skipped[0]}" if self._skipped else ""
-        return [*lines, f"only the answers count in the loss; {len(self._skipped)} {of_all} are skipped{example}"]
+        lines.append(f"only the answers count in the loss; {len(self._skipped)} {of_all} are skipped{example}")
+        return lines + self._sample_lines
 
 
 def _shown(sequence: LabelledChat, where: str) -> str:

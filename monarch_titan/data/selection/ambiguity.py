@@ -93,6 +93,8 @@ def _ambiguity(listing: FileListing, options: ReadOptions) -> Ambiguity | None:
     if listing.is_dataset and len({file.format == "text" for file in files}) == 2:
         text = next(found.name(file.path) for file in files if file.format == "text")
         return "hold only the files of one dataset", f"the plain text {text} beside them", _meant(listing, options)
+    if options.held_out:  # it is listed anew at each start, and is not trained
+        return _mostly_ignored(listing)
     return _in_two_formats(listing, options) or _mostly_ignored(listing) or _unreadable_part(listing)
 
 
@@ -103,8 +105,7 @@ def _in_two_formats(listing: FileListing, options: ReadOptions) -> Ambiguity | N
         other = by_name.setdefault(os.path.splitext(without_compression(file.path))[0], file)
         if other is not file and first_row(file, options) and have_same_first_row([other, file], options):
             problem = f"the same rows in {listing.found.name(other.path)} and {listing.found.name(file.path)}"
-            wanted = [each.path for each in listing.files if suffixes(each.path) == suffixes(file.path)]
-            return "hold each document once", problem, wanted
+            return "hold each document once", f"{problem}: move one of them away", None
     return None
 
 
@@ -113,6 +114,7 @@ def _unreadable_part(listing: FileListing) -> Ambiguity | None:
     files = [file for file in listing.files if file.format != "text"]
     kinds = {(os.path.dirname(file.path), suffixes(file.path)[0]) for file in files}
     read = {without_compression(file.path) for file in files}
+    words = {word for file in files for word in _words(file.path)}
     for path, (reason, _) in listing.ignored.items():
         stem, ending = os.path.splitext(path)
         if reason is IgnoreReason.LFS:
@@ -123,10 +125,14 @@ def _unreadable_part(listing: FileListing) -> Ambiguity | None:
             remedy = "decompress it, or move it away"
         else:
             continue
-        is_held_out = any(SPLITS.get(word, "train") != "train" for word in re.findall("[a-z]+", os.path.basename(path)))
+        is_held_out = any(SPLITS.get(word, "train") != "train" for word in _words(path) - words)
         if (os.path.dirname(path), suffixes(plain)[0]) in kinds and plain not in read and not is_held_out:
             return "hold only data that can be read", f"{listing.found.name(path)} ({reason}): {remedy}", None
     return None
+
+
+def _words(path: str) -> set[str]:
+    return set(re.findall("[a-z]+", os.path.basename(path).lower()))
 
 
 def _mostly_ignored(listing: FileListing) -> Ambiguity | None:

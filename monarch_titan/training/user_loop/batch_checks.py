@@ -66,13 +66,18 @@ class UsersBatches:
         rank.checks.report_batch(found, shard, number, name, is_users=self._is_users)
         if not probes:
             return
-        # A generator may take the micro-batches of one step together, as to sort them. It holds none at a checkpoint.
-        if found and self._pulled.get(found, rank.step) < rank.step:
+        if found and self._was_read_ahead(found, rank.loop.step_batches):
             generator = next(each for each in rank.generator_names() if each in rank.methods)
             rank.checks.refuse(generator, READS_AHEAD)
         self._first.append((found, pickle.dumps(rank.dataloader.state_dict())))
         if len(self._first) == PROBED_STEPS and self._begins_anew(shard):
             rank.checks.refuse(f"{name}.state_dict", NO_POSITION)
+
+    def _was_read_ahead(self, found: int, step_batches: int) -> bool:
+        """Return whether a generator has held a batch back. It may sort a step's micro-batches, or repeat a batch."""
+        of_this_step = list(self._pulled)[-step_batches:]
+        step = self._pulled.pop(found, None)
+        return step is not None and (step < self._rank.step or found not in of_this_step)
 
     def _begins_anew(self, shard: int) -> bool:
         """Return whether a restart would repeat the first batches. Constant or random data needs no position."""

@@ -125,7 +125,8 @@ def test_unfit_chats_after_the_first_rows_are_refused(model, tmp_path):
     (tmp_path / "chats").mkdir()
     write(tmp_path / "chats/a.jsonl", 1000 * [CHAT])
     write(tmp_path / "chats/b.jsonl", 100 * [[CHAT[1], call(x=1)]])
-    assert "0 of the first 1000 rows are skipped" in listed(model, tmp_path / "chats").lines[-1]
+    *_, first, sampled = listed(model, tmp_path / "chats").lines
+    assert "0 of the first 1000 rows are skipped" in first and "of a sample of 1000 rows are skipped" in sampled
     write(tmp_path / "chats/c.jsonl", 2000 * [[CHAT[1], call(x=2)]])
     with pytest.raises(ConfigError, match=r"unusable among a sample of 1000: .* that the chat template leaves out"):
         listed(model, tmp_path / "chats")

@@ -222,7 +222,7 @@ def test_same_rows_in_two_formats_are_refused(tmp_path):
     write(tmp_path, {"a.jsonl": jsonl(TRAIN), "a.parquet": parquet(HELD_OUT)})
     check_files(tmp_path)
     write(tmp_path, {"a.parquet": parquet(TRAIN)})
-    with pytest.raises(ConfigError, match=r"the same rows in a\.jsonl and a\.parquet: set it to .*a\.parquet"):
+    with pytest.raises(ConfigError, match=r"the same rows in a\.jsonl and a\.parquet: move one of them away"):
         check_files(tmp_path)
 
 

@@ -276,7 +276,10 @@ def test_validation_files_among_the_training_files_are_refused_unless_both_are_t
 
 def test_copy_of_a_validation_file_among_the_training_files_is_refused(three):
     (three / "a/copy.jsonl").write_bytes((three / "b/0.jsonl").read_bytes())
-    with pytest.raises(ConfigError, match=r"must have no file of which the training data has a copy, got '0\.jsonl'"):
+    with pytest.raises(
+        ConfigError,
+        match=r"must have no file of which the training data has a copy, got .*b/0\.jsonl', which equals .*copy",
+    ):
         validated(three, "a", "b")
 
 

@@ -53,7 +53,7 @@ def branch(run, *options):
 @pytest.mark.parametrize(
     ("before", "now", "acts"),
     [
-        ("c4 a", "c4 a", False),
+        ("c4 a", "c4 ./a/", False),
         ("c4 a", "c4 b", True),
         ("c4 a", "local_text a", True),
         ("local_text a", "local_text b", False),

@@ -377,7 +377,9 @@ def test_assignments_in_the_programs_text_reach_the_rank(project, knobs):
 
 def test_value_that_cannot_be_sent_is_refused_only_in_a_module_of_the_job(project, knobs):
     knobs.SCALE = threading.Lock()
-    assert knobs_in_rank(project, project.load("pass"), knobs).SCALE == 1
+    unused = knobs_in_rank(project, project.load("pass"), knobs)
+    with pytest.raises(CodeUnfit, match="SCALE cannot be sent"):
+        unused.SCALE.acquire()
     sys.modules[knobs.__name__] = knobs
     del sys.modules[project.name]
     with pytest.raises(CodeUnfit, match="SCALE cannot be sent"):
