@@ -110,9 +110,7 @@ def _require_many_long(chats: list[MeasuredDocument], length: int) -> None:
     """Raise ConfigError if a few long chats would be lost at the usual length, but would leave few steps at theirs."""
     long_chats = sum(each.weight for each in chats if max(each.lengths) > STEP_TOKENS)
     if long_chats < NEGLIGIBLE * sum(each.weight for each in chats):
-        ways = (
-            f"{STEP_TOKENS} skips them, and {length} trains them, in steps of {length / STEP_TOKENS:.0f} times the size"
-        )
-        raise ConfigError.must(
-            "training.seq_len", "be set if a few chats are far longer than the rest", f"none: {ways}"
-        )
+        rule = "be set if a few chats are far longer than the rest"
+        factor = round(length / STEP_TOKENS, 1)
+        ways = f"{STEP_TOKENS} skips them, and {length} trains them, in steps of {factor:g} times the size"
+        raise ConfigError.must("training.seq_len", rule, f"none: {ways}")

@@ -189,7 +189,8 @@ def _training(config: MonarchTrainer.Config, given: SourcedValue, data: DataFit,
         trained = "adapters on a model"
     yield names.RATE, min(MAX_LR, float(f"{factor / file.dim:.2g}")), f"for {trained} of width {file.dim}"
     yield _warmup(config, options.schedule_steps or steps)
-    if lacks_balancing(options) and data.kept("torchtitan.routing") != "torchtitan":
+    is_new = data.kept("training.steps") is None
+    if data.kept("torchtitan.routing") == "transformers" or (is_new and lacks_balancing(options)):
         yield "torchtitan.routing", "transformers", "adds the loss that balances the experts' load"
     if cpu:
         yield "metrics.log_freq", 1, "a step takes seconds on a CPU"

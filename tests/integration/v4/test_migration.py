@@ -109,7 +109,7 @@ def test_export_gives_the_same_logits_and_serves_as_initial_weights(new, name, t
 
     check_weights(config)
     config.model.layers.append(config.model.layers[-1])
-    with pytest.raises(ConfigError, match=r"checkpointer.initial_load_path must hold .* model.layers.2.* is missing"):
+    with pytest.raises(ConfigError, match=r"checkpoint.initial_load_path must hold .* model.layers.2.* is missing"):
         check_weights(config)
 
 

@@ -232,5 +232,5 @@ def test_gradients_are_added_in_the_order_of_ranks():
 
 def test_other_reductions_than_sums_are_refused():
     reduce = Float8ReduceScatter(None, TrafficCounter())
-    with pytest.raises(ValueError, match="only a synchronous sum"):
+    with pytest.raises(ValueError, match="only a synchronous reduction by sum"):
         reduce(torch.empty(1), torch.empty(4), None, dist.ReduceOp.AVG)

@@ -113,7 +113,7 @@ def test_position_in_a_stream_of_0_3_in_another_order_is_refused_until_it_is_exc
     config = named(*job)
     check_changes(recorded(config), config)
     previous = of_0_3(config) | {"dataloader.num_workers": workers}
-    with pytest.raises(ConfigError, match=r"checkpointer\.exclude_from_loading must contain 'dataloader'"):
+    with pytest.raises(ConfigError, match=r"checkpoint\.exclude_from_loading must contain 'dataloader'"):
         check_changes(previous, config)
     check_changes(previous, named(*job, "checkpointer.exclude_from_loading=['dataloader']"))
 
@@ -133,15 +133,17 @@ def test_flavor_has_the_rope_and_the_initial_weights_of_0_3(tmp_path):
     assert weight.std((1, 2)).tolist() == pytest.approx([0.02, 0.005], rel=0.1)
 
 
-def test_changes_are_noted_and_refused_in_the_names_of_0_4():
+def test_changes_are_noted_and_refused_in_the_manuals_names():
     then = recorded(load("llama3_debug", "training.steps=20"))
     config = load("llama3_debug", "training.steps=200", "checkpoint.enable=true")
     [note] = change_notes(then, config, ResumePoint(step=20))
-    assert "learning rate jumps" in note and note.endswith("optim.lr_scheduler.total_steps")
-    with pytest.raises(ConfigError, match=r'dataset must be "c4", .* set checkpointer\.exclude_from_loading'):
+    assert "learning rate jumps" in note and note.endswith(" lr_scheduler.total_steps")
+    with pytest.raises(ConfigError, match=r'dataset must be "c4", .* set checkpoint\.exclude_from_loading'):
         check_changes(then | {"dataloader.dataset": "c4"}, config)
     then["optimizer"]["param_groups"][0]["optimizer_name"] = "DistMuon"
-    with pytest.raises(ConfigError, match=rf"{ADAMW}.name must be .DistMuon.*\['optimizer', 'lr_scheduler'\]"):
+    with pytest.raises(
+        ConfigError, match=r"param_groups.0.optimizer_name must be .DistMuon.*\['optimizer', 'lr_scheduler'\]"
+    ):
         check_changes(then, config)
     config.optim.ema = EMA.Config(decays=[0.99])
     with pytest.raises(ConfigError, match="add 'ema' to"):
