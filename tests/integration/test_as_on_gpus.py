@@ -115,7 +115,7 @@ def test_pass_before_joining_leaves_no_trace(tmp_path, device, options):
         losses = {event.step: event.loss for event in run.events(Step)}
         results.append((losses, {event.rank: event.global_parameters for event in run.events(ReplicaState)}))
     assert [event.spare for event in run.events(ReplicaStarted)] == [None, 0]
-    assert any("has compiled the kernels" in log.read_text(encoding="utf-8") for log in run.folder.glob("*/rank_0.log"))
+    assert any("step compiled the kernels" in log.read_text(encoding="utf-8") for log in run.folder.glob("*/rank_0.log"))
     assert results[0] == results[1]
 
 

@@ -220,7 +220,7 @@ def test_plan(server, url, tmp_path):
     config = load("llama3_debug", f"dump_folder={tmp_path}", *cluster, *saving)
     with prepare(config, []) as plan:
         assert plan.saved.remote.bucket.url == url
-        assert installed.checkpoint_format(plan.config).options.folder == "checkpoint"
+        assert installed.titan_options(plan.config).checkpoint_options.folder == "checkpoint"
     assert installed.titan_options(config).bucket == url and url in (tmp_path / "config.toml").read_text()
     assert [each.keep for each in read_history(Bucket(url)).starts] == [3]
 
