@@ -11,13 +11,13 @@ from typing import Any
 from monarch.actor import Actor, concurrent_endpoint, this_host
 from setproctitle import setproctitle
 
-from monarch_titan import upstream
 from monarch_titan.host.processes import pid_namespace
 from monarch_titan.host.watchdog import send_heartbeats
 from monarch_titan.launch.contracts import MeshAllocation, reserved_port
 from monarch_titan.options.sections import Lighthouse
 from monarch_titan.replica.process_exit import ActorDied, ProcessExits, awaited, stop_mesh
 from monarch_titan.replica.relay import TcpRelay, guard
+from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import IMPORT_SECONDS, START_SECONDS, TELL_SECONDS
 
@@ -93,6 +93,7 @@ class LighthouseActor(Actor):
         if not port:
             port, self.reserved = reserved_port()
         self.port = port
+        self.url = f"http://{host_port(address, port)}"
         self.relays: dict[int, TcpRelay] = {}
         self.server = LighthouseServer(
             bind=f"{address}:{port}",
@@ -121,7 +122,7 @@ class LighthouseActor(Actor):
         """
         from torchft.coordination import LighthouseClient
 
-        LighthouseClient(f"http://{upstream.LOOPBACK}:{self.port}", timedelta(seconds=TELL_SECONDS)).heartbeat("start")
+        LighthouseClient(self.url, timedelta(seconds=TELL_SECONDS)).heartbeat("start")
 
     @concurrent_endpoint
     async def shut_out(self, port: int) -> None:

@@ -65,7 +65,7 @@ else:
 SNAPSHOTS = """
 import gc, os, tempfile, torch
 from monarch_titan.options.sections import Monarch
-from monarch_titan.snapshots import memory
+from monarch_titan.snapshots import memory_file
 from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.host.services import HostServer
 from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
@@ -75,7 +75,7 @@ from tests.support.stores import context_of
 with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
     HostServer(os.environ["XDG_RUNTIME_DIR"], SnapshotStore(shared=False))
     writer = SnapshotWriter(context_of(), Monarch())
-    memory.SEGMENT_BYTES, write, delays = 2**14, memory.WriterMemory.write, []
+    memory_file.SEGMENT_BYTES, write, delays = 2**14, memory_file.WriterMemory.write, []
     state = {"weights": [torch.full((2**11,), float(n), device="sim") for n in range(4)]}
 
     def slow_write(file, offset, tensor):
@@ -83,7 +83,7 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
         write(file, offset, tensor)
         torch.sim.busy(2.0 * (tensor.data_ptr() == state["weights"][-1].data_ptr()))
 
-    memory.WriterMemory.write = slow_write
+    memory_file.WriterMemory.write = slow_write
     writer.before_update()
     for step, forward in enumerate([3.0, 0.0, 0.0]):
         written = writer.start(Snapshot(state), SnapshotLabel(step, 0, "", "writer", step % 2))

@@ -35,7 +35,7 @@ FLOAT8 = (
     *("torchtitan.converters.float8_grouped_experts.enable=true", "parallelism.expert_parallel_degree=2"),
     *(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas")),
     *("monarch.procs_per_host=2", "checkpoint.last_save_in_hf=true", "checkpoint.export_dtype=float32"),
-    *("lr_scheduler.total_steps=8", PEER_WAITS, NO_COPIES),
+    *("lr_scheduler.total_steps=8", "monarch.missed_steps=drop", PEER_WAITS, NO_COPIES),
 )
 
 
@@ -115,7 +115,9 @@ def test_pass_before_joining_leaves_no_trace(tmp_path, device, options):
         losses = {event.step: event.loss for event in run.events(Step)}
         results.append((losses, {event.rank: event.global_parameters for event in run.events(ReplicaState)}))
     assert [event.spare for event in run.events(ReplicaStarted)] == [None, 0]
-    assert any("step compiled the kernels" in log.read_text(encoding="utf-8") for log in run.folder.glob("*/rank_0.log"))
+    assert any(
+        "step compiled the kernels" in log.read_text(encoding="utf-8") for log in run.folder.glob("*/rank_0.log")
+    )
     assert results[0] == results[1]
 
 

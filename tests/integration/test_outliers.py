@@ -36,18 +36,18 @@ def test_outlier_on_one_rank_is_left_out_and_heals(tmp_path, kind):
 
 
 def test_batches_that_make_two_outliers_are_skipped_and_named(tmp_path):
-    data = write_documents(tmp_path / "texts.jsonl", 1000, garbage=range(401, 560, 2))  # steps 26 to 35 of shard 1
+    data = write_documents(tmp_path / "texts.jsonl", 1000, garbage=range(700, 780))  # steps 26 to 35 of shard 1
     with TrainingRun(tmp_path, *TWO, *LEARNS_FAST, data, SKIP, "training.steps=55") as run:
         assert run.finish() == 0, run.terminal()
         assert outliers(run) == [(1, 30, "left out"), (0, 35, "left out"), (1, 40, "left out")]
         assert skips(run) == [(1, 25, 5, "outlier"), (1, 30, 5, "outlier")]
-        assert all(f"texts.jsonl line {line} to line {line + 80}" in run.terminal() for line in (400, 480))
+        assert all(f"texts.jsonl line {line} to line {line + 40}" in run.terminal() for line in (700, 740))
         assert run.events(ReplicaFailed) == [] and run.verdict().healthy
         assert (commits(run, 0)[-1].seen_batches, commits(run, 0)[-1].skipped_batches) == ([55, 50], 10)
 
 
 def test_spike_in_all_is_repeated_with_the_next_data(tmp_path):
-    data = write_documents(tmp_path / "texts.jsonl", 1000, garbage=range(400, 480))
+    data = write_documents(tmp_path / "texts.jsonl", 1000, garbage=[*range(200, 240), *range(700, 740)])
     options = SKIP, "checkpoint.interval=25"
     options += ("validator.enable=true", "validator.freq=25", "validator.steps=1", f"validator.{data}")
     with TrainingRun(tmp_path, *TWO, *LEARNS_FAST, data, *options) as run:

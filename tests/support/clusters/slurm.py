@@ -33,7 +33,7 @@ AuthType=auth/munge
 AuthInfo=socket={folder}/munge.socket
 CredType=cred/munge
 StateSaveLocation={folder}/state
-SlurmdSpoolDir={folder}/spool/%n
+SlurmdSpoolDir={folder}/%n
 SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/slurmd-%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
@@ -178,7 +178,7 @@ def slurm(folder: Path, nodes: int, gpus: int = 0, size: str = "CPUs=1 RealMemor
     (folder / "slurm.conf").write_text(CONFIGURATION.format(**values))
     if _has_optional_cgroups():
         (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
-    for part in ("state", *(f"{kind}/{name}" for kind in ("spool", "locks") for name in names)):
+    for part in ("state", *names, *(f"locks/{name}" for name in names)):  # the paths of a node's sockets must be short
         (folder / part).mkdir(parents=True)
     key = folder / "munge.key"
     key.write_bytes(os.urandom(1024))

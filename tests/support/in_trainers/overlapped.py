@@ -43,6 +43,9 @@ class BucketNotes(mt.Callback):
         self._notes = []
         self._before_first_layer = None
 
+    def on_setup(self):
+        """With this hook, which may load weights, LoRA on a random model is accepted."""
+
     def on_begin(self):
         buckets.MIN_NUMEL = 1
         overlap = self._overlap = adapter_of(self.trainer).loop.sync._overlap

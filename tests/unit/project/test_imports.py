@@ -243,7 +243,7 @@ def torchtitan_keys(module: Module) -> list[str]:
 def questions_about_the_release(module: Module) -> list[str]:
     """Uses of the functions that tell which release is installed. ``installation/versions.py`` defines them."""
     attributes = (ast.unparse(node) for node in module.nodes if isinstance(node, ast.Attribute))
-    asks = r"(versions\.torchtitan|titan\.moves|(titan|installed)\.version$)"
+    asks = r"(versions\.torchtitan|titan\.moved_names|(titan|installed)\.version$)"
     return [name for name in (*attributes, *module.imports()) if re.search(asks, name)]
 
 
@@ -257,7 +257,7 @@ def test_only_one_folder_knows_torchtitan(uses):
     ("uses", "code"),
     [
         (questions_about_the_release, "versions.torchtitan() > 3"),
-        (questions_about_the_release, "from monarch_titan.titan import moves"),
+        (questions_about_the_release, "from monarch_titan.titan import moved_names"),
         (torchtitan_imports, "import torchtitan"),
         (torchtitan_imports, "def f():\n from torchtitan.trainer import Trainer"),
         (torchtitan_imports, "if TYPE_CHECKING:\n from torchtitan import trainer"),
