@@ -28,7 +28,7 @@ from monarch_titan.replica.process_exit import ProcessExits, stop_mesh
 from monarch_titan.replica.replica_processes import ReplicaProcesses
 from monarch_titan.replica.trainer import AgreementRequest, TrainerSetup
 from monarch_titan.runtime import stop_signals
-from monarch_titan.runtime.addresses import host_port
+from monarch_titan.runtime.addresses import http_url
 from monarch_titan.runtime.frozen_sources import FrozenSources
 from monarch_titan.runtime.tasks import first_result, run_in_thread
 from monarch_titan.titan import installed
@@ -167,7 +167,7 @@ class MonarchCluster:
         setup = TrainerSetup(
             config=self._pickled,
             sources=self._sources,
-            lighthouse="" if self._hosted else _url(self._launcher.address, self._lighthouse_port),
+            lighthouse="" if self._hosted else http_url(self._launcher.address, self._lighthouse_port),
             controller_timeout_seconds=self._config.monarch.controller_timeout_seconds,
             stall_timeout_seconds=self._config.monarch.recovery.stall_timeout_seconds,
             spare=spare,
@@ -225,10 +225,6 @@ class MonarchCluster:
         lighthouse = LighthouseProcess(await self._command(hosts), self._exits, hosts)
         address, port = (self._launcher.address, self._lighthouse_port) if hosts is None else (upstream.LOOPBACK, 0)
         await lighthouse.start(address, port, needed, options)
-        url = _url(address, lighthouse.port)
+        url = http_url(address, lighthouse.port)
         self._log(LighthouseStarted(address=url, attempt=attempt, pid=lighthouse.pid, host=lighthouse.host))
         return lighthouse
-
-
-def _url(address: str, port: int) -> str:
-    return f"http://{host_port(address, port)}"

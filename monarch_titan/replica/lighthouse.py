@@ -17,7 +17,7 @@ from monarch_titan.launch.contracts import MeshAllocation, reserved_port
 from monarch_titan.options.sections import Lighthouse
 from monarch_titan.replica.process_exit import ActorDied, ProcessExits, awaited, stop_mesh
 from monarch_titan.replica.relay import TcpRelay, guard
-from monarch_titan.runtime.addresses import host_port
+from monarch_titan.runtime.addresses import http_url
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import IMPORT_SECONDS, START_SECONDS, TELL_SECONDS
 
@@ -93,7 +93,7 @@ class LighthouseActor(Actor):
         if not port:
             port, self.reserved = reserved_port()
         self.port = port
-        self.url = f"http://{host_port(address, port)}"
+        self.url = http_url(address, port)
         self.relays: dict[int, TcpRelay] = {}
         self.server = LighthouseServer(
             bind=f"{address}:{port}",

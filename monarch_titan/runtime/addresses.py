@@ -40,3 +40,7 @@ def address_towards(hosts: Iterable[str]) -> str | None:
                 if is_external(address := route.getsockname()[0]):
                     return address
     return None
+
+
+def http_url(address: str, port: int) -> str:
+    return f"http://{host_port(address, port)}"

@@ -25,10 +25,7 @@ FLAGS = {
 }
 OVERRIDES = [f"{key}={value}" for key, value in FLAGS.items()]
 SPAWNED = ["monarch.fork_server=false", "debug.seed=null", PEER_WAITS, NO_COPIES]
-SPAWNED += [
-    "monarch.recovery.heal_within_window=false",
-    "monarch.missed_steps=drop",
-]  # the losses are compared step by step
+SPAWNED += ["monarch.recovery.heal_within_window=false", "monarch.missed_steps=drop"]  # to compare each step's loss
 SPAWNED += ["monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']"]
 LIBRARY = """
 import asyncio, sys, monarch_titan as mt
