@@ -1,26 +1,33 @@
 """The settings for ``torchtitan.model`` that follow its data: the length for chats, and the schedule of one pass.
 
 A new run measures its data. A resumed run takes the values of its checkpoint, so added files only raise its limit.
+Any other job keeps its length, and is refused if that would cost chats.
 """
 
 from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
+from monarch_titan.data.documents import DATASET_PATH
 from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.reading.sampling import MeasuredDocument, measure, sequences_in
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.sources import readable
 from monarch_titan.errors import ConfigError
-from monarch_titan.resume.data import local_sources
+from monarch_titan.resume.data import RunData, local_sources
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.names import manual_name
 from monarch_titan.titan.configuration.stored_options import stored_value
 from monarch_titan.titan.rules.common_rules import build_tokenizer
+from monarch_titan.titan.user_code.calls import user_module
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
+
+SEQ_LEN = "training.seq_len"
 
 NEGLIGIBLE = 0.01
 """The share of the answers' tokens below which long chats are skipped."""
@@ -53,27 +60,17 @@ class DataFit:
         Raises ConfigError if too many chats are longer than ``context``, the model's limit, or if a few would set a
         length that suits no others.
         """
-        kept = self.kept("training.seq_len")
+        kept = self.kept(SEQ_LEN)
         if kept and installed.titan_options(self._config).loads_data_position:
             return kept, "as in the run so far"
         chats = [each for each in self._documents if each.answers]
-        total = sum(each.weight * each.answers for each in chats)
         length = kept or default
-        while True:
-            longer = [each for each in chats if max(each.lengths) > length]
-            share = sum(each.weight * each.answers for each in longer) / max(1, total)
-            if share < NEGLIGIBLE or length >= context:
-                break
+        while length < context and _share_beyond(chats, length) >= NEGLIGIBLE:
             length = min(2 * length, context)
-        # A few rows of a sample may stand for far more tokens than the source has of their kind.
-        is_frequent = len(longer) >= SURE_ROWS and share >= 2 * NEGLIGIBLE
-        if is_frequent or sum(each.answers for each in longer) >= NEGLIGIBLE * total > 0:
-            longest = max(max(each.lengths) for each in longer)
+        if lost := _sure_loss(chats, length):
+            rule = f"hold chats that fit the model's {context:,} tokens"
             ways = f"shorten them, take another model, or skip them with training.seq_len={context}"
-            value = f"{share:.0%} of the answers' tokens in chats of up to {longest:,} tokens: {ways}"
-            raise ConfigError.must(
-                "dataloader.dataset_path", f"hold chats that fit the model's {context:,} tokens", value
-            )
+            raise ConfigError.must(DATASET_PATH, rule, f"{lost}: {ways}")
         if length > max(STEP_TOKENS, kept or default):
             _require_many_long(chats, length)
         return None if length == default else (length, f"for the long chats; the model allows {context:,}")
@@ -106,6 +103,47 @@ class DataFit:
             return []
 
 
+def require_whole_chats(config: MonarchTrainer.Config, data: RunData, chosen: Collection[str]) -> None:
+    """Raise ConfigError if new chats would be lost to the template, or to a length that the user has not chosen."""
+    for check in data.new_chats.values():
+        check.require_fitting_template()
+    if not any(check.has_long_chats for check in data.new_chats.values()) or _is_users_length(config, chosen):
+        return
+    tokenizer = build_tokenizer(config)
+    assert tokenizer is not None
+    with readable(DATASET_PATH):
+        chats = [each for corpus in data.new_chats for each in measure(corpus, tokenizer) if each.answers]
+    if lost := _sure_loss(chats, data.seq_len):
+        ways = f"raise it to train them, or skip them with {SEQ_LEN}={data.seq_len}"
+        raise ConfigError.must(SEQ_LEN, "be set if chats are longer than its default", f"none, with {lost}: {ways}")
+
+
+def _is_users_length(config: MonarchTrainer.Config, chosen: Collection[str]) -> bool:
+    """Return whether the user has set the length, or may have, in a configuration function or in a program."""
+    base = config.torchtitan
+    if not base.origins.loaded or user_module(base.module).imported:
+        return True
+    return SEQ_LEN in map(manual_name, chosen) and SEQ_LEN not in map(manual_name, base.origins.for_model)
+
+
+def _share_beyond(chats: list[MeasuredDocument], length: int) -> float:
+    """Return the share of the answers' tokens in chats that are longer than a sequence."""
+    total = sum(each.weight * each.answers for each in chats)
+    return sum(each.weight * each.answers for each in chats if max(each.lengths) > length) / max(1, total)
+
+
+def _sure_loss(chats: list[MeasuredDocument], length: int) -> str:
+    """Describe the chats that are longer than a sequence, unless they may be negligible."""
+    longer = [each for each in chats if max(each.lengths) > length]
+    share = _share_beyond(chats, length)
+    total = sum(each.weight * each.answers for each in chats)
+    # A few rows of a sample may stand for far more tokens than the source has of their kind.
+    is_frequent = len(longer) >= SURE_ROWS and share >= 2 * NEGLIGIBLE
+    if not (is_frequent or sum(each.answers for each in longer) >= NEGLIGIBLE * total > 0):
+        return ""
+    return f"{share:.0%} of the answers' tokens in chats of up to {max(max(each.lengths) for each in longer):,} tokens"
+
+
 def _require_many_long(chats: list[MeasuredDocument], length: int) -> None:
     """Raise ConfigError if a few long chats would be lost at the usual length, but would leave few steps at theirs."""
     long_chats = sum(each.weight for each in chats if max(each.lengths) > STEP_TOKENS)
@@ -113,4 +151,4 @@ def _require_many_long(chats: list[MeasuredDocument], length: int) -> None:
         rule = "be set if a few chats are far longer than the rest"
         factor = round(length / STEP_TOKENS, 1)
         ways = f"{STEP_TOKENS} skips them, and {length} trains them, in steps of {factor:g} times the size"
-        raise ConfigError.must("training.seq_len", rule, f"none: {ways}")
+        raise ConfigError.must(SEQ_LEN, rule, f"none: {ways}")

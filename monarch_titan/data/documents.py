@@ -70,6 +70,8 @@ class UnusableDocument:
     broken: bool = True
     """Whether the document is malformed rather than empty. Many datasets contain empty documents."""
     is_chat: bool = False
+    is_too_long: bool = False
+    """Whether it is a chat that a longer sequence would hold."""
 
     @property
     def is_unwanted(self) -> bool:

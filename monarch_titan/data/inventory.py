@@ -45,6 +45,8 @@ class DataInventory:
     warnings: list[str] = field(default_factory=list)
     chats: list[Corpus] = field(default_factory=list)
     """The sources that begin with chats, which only the tokenizer can check."""
+    new_chats: list[Corpus] = field(default_factory=list)
+    """Those of them that the run has not begun. Validation data is never among them."""
     first_ids: dict[str, Counter[int]] = field(default_factory=dict)
     """The first file of each source of flat token arrays -> how often each id occurs at its start."""
 
@@ -160,6 +162,8 @@ def _add(inventory: DataInventory, source: ConfiguredSource, listed: SourceAtSta
     inventory.lines.append(_describe(source, listed))
     if corpus.begins_with_chats():
         inventory.chats.append(corpus)
+        if not (known or options.held_out):
+            inventory.new_chats.append(corpus)
     elif unused := corpus.unused_keys():
         # The keys are always named, but most corpora have metadata beside "text", which needs no warning.
         may_be_answer = options.text_field != "text" or any(question in unused for question in QUESTIONS)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt
 from monarch_titan.config.checks import check, check_here, check_outcome
+from monarch_titan.config.fit_data import require_whole_chats
 from monarch_titan.config.resolve import resolve, with_checkpoints
 from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import require_same_code, to_toml
@@ -112,6 +113,7 @@ class StartCheck:
         check_outcome(config, point)
         with _naming_what_has_acted(one_time.notes):
             self.data = list_data(config, point)
+            require_whole_chats(config, self.data, self._chosen)
             self.resume_notes += keep_shards(config, point)
             self.checkpoint = adapt(config, saved, point)
         if not self._is_from_hub:

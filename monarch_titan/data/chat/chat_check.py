@@ -1,7 +1,8 @@
 """Tries some chats of a source before a run, and describes how they are trained.
 
 It reads up to 1,000 rows, or 2 million tokens. The source is refused if more than half of the wanted rows would be
-skipped, or if more than 100 are malformed or make the template raise an error.
+skipped, or if more than 100 are malformed or make the template raise an error. A source that the run has not begun is
+also refused if the template cannot render more than a few of its intact chats.
 """
 
 from __future__ import annotations
@@ -30,6 +31,9 @@ CHECKED_TOKENS = 2_000_000
 CHECKED_SEQUENCES = 8
 """The maximum number of sequences that are checked per row."""
 
+FEW_ROWS = 20
+"""The intact chats that a template may fail to render, or a tenth of fewer rows. A source with 1% of them passes."""
+
 SHOWN_CHARACTERS = 300
 """The maximum number of characters shown of each trained or untrained span of the sample."""
 
@@ -47,13 +51,15 @@ class ChatCheck:
         self._tokens = 0
         self._split_rows = 0
         self._skipped: list[UnusableDocument] = []
+        self._unrendered: list[UnusableDocument] = []
+        """The intact chats that are skipped because of the template."""
+        self._sampled: ChatCheck | None = None
         self._warnings: Counter[str] = Counter()
         self._first_rows: dict[str, str] = {}
         self.end_tokens: set[int] = set()
         """The special tokens that end the answers."""
         self.sample = ""
         """The first sequence that is trained, with one line for each stretch."""
-        self._sample_lines: list[str] = []
         self.has_read_all = False
         for document in itertools.islice(documents, CHECKED_ROWS):
             self._rows += 1
@@ -74,6 +80,8 @@ class ChatCheck:
             sequence = label_chat(chat, self._tokenizer, self._seq_len, done, skips_incomplete=skips)
             if isinstance(sequence, UnusableDocument):
                 self._skipped.append(sequence)
+                if not sequence.is_too_long:
+                    self._unrendered.append(sequence)
                 break
             sequences.append(sequence)
             if sequence.end_token is not None:
@@ -102,8 +110,21 @@ class ChatCheck:
     def add_sample(self, sample: ChatCheck) -> None:
         """Take in the check of rows from all over the source. Raises ConfigError if too many would be skipped."""
         sample.require_usable("a sample of")
-        if skipped := sample._skipped:
-            self._sample_lines = [f"{len(skipped)} of a sample of {sample._rows} rows are skipped, as {skipped[0]}"]
+        self._sampled = sample
+
+    def require_fitting_template(self) -> None:
+        """Raise ConfigError if the template would cost more than a few chats."""
+        check = self._sampled or self
+        if len(lost := check._unrendered) > min(FEW_ROWS, max(1, MAX_BROKEN_SHARE * check._rows)):
+            ways = f"name another template with {CHAT_TEMPLATE}, or remove those rows"
+            value = f"{len(lost)} of {check._rows} checked rows that would be skipped, as {lost[0]}: {ways}"
+            raise self._options.error("hold chats that the chat template renders in full", value)
+
+    @property
+    def has_long_chats(self) -> bool:
+        """Whether any row is skipped for its length."""
+        skipped = self._skipped + (self._sampled._skipped if self._sampled else [])
+        return any(each.is_too_long for each in skipped)
 
     def lines(self) -> list[str]:
         """Return the warnings, and the counts."""
@@ -117,7 +138,9 @@ class ChatCheck:
             lines.append(f"{self._split_rows} {of_all} are trained as several sequences, because {reason}")
         example = f", as {self._skipped[0]}" if self._skipped else ""
         lines.append(f"only the answers count in the loss; {len(self._skipped)} {of_all} are skipped{example}")
-        return lines + self._sample_lines
+        if (sample := self._sampled) and (skipped := sample._skipped):
+            lines.append(f"{len(skipped)} of a sample of {sample._rows} rows are skipped, as {skipped[0]}")
+        return lines
 
 
 def _shown(sequence: LabelledChat, where: str) -> str:

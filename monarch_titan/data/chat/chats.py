@@ -128,7 +128,7 @@ def label_chat(
             warnings.append(f"rows are trained without {text.kind} that the chat template leaves out")
         return _labelled(rendering, tokenizer, seq_len, len(chat.messages) - rendering.rest, warnings)
     except UnfitChat as error:
-        return UnusableDocument(where, str(error), broken=False)
+        return UnusableDocument(where, str(error), broken=False, is_too_long=isinstance(error, _TooLong))
     except Exception as error:  # noqa: BLE001 (a template can raise anything, which affects only this chat)
         if chat.has_system_column and not skips_incomplete:
             return _without_system_column(chat, tokenizer, seq_len, done)

@@ -11,10 +11,14 @@ import pytest
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_record import RunRecord, SourceTokens
 from monarch_titan.config.checks import check
+from monarch_titan.config.fit_data import require_whole_chats
+from monarch_titan.config.loader import load
+from monarch_titan.config.origins import options_chosen
 from monarch_titan.config.writer import to_toml
 from monarch_titan.data.reading import sampling
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
+from monarch_titan.resume.data import list_data
 from monarch_titan.resume.one_time_options import apply_once, chosen_for_model
 from monarch_titan.resume.phase_defaults import fit_to_phase
 from monarch_titan.titan import installed
@@ -69,6 +73,34 @@ def test_few_chats_do_not_make_every_step_many_times_as_large(chosen, monkeypatc
     ):
         chosen([20] * 200 + [700])
     assert chosen([20] * 200 + [700] * 5).seq_len == 1024
+
+
+def require_chats(model, rows, tmp_path, *options):
+    path = write_rows(tmp_path / "a.jsonl", rows)
+    config = load("llama3_debug", f"hf_assets_path={model}", f"dataloader.dataset_path={path}", *options)
+    require_whole_chats(config, list_data(config), options_chosen(config))
+
+
+def test_chats_beyond_a_recipes_length_are_refused_unless_the_user_sets_it(model, tmp_path):
+    rows = [{"prompt": "Q", "completion": "x" * each} for each in [20] * 18 + [200] * 2]
+    with pytest.raises(ConfigError, match=r"seq_len must be set .* 5\d% of the answers' .* training\.seq_len=128"):
+        require_chats(model, rows, tmp_path)
+    require_chats(model, rows, tmp_path, "training.seq_len=128")
+    require_chats(model, [rows[0]] * 2000 + rows[-1:], tmp_path)
+
+
+@pytest.mark.parametrize(("rows", "few", "many"), [(10, 1, 2), (100, 10, 11), (3000, 20, 120)])
+def test_template_may_cost_only_a_few_chats(model, tmp_path, rows, few, many):
+    question = {"role": "user", "content": "Q"}
+    answer = {"role": "assistant", "content": "A"}
+    call = answer | {"tool_calls": [{"type": "function", "function": {"name": "ask", "arguments": {}}}]}
+
+    def chats(calls):
+        return [{"messages": [question, each]} for each in [answer] * (rows - calls) + [call] * calls]
+
+    require_chats(model, chats(few), tmp_path)
+    with pytest.raises(ConfigError, match=r"template renders in full, got \d+ of \d+ checked rows .* has tool_calls"):
+        require_chats(model, chats(many), tmp_path)
 
 
 def test_chats_beyond_the_context_are_refused_unless_the_user_sets_the_length(chosen):
