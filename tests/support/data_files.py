@@ -5,6 +5,8 @@ import struct
 from itertools import accumulate, islice
 
 import numpy
+import pyarrow as pa
+import pyarrow.parquet as pq
 
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.inventory import take_inventory
@@ -26,6 +28,11 @@ def check_files(path, encoding="utf-8", sources=(), before=(), fingerprints=(), 
 
 def numbered(name, numbers):
     return [f"{name}{number:04}" for number in numbers]
+
+
+def parquet(documents, field="text", **options):
+    pq.write_table(pa.table({field: documents}), sink := pa.BufferOutputStream(), **options)
+    return sink.getvalue().to_pybytes()
 
 
 def jsonl(documents, field="text"):

@@ -12,6 +12,8 @@ from monarch_titan.errors import ConfigError
 
 READERS = {"jsonl": JsonLines, "parquet": ParquetRows, "arrow": ArrowRows}
 
+SEARCHED_ROWS = 100
+
 
 def open_rows(file: FileRange, options: ReadOptions) -> DataFile:
     """Raises ConfigError for a wrong header."""
@@ -31,7 +33,21 @@ def is_chat(row: Document | None) -> bool:
     return isinstance(row, ChatRow) or (isinstance(row, UnusableDocument) and row.is_chat)
 
 
-def have_same_first_row(files: list[FileRange], options: ReadOptions) -> bool:
-    rows = (first_row(file, options) for file in files)
-    first, *others = (row.messages if isinstance(row, ChatRow) else row for row in rows)
-    return all(first == other for other in others)
+def begin_alike(file: FileRange, other: FileRange, options: ReadOptions) -> bool:
+    """Return whether two files of rows have the same first usable row."""
+    first = _first_content(file, options)
+    return first is not None and first == _first_content(other, options)
+
+
+def _first_content(file: FileRange, options: ReadOptions) -> object:
+    """Return the first usable row in a form that compares by value, or None."""
+    try:
+        block = open_rows(file, options).block(0)
+    except ConfigError:
+        return None
+    for row in map(block.read, range(min(block.documents, SEARCHED_ROWS))) if block is not None else ():
+        if isinstance(row, ChatRow):
+            return row.messages
+        if not isinstance(row, UnusableDocument):
+            return row if isinstance(row, str) else [ids.tolist() for ids in row]
+    return None

@@ -16,9 +16,14 @@ from collections.abc import Iterator
 from typing import TypeAlias
 
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.file_ranges import COMPRESSIONS, FORMATS, ROW_FORMATS, FileRange, first_bytes, suffixes
-from monarch_titan.data.formats.rows import first_row, have_same_first_row
-from monarch_titan.data.selection.listing import FileListing, IgnoreReason, list_files, without_compression
+from monarch_titan.data.file_ranges import COMPRESSIONS, FORMATS, FileRange, first_bytes, suffixes
+from monarch_titan.data.selection.listing import (
+    FileListing,
+    IgnoreReason,
+    converted_files,
+    list_files,
+    without_compression,
+)
 from monarch_titan.data.selection.search import absolute, is_run_folder
 from monarch_titan.data.selection.splits import SPLITS
 from monarch_titan.errors import ConfigError
@@ -99,13 +104,9 @@ def _ambiguity(listing: FileListing, options: ReadOptions) -> Ambiguity | None:
 
 
 def _in_two_formats(listing: FileListing, options: ReadOptions) -> Ambiguity | None:
-    """Return the ambiguity of ``a.jsonl`` beside an ``a.parquet`` that was made from it."""
-    by_name: dict[str, FileRange] = {}
-    for file in (each for each in listing.files if each.format in ROW_FORMATS):
-        other = by_name.setdefault(os.path.splitext(without_compression(file.path))[0], file)
-        if other is not file and first_row(file, options) and have_same_first_row([other, file], options):
-            problem = f"the same rows in {listing.found.name(other.path)} and {listing.found.name(file.path)}"
-            return "hold each document once", f"{problem}: move one of them away", None
+    for first, second in converted_files(listing.files, options):
+        problem = f"the same rows in {listing.found.name(first.path)} and {listing.found.name(second.path)}"
+        return "hold each document once", f"{problem}: move one of them away", None
     return None
 
 

@@ -14,7 +14,13 @@ from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.formats.rows import first_row, is_chat
 from monarch_titan.data.positions import SourceDivision
 from monarch_titan.data.selection.ambiguity import refusal
-from monarch_titan.data.selection.listing import FileListing, IgnoreReason, list_files, without_compression
+from monarch_titan.data.selection.listing import (
+    FileListing,
+    IgnoreReason,
+    converted_files,
+    list_files,
+    without_compression,
+)
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry, probe
 from monarch_titan.data.selection.search import absolute
 
@@ -118,7 +124,7 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     first = FileRange(paths[before.entries[0].name], *old_files[0][1:])
     if arrays and not is_chat(first_row(first, options)):
         listing.ignore(IgnoreReason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
-    new = _finished([*_appended(entries, listing, options), *_new_files(before, known, listing)], listing)
+    new = _finished([*_appended(entries, listing, options), *_new_files(before, known, listing, options)], listing)
     if before.indexed:
         listing.ignored |= {file.path: (IgnoreReason.EARLIER, file.size) for file in new}
         new = []
@@ -201,14 +207,15 @@ def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadO
     return files
 
 
-def _new_files(before: ListedSource, known: set[str], listing: FileListing) -> list[FileRange]:
+def _new_files(before: ListedSource, known: set[str], listing: FileListing, options: ReadOptions) -> list[FileRange]:
     """Return the new files that are of the same kind as the known ones.
 
     Other new files are ignored: they never stop a run from resuming.
     """
+    old_files = [file for file in listing.files if file.path in known]
     identities = {entry.mark for entry in before.entries}
     ends = {entry.end for entry in before.entries}
-    identities |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
+    identities |= {(f.size, probe(f.path, f.size)) for f in old_files if f.size not in ends}
     listing.files = [file for file in listing.files if file.path not in known]
     left_out = set(before.left_out or ())
     stems = set(map(without_compression, known))
@@ -218,6 +225,8 @@ def _new_files(before: ListedSource, known: set[str], listing: FileListing) -> l
     listing.ignore(
         IgnoreReason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in identities
     )
+    converted = {second for _, second in converted_files(listing.files, options, old_files)}
+    listing.ignore(IgnoreReason.COPY, lambda file: file in converted)
     splits = {listing.splits.get(path, "train") for path in known}
     splits = {"train"} if "train" in splits else splits
     listing.ignore(IgnoreReason.SPLIT, lambda file: listing.splits.get(file.path, "train") not in splits)

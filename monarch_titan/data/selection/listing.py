@@ -13,13 +13,22 @@ import enum
 import mimetypes
 import os
 import re
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.file_ranges import FileRange, Format, first_bytes, format_of, is_json_lines, suffixes
+from monarch_titan.data.file_ranges import (
+    ROW_FORMATS,
+    FileRange,
+    Format,
+    first_bytes,
+    format_of,
+    is_json_lines,
+    suffixes,
+)
 from monarch_titan.data.formats.json_array import JsonArray, is_json_array
-from monarch_titan.data.formats.rows import have_same_first_row
+from monarch_titan.data.formats.rows import begin_alike
 from monarch_titan.data.selection.search import FoundFiles, search
 from monarch_titan.data.selection.splits import find_splits, is_script
 from monarch_titan.errors import ConfigError
@@ -143,9 +152,7 @@ def _reason_for_json(file: FileRange, options: ReadOptions) -> IgnoreReason | No
         return None if is_json_lines(file.path, options.text_field) else IgnoreReason.NOT_LINES
     for ending, kind in CONVERTED.items():
         other = os.path.splitext(file.path)[0] + ending
-        if os.path.isfile(other) and have_same_first_row(
-            [file, FileRange(other, os.path.getsize(other), kind)], options
-        ):
+        if os.path.isfile(other) and begin_alike(file, FileRange(other, os.path.getsize(other), kind), options):
             return IgnoreReason.COPY
     try:
         JsonArray(file, options).check()
@@ -167,6 +174,19 @@ def _reason_by_name(name: str) -> IgnoreReason | None:
 def without_compression(path: str) -> str:
     """Return the name that all compressed forms of a file share."""
     return os.path.splitext(path)[0] if suffixes(path)[1] else path
+
+
+def converted_files(
+    files: Iterable[FileRange], options: ReadOptions, known: Iterable[FileRange] = ()
+) -> Iterator[tuple[FileRange, FileRange]]:
+    """Yield pairs such as ``a.jsonl`` and an ``a.parquet`` that was made from it. The second is never ``known``."""
+    by_name: defaultdict[str, list[FileRange]] = defaultdict(list)
+    for is_new, group in ((False, known), (True, files)):
+        for file in (each for each in group if each.format in ROW_FORMATS):
+            namesakes = by_name[os.path.splitext(without_compression(file.path))[0]]
+            if is_new and (first := next((each for each in namesakes if begin_alike(each, file, options)), None)):
+                yield first, file
+            namesakes.append(file)
 
 
 def _ignore_duplicates(listing: FileListing) -> None:

@@ -12,14 +12,13 @@ import sys
 
 import numpy
 import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 
 from monarch_titan.data.documents import UnusableDocument
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from tests.support.data_files import Start, check_files, jsonl, numbered, write, write_megatron
+from tests.support.data_files import Start, check_files, jsonl, numbered, parquet, write, write_megatron
 from tests.support.text_files import defects, resumes_everywhere, texts
 
 TRAIN, HELD_OUT = numbered("t", range(40)), numbered("v", range(10))
@@ -32,11 +31,6 @@ def ids(documents):
 
 def bare(documents, dtype="uint16"):
     return numpy.array(ids(documents), dtype).tobytes()
-
-
-def parquet(documents, field="text", **options):
-    pq.write_table(pa.table({field: documents}), sink := pa.BufferOutputStream(), **options)
-    return sink.getvalue().to_pybytes()
 
 
 def pointer(size):

@@ -13,7 +13,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.resume.data import list_data
 from monarch_titan.stored.data_files import released_files
-from tests.support.data_files import Start, jsonl, numbered, write
+from tests.support.data_files import Start, jsonl, numbered, parquet, write
 
 A, B, C = (numbered(name, range(12)) for name in "abc")
 
@@ -117,6 +117,15 @@ def test_copy_of_a_file_is_not_trained_again(run, data):
     first.read()
     write(data, {"backup/m.jsonl": jsonl(A), "p.jsonl": jsonl(C)})
     assert Start(run, data, before=first).read() == C
+
+
+def test_rows_that_were_converted_to_another_format_are_trained_once(run, data):
+    first = Start(run, data)
+    first.read()
+    write(data, {"m.parquet": parquet(A), "p.jsonl": jsonl(["", *C]), "p.parquet": parquet(["", *C])})
+    second = Start(run, data, before=first)
+    assert second.read() == C
+    assert Start(run, data, before=second).read() == []
 
 
 def test_copy_of_a_file_that_has_grown_is_not_trained_again(run, data):
