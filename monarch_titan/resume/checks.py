@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 import tomli
+from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint, replicas_to_load
 from monarch_titan.errors import ConfigError
@@ -36,7 +37,7 @@ from monarch_titan.titan.configuration.stored_options import shared_options, wit
 from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, is_of_installed_release
 from monarch_titan.training.callbacks import SHARDS
 from monarch_titan.training.saving.rank_layout import RankLayout
-from monarch_titan.training.saving.rank_values import KEY_OF_RANKS
+from monarch_titan.training.saving.rank_values import DATALOADER, KEY_OF_RANKS
 from monarch_titan.training.saving.save import REPLICA
 
 if TYPE_CHECKING:
@@ -181,28 +182,39 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
     return point
 
 
-def _require_whole_callback_states(config: MonarchTrainer.Config, point: ResumePoint) -> None:
-    """Raise ConfigError if other ranks would all get the tensors that a callback had on one of the saved ranks."""
-    saved = RankLayout.recorded(point.options)
-    if not config.monarch.callbacks or saved in (None, RankLayout.of(installed.titan_options(config))):
+def _require_whole_user_states(config: MonarchTrainer.Config, point: ResumePoint) -> None:
+    """Raise ConfigError if other ranks would all get the tensors that a user's code had on one of the saved ranks."""
+    options = installed.titan_options(config)
+    if RankLayout.recorded(point.options) in (None, RankLayout.of(options)):
         return
-    keys = CheckpointReader(point.step_dirs[point.replicas[0]]).read_metadata().state_dict_metadata
-    differing = {match["key"] for match in map(KEY_OF_RANKS.fullmatch, keys) if match}
+    entries = CheckpointReader(point.step_dirs[point.replicas[0]]).read_metadata().state_dict_metadata
+    differing = {match["key"]: entries[match.string] for match in map(KEY_OF_RANKS.fullmatch, entries) if match}
     for path in map(path_of, config.monarch.callbacks):
         if f"{REPLICA}.{SHARDS}.{path}" in differing:
-            raise ConfigError(
-                f"monarch.procs_per_host and [parallelism] must be those of the {point.saved_ranks} ranks that have "
-                f"saved step {point.step}, because {path}.state_dict has other tensors on each. To change them, keep "
-                "those tensors as DTensors in checkpointer.states, or resume once without that callback.",
-                option="monarch.procs_per_host",
-            )
+            raise _other_ranks(point, f"{path}.state_dict", "resume once without that callback")
+    for key, entry in differing.items():
+        if key.partition(".")[0] in (DATALOADER, REPLICA) or not isinstance(entry, TensorStorageMetadata):
+            continue
+        is_excluded = any(is_within(key, each) for each in options.checkpoint_options.exclude_from_loading)
+        # A rank's own loss, its counts or its random state do not need to survive.
+        if entry.size.numel() > 1 and entry.properties.dtype.is_floating_point and not is_excluded:
+            raise _other_ranks(point, key, f"add {key!r} to checkpoint.exclude_from_loading")
+
+
+def _other_ranks(point: ResumePoint, state: str, remedy: str) -> ConfigError:
+    return ConfigError(
+        f"monarch.procs_per_host and [parallelism] must be those of the {point.saved_ranks} ranks that have saved step "
+        f"{point.step}, because {state} has other tensors on each. To change them, keep those tensors as DTensors in "
+        f"checkpointer.states, or {remedy}.",
+        option="monarch.procs_per_host",
+    )
 
 
 def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:
     """Adapt a checkpoint to the options that have changed, and to the replicas that start. Raises as ``adapt``."""
     previous = point.options
     check_changes(previous, config)
-    _require_whole_callback_states(config, point)
+    _require_whole_user_states(config, point)
     replicas = replicas_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
     if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
         del replicas[1:]  # averaging gradients requires equal optimizer states, so the other replicas heal

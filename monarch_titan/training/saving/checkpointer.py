@@ -219,7 +219,8 @@ class ReplicaCheckpoints(bases.Checkpointer):
         return self.__restored
 
     def __planner(self, folder: Path) -> RankValues:
-        return RankValues(dist.get_rank(), self.__layout, RankLayout.recorded(read_options(folder)))
+        saved = RankLayout.recorded(read_options(folder))
+        return RankValues(dist.get_rank(), self.__layout, saved, self.exclude_from_loading)
 
     @staticmethod
     def _validate_hf_export(*_: Any, **__: Any) -> None:
@@ -273,7 +274,7 @@ class ReplicaCheckpoints(bases.Checkpointer):
         if self.__context.sources.load_step:
             self.states = {name: each for name, each in states.items() if name not in (*SHARDED[1:], DATALOADER)}
         excluded = self.exclude_from_loading
-        self.exclude_from_loading = [name for name in excluded if name in self.states]
+        self.exclude_from_loading = [name for name in excluded if name.partition(".")[0] in self.states]
         try:
             return self.__load_chosen()
         finally:
@@ -300,12 +301,15 @@ class ReplicaCheckpoints(bases.Checkpointer):
         if DATALOADER in self.states and not self.__has_own_batches(folder):
             self.exclude_from_loading = [*self.exclude_from_loading, DATALOADER]
         states = self.states
-        by_rank = [name for name in states if name not in (*SHARDED, *self.exclude_from_loading)]
+        excluded = self.exclude_from_loading
+        by_rank = [name for name in states if name not in (*SHARDED, *excluded)]
+        self.exclude_from_loading = [name for name in excluded if name.partition(".")[0] not in by_rank]
         self.states = {name: each for name, each in states.items() if name not in by_rank}
         try:
             loaded = super()._load(chosen)
         finally:
             self.states = states
+            self.exclude_from_loading = excluded
         self.__reader = installed.checkpoint_reader(folder, states["model"].model)
         if DATALOADER in by_rank and self.load_older_position(self.__reader):
             by_rank.remove(DATALOADER)

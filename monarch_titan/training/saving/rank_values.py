@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -21,6 +21,7 @@ import torch.distributed.checkpoint as dcp
 import xxhash
 from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex
 
+from monarch_titan.options.given import is_within
 from monarch_titan.snapshots.serialization import as_bytes, is_plain
 from monarch_titan.training.saving.rank_layout import RankLayout
 
@@ -87,10 +88,14 @@ class RankValues(dcp.DefaultLoadPlanner):
     """Loads each rank's own values, if the layout of the ranks is the saved one.
 
     In another layout with the same data-parallel degree, a rank loads the data position of its data-parallel rank.
+
+    Args:
+        excluded: the keys that keep their present values.
     """
 
-    def __init__(self, rank: int, layout: RankLayout, saved: RankLayout | None) -> None:
+    def __init__(self, rank: int, layout: RankLayout, saved: RankLayout | None, excluded: Collection[str] = ()) -> None:
         super().__init__()
+        self._excluded = excluded
         self._rank = rank if saved == layout else None
         self._reading_rank = self._rank
         if saved is not None and saved != layout and saved.dp == layout.dp:
@@ -109,5 +114,6 @@ class RankValues(dcp.DefaultLoadPlanner):
 
     def create_local_plan(self) -> dcp.LoadPlan:
         plan = super().create_local_plan()
-        items = [replace(item, storage_index=_renamed(item.storage_index, self._names)) for item in plan.items]
+        wanted = (item for item in plan.items if not any(is_within(item.dest_index.fqn, key) for key in self._excluded))
+        items = [replace(item, storage_index=_renamed(item.storage_index, self._names)) for item in wanted]
         return replace(plan, items=items)

@@ -52,6 +52,11 @@ def test_each_rank_gets_its_own_values_and_equal_ones_are_stored_once(step):
     assert sum(path.stat().st_size for path in step.iterdir()) // (4 * LARGE) == 3
 
 
+def test_excluded_key_keeps_its_present_value(step):
+    user = loaded(step, RankValues(0, RankLayout(dp=2, tp=2), PIPELINE, ["user.of_stage"]))["user"]
+    assert user["of_stage"].eq(-1).all() and user["common"].eq(1).all()
+
+
 def test_other_layout_gets_the_values_of_the_reporting_rank_and_the_position_of_its_reader(step):
     for rank in range(4):
         state = loaded(step, RankValues(rank, RankLayout(dp=2, tp=2), PIPELINE))
