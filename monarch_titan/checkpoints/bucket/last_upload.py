@@ -47,14 +47,14 @@ async def train_and_upload(
         if not at_once.is_set():
             with contextlib.suppress(Interrupted):
                 error = await _wait(uploader, remote, release_hosts)
-        if not error:
-            return ""
+        if not error or uploader.refusal:
+            return uploader.refusal
         return f"step {steps[-1]} may not be in {remote.bucket.url} ({error}): the same command uploads it"
 
     try:
         await train(at_once.set)
     except (RunFailed, Interrupted) as end:
-        if missing := await upload_last():
+        if (missing := await upload_last()) and missing not in str(end):
             end.args = (f"{str(end).rstrip('.')}; {missing}",)
         raise
     else:

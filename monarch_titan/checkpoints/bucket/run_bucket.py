@@ -37,6 +37,8 @@ class RunBucket:
         self.owner = BucketOwner(bucket.with_timeout(BUCKET_PROBE_SECONDS), folder, start)
         self.compared = False
         """Whether the two histories have been compared. After an outage at the start, an upload does that."""
+        self.on_refusal: Callable[[str], None] = lambda line: None
+        """Gets the line that would have refused the start, if an upload finds that out after an outage."""
         self.last_folder = ""
         """The ``dump_folder`` of the bucket's last earlier start that belongs to the chosen history."""
 

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from monarch_titan.checkpoints.bucket.run_bucket import RunBucket
+from monarch_titan.checkpoints.bucket.run_bucket import OtherRun, RunBucket
 from monarch_titan.checkpoints.bucket.transfers import POLL_SECONDS, BucketTransfers
 from monarch_titan.checkpoints.bucket.upload import upload_missing
 from monarch_titan.control import events
@@ -34,6 +34,8 @@ class CheckpointUploader:
         """Step -> number of replicas that have saved it, since the last restart."""
         self._failing_since: float | None = None
         self._has_warned = False
+        self.refusal = ""
+        """Why the start would have been refused, had the bucket been reachable then."""
         self._task = asyncio.create_task(self._keep_up())
 
     def __call__(self, event: events.Event) -> None:
@@ -57,7 +59,7 @@ class CheckpointUploader:
             await cancel(self._task)
         deadline = time.monotonic() + BUCKET_OUTAGE_SECONDS
         pause = RETRY_SECONDS
-        while (error := await self._upload(ended=True)) and time.monotonic() + pause < deadline:
+        while (error := await self._upload(ended=True)) and time.monotonic() + pause < deadline and not self.refusal:
             await asyncio.sleep(pause)
             pause = min(2 * pause, MAX_UPLOAD_RETRY_SECONDS)
         return error
@@ -92,7 +94,12 @@ class CheckpointUploader:
                 await upload_missing(self._remote, self._transfers, self._report, ended=ended)
         except Exception as failure:  # noqa: BLE001 (no fault of an upload may end the training, or go unreported)
             error = reason_of(failure) if isinstance(failure, OSError) else one_line(failure)
-            self._note_failure(error)
+            # The run has gone on elsewhere, so nothing that this start trains could ever be uploaded.
+            if isinstance(failure, OtherRun) and not self._remote.compared:
+                self.refusal = str(self._remote.refusal(failure))
+                self._remote.on_refusal(self.refusal)
+            else:
+                self._note_failure(error)
             return error
         self._note_success()
         return ""

@@ -114,6 +114,28 @@ def test_hosts_are_kept_only_while_they_upload(play, errors, without_hosts, seco
     assert play(scenario()) == seconds
 
 
+def test_start_during_an_outage_is_refused_once_the_bucket_shows_that_the_run_has_moved_on(
+    here, elsewhere, bucket, store, monkeypatch
+):
+    here.train(5)
+    here.stop()
+    elsewhere.start()
+    elsewhere.train(10)
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "cat_file", unreachable)
+        assert here.start().step == 5
+
+    async def train(_):
+        refusals = asyncio.Queue()
+        here.saved.remote.on_refusal = refusals.put_nowait
+        raise RunFailed(await asyncio.wait_for(refusals.get(), 30))
+
+    with contextlib.closing(EventLog(here.run.events)) as log, pytest.raises(RunFailed) as failed:
+        asyncio.run(train_and_upload(train, here.saved.remote, here.transfers, log, release_hosts=AsyncMock()))
+    assert str(failed.value).count("or an empty dump_folder to resume the bucket's run") == 1
+    assert steps_in(bucket) == [10, 5]
+
+
 def test_end_waits_for_the_last_upload_and_tells_if_it_is_missing(here, bucket, store, monkeypatch):
     def run(train):
         with contextlib.closing(EventLog(here.run.events)) as log:
