@@ -216,7 +216,8 @@ class _Run(Watcher):
         first_step = self._cluster.plan.checkpoint.step
         has_trained = self._trained_step > first_step or (first_step and not self._history.is_local)
         can_return = has_trained and self._history.option("checkpoint.enable")
-        must_return = can_return and not (self._strike.is_stopping or self._oracle.is_damaged)
+        may_end = self._strike.is_stopping or self._oracle.is_damaged or self._repeats.has_stalled
+        must_return = can_return and not may_end
         return self._has_lost_all_states and not must_return and "fails each time" not in str(error)
 
     # What the replicas do ---------------------------------------------------------------------------------------------
@@ -303,6 +304,7 @@ class _Run(Watcher):
             if step > self._trained_step:
                 self._trained_step = step
                 self._has_lost_all_states = False
+                self._repeats.note_progress()
 
         self._furthest = max(self._furthest, step)
         if step > self._committed_step:
@@ -327,6 +329,7 @@ class _Run(Watcher):
         others = [each for each in self._cluster.running() if each is not replica]
         if replica.has_state and not any(each.has_state for each in others):
             self._has_lost_all_states = True
+            self._repeats.note_lost_states()
         if cause is not None:
             self._trace(f"ERROR in replica {replica.number}: {cause.text}")
             if not self._is_explained(cause):

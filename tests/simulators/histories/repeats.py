@@ -59,6 +59,25 @@ class Repeats:
         """``_at`` as of the last report that has arrived."""
         self._crashes = defaultdict(list)
         self._piled_up = set()
+        self._since_progress = []
+        """The crashes since the run has last got ahead."""
+        self._losses = 0
+        """How often no replica has had a state since then."""
+
+    def note_progress(self):
+        self._since_progress.clear()
+        self._losses = 0
+
+    def note_lost_states(self):
+        self._losses += 1
+
+    @property
+    def has_stalled(self):
+        """The run "fails instead after ... an hour without progress", or after five minutes and five tries if new."""
+        crashes = self._since_progress
+        if not crashes or self._losses < TRIES:
+            return False
+        return crashes[-1].time - crashes[0].time >= max(SHORTEST_SECONDS, min(HOUR, crashes[0].age))
 
     def note_pass(self, replica, shard, batch):
         step = Place(replica.step)
@@ -100,6 +119,7 @@ class Repeats:
             is_needed=is_needed,
             is_in_first_step=replica not in self._have_trained,
         )
+        self._since_progress.append(crash)
         # The controller may not have heard of the newest step. A step without data has no forward pass.
         for place in {Place(replica.step), *self._at.get(replica, ()), *self._reported.get(replica, ())}:
             crashes = self._crashes[place]
