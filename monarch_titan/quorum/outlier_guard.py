@@ -31,6 +31,7 @@ from monarch_titan.quorum.outliers.response import SHARED_STATS, TRIES, OutlierR
 from monarch_titan.quorum.outliers.rows import COLUMNS, MemberRole, MemberRow
 from monarch_titan.quorum.outliers.rule import (
     OVERFLOW,
+    WEIGHT_STATS,
     Excess,
     HealthyBaseline,
     OutlierVerdict,
@@ -86,6 +87,7 @@ class OutlierGuard(BaseGuard):
 
     Args:
         setting: describes the data and the optimizer. A baseline that was saved with another setting is dropped.
+        has_further_state: returns whether the trainer has a state that may follow the weights, such as their average.
         report_skipped: reports this replica's batches up to a position as skipped, with a reason.
         checkpoint_until: returns the last saved step up to a step, if there is one.
     """
@@ -101,6 +103,7 @@ class OutlierGuard(BaseGuard):
         *,
         setting: str,
         has_user_code: bool,
+        has_further_state: Callable[[], bool],
         report_skipped: Callable[[DataPosition, str], None],
         checkpoint_until: Callable[[int], int | None],
     ) -> None:
@@ -112,6 +115,7 @@ class OutlierGuard(BaseGuard):
         self._policy = policy
         self._setting = setting
         self._has_user_code = has_user_code
+        self._has_further_state = has_further_state
         self._report_skipped = report_skipped
         self._checkpoint_until = checkpoint_until
         self._acts = policy.outliers != "report"
@@ -161,6 +165,8 @@ class OutlierGuard(BaseGuard):
 
     def drop_if_wrong(self, drift: WeightDrift, shard: int) -> bool:
         if found := self._excess_alone(drift, shard):
+            if self._has_spread(found):
+                raise StateDamaged(f"its last state cannot be saved: {self._explain(found)}")
             self._report_stats(found, shard, "left out" if drift.steps else "restored")
             self._meter.forget()
             self._meter.reset_optimizers(wholly="optimizer_norm" in found)
@@ -219,7 +225,14 @@ class OutlierGuard(BaseGuard):
         """Return whether dropping the window cannot repair this replica."""
         if self._averages_gradients:  # no optimizer step can be taken back, but the copies are from before it
             return bool(self._own_excess.keys() & SHARED_STATS)
-        return bool(self._own_excess) and self._suspects.undone + 1 >= TRIES and not self.skips_data
+        if not self._own_excess:
+            return False
+        is_last_try = self._suspects.undone + 1 >= TRIES and not self.skips_data
+        return is_last_try or self._has_spread(self._damage_of(self._consumed.replica))
+
+    def _has_spread(self, damaged: Excess) -> bool:
+        """Return whether wrong weights may have entered a state that a return to the global parameters leaves."""
+        return not damaged.keys().isdisjoint(WEIGHT_STATS) and self._has_further_state()
 
     def after_failure(self) -> None:
         if not (self._acts and self._manager.on_all_ranks(bool(self._response.left_out))):

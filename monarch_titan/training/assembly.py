@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -67,6 +68,8 @@ class TrainerComponents:
     device: torch.device
     has_user_code: bool
     may_edit_weights: bool
+    has_further_state: Callable[[], bool]
+    """Returns whether there is a moving average of the weights, or a state of a user's code."""
     runs_empty_steps: bool
     """Whether a user's ``train_step`` or ``on_step`` needs the passes of a step that has no data."""
 
@@ -237,6 +240,7 @@ def _guard(
         # A resumed run keeps its baseline only if this text is unchanged.
         setting=repr((dataset, options.seq_len, section.interval, config.torchtitan.optimizer)) + phase,
         has_user_code=built.has_user_code,
+        has_further_state=built.has_further_state,
         report_skipped=data.report_skipped,
         checkpoint_until=lambda step: None if built.checkpoints is None else built.checkpoints.last_saved_until(step),
     )

@@ -54,6 +54,10 @@ LATE_WEIGHTS = "loads its initial weights after it has begun, so the callbacks' 
 NO_POSITION = (
     "does not change from batch to batch, so the data would begin anew after each failure: return the position"
 )
+OTHER_POSITION = (
+    "does not return to the batch after the last one that was handed out, so each failure would repeat or lose "
+    "batches: let state_dict return that position, without what was prefetched, and let load_state_dict go there"
+)
 READS_AHEAD = (
     "reads ahead of the batch that it hands out, so each failure would lose batches: prefetch inside the dataloader, "
     "and let its state_dict return the position after the batch that was handed out"

@@ -509,7 +509,7 @@ class RankAdapter(bases.Adapter):
         # a bare dataloader, whose batches may differ from the wrapper's. So a replica with a wrapper takes over no
         # shard, unless the data is finite: that run could not end otherwise.
         in_use = [(dataloader, loaders) for dataloader, loaders in self._opened if dataloader is self.dataloader]
-        opened, loaders = in_use[0] if in_use else self._opened[0]
+        _, loaders = in_use[0] if in_use else self._opened[0]
         if not in_use and self.shares_shards and not self.options.data.infinite:
             self.checks.refuse("self.dataloader", WRAPPED)
         parts = [
@@ -527,7 +527,7 @@ class RankAdapter(bases.Adapter):
             dataloader=self.dataloader,
             loaders=loaders,
             one_pass=self.one_pass,
-            takes_over_shards=self.dataloader is opened,
+            takes_over_shards=self.has_bare_dataloader,
             step_batches=self.step_batches(),
             loading_times=self.metrics_processor.data_loading_times,
             checkpoints=self.replica_checkpoints,
@@ -536,12 +536,20 @@ class RankAdapter(bases.Adapter):
             device=self.device,
             has_user_code=self.has_user_code,
             may_edit_weights=bool(self.methods or self.config.monarch.callbacks),
+            has_further_state=lambda: bool(
+                self.other_tensor_states() or self._user_states.names() or self._state_holders()
+            ),
             runs_empty_steps="train_step" in self.plain_methods or self.callbacks.overrides("on_step"),
         )
 
     @property
     def shares_shards(self) -> bool:
         return self.has_peers and self.config.monarch.data_shards > 1
+
+    @property
+    def has_bare_dataloader(self) -> bool:
+        """Whether the trainer reads from a dataloader as it was built, so that another one like it can be opened."""
+        return any(dataloader is self.dataloader for dataloader, _ in self._opened)
 
     @property
     def has_users_generator(self) -> bool:
@@ -637,8 +645,11 @@ class RankAdapter(bases.Adapter):
 
     @functools.cached_property
     def _window_start(self) -> WindowStart:
-        holders = self.callbacks.with_state() | ({"": self.train_state()} if "state_dict" in self.methods else {})
-        return WindowStart(holders, others=("step", "ntokens_seen"))
+        return WindowStart(self._state_holders(), others=("step", "ntokens_seen"))
+
+    def _state_holders(self) -> dict[str, Any]:
+        """Return the user's objects that have a ``state_dict``, by name."""
+        return self.callbacks.with_state() | ({"": self.train_state()} if "state_dict" in self.methods else {})
 
     def _follow_window(self, *, begins: bool = False) -> None:
         """Keep the user's state of an outer step, before the hooks that follow it, or return to that state."""

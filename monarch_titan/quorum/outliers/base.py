@@ -44,7 +44,10 @@ class BaseGuard:
         return ""
 
     def drop_if_wrong(self, drift: WeightDrift, shard: int) -> bool:
-        """Before a save that cannot wait, return whether the caller has to go back to the global parameters."""
+        """Before a save that cannot wait, return whether the caller has to go back to the global parameters.
+
+        Raises StateDamaged if that would not repair the state.
+        """
         return False
 
     def steps_before_spikes(self) -> list[int]:

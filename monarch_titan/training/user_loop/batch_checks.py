@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import pickle
 from collections.abc import Generator, Iterator
 from typing import Any
 
 from monarch_titan.control.trainer_reports import FIRST_BATCHES
 from monarch_titan.installation.stock import is_stock
-from monarch_titan.rank.randomness import random_state, set_random_state
+from monarch_titan.rank.data_position import DataPosition
+from monarch_titan.rank.randomness import all_seeded, random_state, set_random_state
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.batch_feed import BatchDraws
-from monarch_titan.training.code_checks import NO_POSITION, READS_AHEAD, fingerprint
+from monarch_titan.training.code_checks import NO_POSITION, OTHER_POSITION, READS_AHEAD, fingerprint
 from monarch_titan.training.rank_adapter import RankAdapter
 
 PROBED_STEPS = 2
+
+WATCHED_STEPS = 8
 
 MOST_PULLS = 1000
 
@@ -31,6 +35,10 @@ class UsersBatches:
         self._pulled: dict[int, int] = {}
         """Fingerprint of each of the first batches -> the step in which a user's generator has taken it."""
         self._compared_inputs = 0
+        self._resumed: list[int] = []
+        """The fingerprints of the batches that a new dataloader gives from the position after the first batch."""
+        self._watched: list[int] = []
+        """The fingerprint of each step's first batch, for as long as it is compared with those."""
 
     @functools.cached_property
     def _is_users(self) -> bool:
@@ -64,14 +72,22 @@ class UsersBatches:
         probes = self._is_users and is_from_dataloader and len(self._first) < PROBED_STEPS and not context.attempt
         found = fingerprint(batch) if probes or context.rank == 0 else 0
         rank.checks.report_batch(found, shard, number, name, is_users=self._is_users)
+        if self._resumed and is_from_dataloader:
+            self._compare_with_resumed(found or fingerprint(batch))
         if not probes:
             return
         if found and self._was_read_ahead(found, rank.loop.step_batches):
             generator = next(each for each in rank.generator_names() if each in rank.methods)
             rank.checks.refuse(generator, READS_AHEAD)
         self._first.append((found, pickle.dumps(rank.dataloader.state_dict())))
-        if len(self._first) == PROBED_STEPS and self._begins_anew(shard):
+        if len(self._first) < PROBED_STEPS:
+            return
+        if self._begins_anew(shard):
             rank.checks.refuse(f"{name}.state_dict", NO_POSITION)
+        # A second dataloader may be expensive, but a peer's failure would need one too.
+        opens_shards = rank.shares_shards and rank.has_bare_dataloader and not rank.has_users_generator
+        if rank.step == PROBED_STEPS and opens_shards and rank.options.data.infinite:
+            self._resume_after_first(shard)
 
     def _was_read_ahead(self, found: int, step_batches: int) -> bool:
         """Return whether a generator has held a batch back. It may sort a step's micro-batches, or repeat a batch."""
@@ -89,6 +105,35 @@ class UsersBatches:
         begins_anew = fingerprint(next(batches)) == first
         set_random_state(random)
         return begins_anew
+
+    def _resume_after_first(self, shard: int) -> None:
+        """Draw two steps' batches as a restart after the first batch would, and keep them if they are wrong."""
+        (first, state), (second, later_state) = self._first
+        loop = self._rank.loop
+        if state == later_state or first == second or loop is None:
+            return
+        # With the rank's next random numbers, random data would look like a jump ahead. And the data may end here, or
+        # allow only one reader at a time.
+        with all_seeded(first, 0), contextlib.suppress(Exception):
+            batches = loop.data.loaders.batches(shard)
+            batches.return_to(DataPosition(shard=shard, drawn=1, state=pickle.loads(state), ended=False))
+            resumed = [fingerprint(next(batches)) for _ in range(2 * loop.step_batches)]
+            if second not in resumed[: loop.step_batches]:
+                self._resumed = resumed
+                self._watched = [first, second]
+
+    def _compare_with_resumed(self, found: int) -> None:
+        """Refuse a dataloader that has resumed at another place of its own sequence. Random data is at none."""
+        watched = self._watched
+        watched.append(found)
+        if len(watched) < WATCHED_STEPS:
+            return
+        step_batches = len(self._resumed) // 2
+        pairs = zip(self._resumed[:step_batches], self._resumed[step_batches:], strict=True)
+        is_shifted = len(set(watched)) == len(watched) and not set(pairs).isdisjoint(itertools.pairwise(watched))
+        self._resumed = []
+        if is_shifted:
+            self._rank.checks.refuse(f"{type(self._rank.dataloader).__name__}.load_state_dict", OTHER_POSITION)
 
     @contextlib.contextmanager
     def comparing_inputs(self) -> Generator[None]:

@@ -10,11 +10,12 @@ import torch
 from monarch_titan import Callback
 from monarch_titan.control.events import CodeWarning, Metrics, ReplicaFailed, ReplicaFinished
 from monarch_titan.errors import CallbackFailed, ConfigError, RunFailed
+from monarch_titan.quorum.replica_comparison import StateDamaged
 from monarch_titan.replica.rank_runner import cause_of
 from monarch_titan.training.callbacks import call, unknown_hooks
 from monarch_titan.training.recovery.erased_state import erased, values_of
 from monarch_titan.training.trainer import rank_of
-from tests.support.threads.actions import kill, kill_for, scale_weights, wait_until
+from tests.support.threads.actions import kill, kill_for, scale_second_moments, scale_weights, wait_until
 from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
@@ -377,10 +378,30 @@ def test_replica_that_is_behind_at_a_stop_sees_the_numbers_that_it_skips(run):
 
 def test_undone_window_repeats_no_number(run):
     for replica in (0, 1):
-        run.before(step=6, replica=replica, do=scale_weights())
+        run.before(step=6, replica=replica, do=scale_second_moments())
     run.train(chosen(Numbers))
     assert len(run.inputs) == 2 * 12
     assert [each for each in only_callback(run).seen if isinstance(each, int)] == [*range(1, 9)]
+
+
+class LargestWeight(Callback):
+    largest = 0.0
+
+    def on_step(self):
+        self.largest = max(self.largest, self.trainer.model_parts[0].head.abs().max().item())
+
+    def state_dict(self):
+        return {"largest": self.largest}
+
+    def load_state_dict(self, state):
+        self.largest = state["largest"]
+
+
+def test_wrong_weights_of_all_replicas_do_not_stay_in_a_callbacks_state(run):
+    for replica in (0, 1):
+        run.before(step=6, replica=replica, do=scale_weights())
+    run.train(chosen(LargestWeight), "checkpoint.enable=true", "checkpoint.interval=4", survives=StateDamaged)
+    assert 0 < only_callback(run).largest < 10
 
 
 class Ramp(Callback):

@@ -315,9 +315,31 @@ def test_step_that_is_left_out_counts_in_the_window(run, subclass):
     assert run.commits("step") == [4, 8]
 
 
+@pytest.mark.parametrize("accumulation", [1, 2])
+@pytest.mark.parametrize("position", [lambda saved: 0, lambda saved: saved + 3], ids=["ignored", "prefetched"])
+def test_dataloader_that_resumes_elsewhere_is_refused_before_any_failure(run, monkeypatch, position, accumulation):
+    load = model.NumberedBatches.load_state_dict
+    monkeypatch.setattr(
+        model.NumberedBatches, "load_state_dict", lambda loader, state: load(loader, {"next": position(state["next"])})
+    )
+    with pytest.raises(RunFailed, match=r"NumberedBatches\.load_state_dict does not return to the batch after"):
+        run.train("training.steps=12", f"training.global_batch_size={accumulation}", survives=ConfigError)
+    assert not run.events(ReplicaFailed)
+
+
+def test_dataloader_that_draws_at_random_beside_its_position_is_not_refused(run, monkeypatch):
+    batch = model.batch
+    monkeypatch.setattr(model, "batch", lambda shard, _: batch(shard, int(torch.randint(10**6, ()))))
+    run.train("training.steps=12")
+    assert run.commits("step") == [4, 8, 12] and warnings(run) == ""
+
+
 @pytest.mark.parametrize("step", [5, 7], ids=["no batch is read twice", "within a window"])
-def test_dataloader_that_ignores_its_position_is_named_after_a_recovery(run, monkeypatch, step):
-    monkeypatch.setattr(model.NumberedBatches, "load_state_dict", lambda *_: None)
+def test_dataloader_that_ignores_a_later_position_is_named_after_a_recovery(run, monkeypatch, step):
+    load = model.NumberedBatches.load_state_dict
+    monkeypatch.setattr(
+        model.NumberedBatches, "load_state_dict", lambda loader, state: state["next"] > 1 or load(loader, state)
+    )
     run.before(step=step, replica=1, do=kill)
     run.train("training.steps=12")
     assert warnings(run).startswith("NumberedBatches gives other batches after a recovery")
