@@ -103,24 +103,27 @@ class DataFit:
             return []
 
 
-def require_whole_chats(config: MonarchTrainer.Config, data: RunData, chosen: Collection[str]) -> None:
+def require_whole_chats(config: MonarchTrainer.Config, data: RunData, *, is_users_length: bool) -> None:
     """Raise ConfigError if new chats would be lost to the template, or to a length that the user has not chosen."""
-    for check in data.new_chats.values():
+    for corpus, check in data.new_chats.items():
         check.require_fitting_template()
-    if not any(check.has_long_chats for check in data.new_chats.values()) or _is_users_length(config, chosen):
-        return
-    tokenizer = build_tokenizer(config)
-    assert tokenizer is not None
-    with readable(DATASET_PATH):
-        chats = [each for corpus in data.new_chats for each in measure(corpus, tokenizer) if each.answers]
-    if lost := _sure_loss(chats, data.seq_len):
-        ways = f"raise it to train them, or skip them with {SEQ_LEN}={data.seq_len}"
-        raise ConfigError.must(SEQ_LEN, "be set if chats are longer than its default", f"none, with {lost}: {ways}")
+        if is_users_length or not check.has_long_chats or (tokenizer := build_tokenizer(config)) is None:
+            continue
+        with readable(corpus.options.option):
+            chats = [each for each in measure(corpus, tokenizer) if each.answers]
+        if lost := _sure_loss(chats, data.seq_len):
+            rule = f"be set if the chats of {corpus.path} are longer than its default"
+            ways = f"raise it to train them, or skip them with {SEQ_LEN}={data.seq_len}"
+            raise ConfigError.must(SEQ_LEN, rule, f"none, with {lost}: {ways}")
 
 
-def _is_users_length(config: MonarchTrainer.Config, chosen: Collection[str]) -> bool:
-    """Return whether the user has set the length, or may have, in a configuration function or in a program."""
-    base = config.torchtitan
+def has_users_length(original: MonarchTrainer.Config, chosen: Collection[str]) -> bool:
+    """Return whether the user has set the length, or may have, in a configuration function or in a program.
+
+    Args:
+        original: the configuration before it is resolved.
+    """
+    base = original.torchtitan
     if not base.origins.loaded or user_module(base.module).imported:
         return True
     return SEQ_LEN in map(manual_name, chosen) and SEQ_LEN not in map(manual_name, base.origins.for_model)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 
 from monarch_titan.control.contracts import HostShortage
 from monarch_titan.control.events import (
-    BUCKET_HAS_MOVED_ON,
     CODE_FAILS,
     DATA_FAILS,
     TOO_FEW_REPLICAS,
@@ -141,11 +140,6 @@ class RunOutcome:
             self._save_and_fail(reason, CODE_FAILS)
         else:
             self.fail(reason)
-
-    def refuse_bucket(self, reason: str) -> None:
-        """Fail the run after a final checkpoint in its folder, because the bucket belongs to another history."""
-        if not self.has_finished:
-            self._save_and_fail(reason, BUCKET_HAS_MOVED_ON)
 
     def _save_and_fail(self, reason: str, ending: str = TOO_FEW_REPLICAS) -> None:
         """Fail the run after a final checkpoint of its healthy replicas, or at once if there can be none."""

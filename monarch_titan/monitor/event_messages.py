@@ -152,7 +152,7 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             yield from _resumed(event, run)
         case events.RunEnding():
             action = "saving and stopping after the current step"
-            if event.reason in (events.CODE_FAILS, events.DATA_FAILS, events.BUCKET_HAS_MOVED_ON):
+            if event.reason in (events.CODE_FAILS, events.DATA_FAILS):
                 action = "saving what is healthy, and stopping"
             elif event.reason == events.SIZE_CHANGES:
                 return

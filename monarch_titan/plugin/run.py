@@ -235,7 +235,8 @@ async def _run_controller(
         checkpoints = RunCheckpoints(config, plan.saved, checkpoint, events, cluster.update_config)
         controller = build_controller(cluster, config, checkpoints, events, hosts.shortage, plan.trained_seconds)
         if plan.saved.remote is not None:
-            plan.saved.remote.on_refusal = controller.ending.refuse_bucket
+            # Without a new checkpoint, so that the same command can still follow the bucket.
+            plan.saved.remote.on_refusal = controller.ending.fail
         hosts.be_patient_if(lambda: controller.patience.has_trained or changes.may_wait_for_hosts)
         if changes.replicas and changes.replicas != monarch.num_replicas:
             with contextlib.suppress(requests.RequestRefused):  # none of them has saved the checkpoint

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt
 from monarch_titan.config.checks import check, check_here, check_outcome
-from monarch_titan.config.fit_data import require_whole_chats
+from monarch_titan.config.fit_data import has_users_length, require_whole_chats
 from monarch_titan.config.resolve import resolve, with_checkpoints
 from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import require_same_code, to_toml
@@ -73,7 +73,7 @@ class StartCheck:
         self._chosen = resolved.chosen
         self.config = resolved.config
         self.checkpoint = checkpoint
-        self._of_model = chosen_for_model(self.config)
+        self._of_model = chosen_for_model(self._original)
         phase_notes = fit_to_phase(self.config, checkpoint, self._of_model)
         self.text = with_version(to_toml(self.config))
         """The start's ``config.toml``. It has the options as they were given, so that it works on other hosts."""
@@ -113,7 +113,7 @@ class StartCheck:
         check_outcome(config, point)
         with _naming_what_has_acted(one_time.notes):
             self.data = list_data(config, point)
-            require_whole_chats(config, self.data, self._chosen)
+            require_whole_chats(config, self.data, is_users_length=has_users_length(self._original, self._chosen))
             self.resume_notes += keep_shards(config, point)
             self.checkpoint = adapt(config, saved, point)
         if not self._is_from_hub:

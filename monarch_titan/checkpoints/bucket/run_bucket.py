@@ -38,7 +38,7 @@ class RunBucket:
         self.compared = False
         """Whether the two histories have been compared. After an outage at the start, an upload does that."""
         self.on_refusal: Callable[[str], None] = lambda line: None
-        """Gets the line that would have refused the start, if an upload finds that out after an outage."""
+        """Gets a line if the bucket turns out to have another history, after an outage at the start."""
         self.last_folder = ""
         """The ``dump_folder`` of the bucket's last earlier start that belongs to the chosen history."""
 

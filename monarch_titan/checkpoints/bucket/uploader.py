@@ -35,7 +35,7 @@ class CheckpointUploader:
         self._failing_since: float | None = None
         self._has_warned = False
         self.refusal = ""
-        """Why the start would have been refused, had the bucket been reachable then."""
+        """The line that ``RunBucket.on_refusal`` has got, if any."""
         self._task = asyncio.create_task(self._keep_up())
 
     def __call__(self, event: events.Event) -> None:

@@ -10,7 +10,6 @@ from monarch_titan.control.events.base import OPTIONAL, Event, event_kind
 TOO_FEW_REPLICAS = "too few replicas"
 CODE_FAILS = "the code is to blame"
 DATA_FAILS = "the data is to blame"
-BUCKET_HAS_MOVED_ON = "the bucket has another run, or a later one"
 SIZE_CHANGES = "the replicas change their size"
 """The reasons of a ``RunEnding`` that no user has asked for."""
 

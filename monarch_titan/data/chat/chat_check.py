@@ -80,7 +80,7 @@ class ChatCheck:
             sequence = label_chat(chat, self._tokenizer, self._seq_len, done, skips_incomplete=skips)
             if isinstance(sequence, UnusableDocument):
                 self._skipped.append(sequence)
-                if not sequence.is_too_long:
+                if not (sequence.is_too_long or sequence.broken):
                     self._unrendered.append(sequence)
                 break
             sequences.append(sequence)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterable
+
 from monarch_titan.data.chat_rows import ChatRow
-from monarch_titan.data.documents import DataFile, Document, ReadOptions, UnusableDocument
+from monarch_titan.data.documents import DataFile, Document, ReadOptions, UnusableDocument, blocks_of
 from monarch_titan.data.file_ranges import FileRange
 from monarch_titan.data.formats.json_array import JsonArray, is_json_array
 from monarch_titan.data.formats.table_formats import ArrowRows, ParquetRows
@@ -39,13 +42,31 @@ def begin_alike(file: FileRange, other: FileRange, options: ReadOptions) -> bool
     return first is not None and first == _first_content(other, options)
 
 
+def has_more_rows(file: FileRange, other: FileRange, options: ReadOptions) -> bool:
+    """Return whether a file is sure to have more rows than one that begins alike. Streams are too slow to count."""
+    opened = open_rows(file, options), open_rows(other, options)
+    if any(each.blocks is None for each in opened) or _last_content(opened[0]) == _last_content(opened[1]):
+        return False
+    rows, other_rows = (sum(block.documents for block in blocks_of(each)) for each in opened)
+    return rows > other_rows
+
+
 def _first_content(file: FileRange, options: ReadOptions) -> object:
-    """Return the first usable row in a form that compares by value, or None."""
     try:
         block = open_rows(file, options).block(0)
     except ConfigError:
         return None
-    for row in map(block.read, range(min(block.documents, SEARCHED_ROWS))) if block is not None else ():
+    return None if block is None else _content(map(block.read, range(block.documents)))
+
+
+def _last_content(file: DataFile) -> object:
+    blocks = filter(None, map(file.block, reversed(range(file.blocks or 0))))
+    return _content(block.read(row) for block in blocks for row in reversed(range(block.documents)))
+
+
+def _content(rows: Iterable[Document]) -> object:
+    """Return the first usable row in a form that compares by value, or None."""
+    for row in itertools.islice(rows, SEARCHED_ROWS):
         if isinstance(row, ChatRow):
             return row.messages
         if not isinstance(row, UnusableDocument):

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import os
 from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from monarch_titan.data.decompression import bom_encoding
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
-from monarch_titan.data.file_ranges import FileRange, first_bytes
+from monarch_titan.data.file_ranges import FileRange, Format, first_bytes
 from monarch_titan.data.formats.json_array import is_json_array
-from monarch_titan.data.formats.rows import first_row, is_chat
+from monarch_titan.data.formats.rows import first_row, has_more_rows, is_chat
 from monarch_titan.data.positions import SourceDivision
 from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import (
@@ -124,7 +125,10 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     first = FileRange(paths[before.entries[0].name], *old_files[0][1:])
     if arrays and not is_chat(first_row(first, options)):
         listing.ignore(IgnoreReason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
-    new = _finished([*_appended(entries, listing, options), *_new_files(before, known, listing, options)], listing)
+    appended = _appended(entries, listing, options)
+    _keep_new_files(before, known, listing)
+    _ignore_converted(listing, {paths[entry.name]: entry.format for entry in before.entries}, options)
+    new = _finished([*appended, *listing.files], listing)
     if before.indexed:
         listing.ignored |= {file.path: (IgnoreReason.EARLIER, file.size) for file in new}
         new = []
@@ -207,15 +211,14 @@ def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadO
     return files
 
 
-def _new_files(before: ListedSource, known: set[str], listing: FileListing, options: ReadOptions) -> list[FileRange]:
-    """Return the new files that are of the same kind as the known ones.
+def _keep_new_files(before: ListedSource, known: set[str], listing: FileListing) -> None:
+    """Leave in a listing only the new files that are of the same kind as the known ones.
 
     Other new files are ignored: they never stop a run from resuming.
     """
-    old_files = [file for file in listing.files if file.path in known]
     identities = {entry.mark for entry in before.entries}
     ends = {entry.end for entry in before.entries}
-    identities |= {(f.size, probe(f.path, f.size)) for f in old_files if f.size not in ends}
+    identities |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
     listing.files = [file for file in listing.files if file.path not in known]
     left_out = set(before.left_out or ())
     stems = set(map(without_compression, known))
@@ -225,8 +228,6 @@ def _new_files(before: ListedSource, known: set[str], listing: FileListing, opti
     listing.ignore(
         IgnoreReason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in identities
     )
-    converted = {second for _, second in converted_files(listing.files, options, old_files)}
-    listing.ignore(IgnoreReason.COPY, lambda file: file in converted)
     splits = {listing.splits.get(path, "train") for path in known}
     splits = {"train"} if "train" in splits else splits
     listing.ignore(IgnoreReason.SPLIT, lambda file: listing.splits.get(file.path, "train") not in splits)
@@ -234,4 +235,16 @@ def _new_files(before: ListedSource, known: set[str], listing: FileListing, opti
     listing.ignore(IgnoreReason.TEXT if tokens else IgnoreReason.TOKENS, lambda file: file.has_tokens != tokens)
     if listing.is_dataset and all(entry.format != "text" for entry in before.entries):
         listing.ignore(IgnoreReason.METADATA, lambda file: file.format == "text")
-    return listing.files
+
+
+def _ignore_converted(listing: FileListing, known: Mapping[str, Format], options: ReadOptions) -> None:
+    """Ignore new files that have the rows of another in a second format. Raises ConfigError if they also have more."""
+    old_files = (FileRange(path, os.path.getsize(path), kind) for path, kind in known.items() if listing.files)
+    pairs = list(converted_files(listing.files, options, old_files))
+    for first, second in pairs:
+        if has_more_rows(second, first, options):
+            name, other = (listing.found.name(each.path) for each in (second, first))
+            remedy = "put only its further rows into a file with another name"
+            raise options.error("hold each document once", f"{name}, which begins like {other} and is longer: {remedy}")
+    converted = {second for _, second in pairs}
+    listing.ignore(IgnoreReason.COPY, lambda file: file in converted)

@@ -110,10 +110,16 @@ class RankValues(dcp.DefaultLoadPlanner):
             if str(rank) in match["ranks"].split(","):
                 self._names[match["key"]] = match.string
         own = {key: entries[name] for key, name in self._names.items()}
-        super().set_up_planner(state_dict, replace(metadata, state_dict_metadata=entries | own), is_coordinator)
+        metadata = replace(metadata, state_dict_metadata=self._wanted(entries | own))
+        super().set_up_planner(state_dict, metadata, is_coordinator)
+        self.state_dict = self._wanted(self.state_dict)
+
+    def _wanted(self, entries: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            key: entry for key, entry in entries.items() if not any(is_within(key, each) for each in self._excluded)
+        }
 
     def create_local_plan(self) -> dcp.LoadPlan:
         plan = super().create_local_plan()
-        wanted = (item for item in plan.items if not any(is_within(item.dest_index.fqn, key) for key in self._excluded))
-        items = [replace(item, storage_index=_renamed(item.storage_index, self._names)) for item in wanted]
+        items = [replace(item, storage_index=_renamed(item.storage_index, self._names)) for item in plan.items]
         return replace(plan, items=items)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import pickle
 from collections.abc import Generator, Iterator
 from typing import Any
@@ -20,7 +19,10 @@ from monarch_titan.training.rank_adapter import RankAdapter
 
 PROBED_STEPS = 2
 
-WATCHED_STEPS = 8
+RESUMED_STEPS = 3
+"""The steps in a row that must be at another place. Random draws from a few batches may match in fewer."""
+
+WATCHED_STEPS = 64
 
 MOST_PULLS = 1000
 
@@ -84,9 +86,9 @@ class UsersBatches:
             return
         if self._begins_anew(shard):
             rank.checks.refuse(f"{name}.state_dict", NO_POSITION)
-        # A second dataloader may be expensive, but a peer's failure would need one too.
+        # A second dataloader may be expensive, so only one replica opens it. A peer's failure would need one too.
         opens_shards = rank.shares_shards and rank.has_bare_dataloader and not rank.has_users_generator
-        if rank.step == PROBED_STEPS and opens_shards and rank.options.data.infinite:
+        if rank.step == PROBED_STEPS and shard == 0 and opens_shards and rank.options.data.infinite:
             self._resume_after_first(shard)
 
     def _was_read_ahead(self, found: int, step_batches: int) -> bool:
@@ -107,7 +109,7 @@ class UsersBatches:
         return begins_anew
 
     def _resume_after_first(self, shard: int) -> None:
-        """Draw two steps' batches as a restart after the first batch would, and keep them if they are wrong."""
+        """Draw some steps' batches as a restart after the first batch would, and keep them if they are wrong."""
         (first, state), (second, later_state) = self._first
         loop = self._rank.loop
         if state == later_state or first == second or loop is None:
@@ -117,7 +119,7 @@ class UsersBatches:
         with all_seeded(first, 0), contextlib.suppress(Exception):
             batches = loop.data.loaders.batches(shard)
             batches.return_to(DataPosition(shard=shard, drawn=1, state=pickle.loads(state), ended=False))
-            resumed = [fingerprint(next(batches)) for _ in range(2 * loop.step_batches)]
+            resumed = [fingerprint(next(batches)) for _ in range(RESUMED_STEPS * loop.step_batches)]
             if second not in resumed[: loop.step_batches]:
                 self._resumed = resumed
                 self._watched = [first, second]
@@ -126,13 +128,10 @@ class UsersBatches:
         """Refuse a dataloader that has resumed at another place of its own sequence. Random data is at none."""
         watched = self._watched
         watched.append(found)
-        if len(watched) < WATCHED_STEPS:
-            return
-        step_batches = len(self._resumed) // 2
-        pairs = zip(self._resumed[:step_batches], self._resumed[step_batches:], strict=True)
-        is_shifted = len(set(watched)) == len(watched) and not set(pairs).isdisjoint(itertools.pairwise(watched))
-        self._resumed = []
-        if is_shifted:
+        step_batches = len(self._resumed) // RESUMED_STEPS
+        if len(watched) > WATCHED_STEPS or len(set(watched)) < len(watched):
+            self._resumed = []
+        elif any(self._resumed[offset::step_batches] == watched[-RESUMED_STEPS:] for offset in range(step_batches)):
             self._rank.checks.refuse(f"{type(self._rank.dataloader).__name__}.load_state_dict", OTHER_POSITION)
 
     @contextlib.contextmanager

@@ -11,6 +11,7 @@ import socket
 import statistics
 import subprocess
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -79,7 +80,9 @@ class FaultyDataLoader(LocalTextDataLoader):
         self._pause, self._asked = config.batch_seconds, time.monotonic()
         self._seconds: list[float] = []
         """Between two batches."""
-        if self.dp_rank == config.shard:
+        self._is_trial = any(frame.name == "_resume_after_first" for frame in traceback.extract_stack())
+        """Whether it only shows that the first one's position can be loaded."""
+        if self.dp_rank == config.shard and not self._is_trial:
             self._faults = config.faults
             self._arm_next()
 
@@ -182,6 +185,9 @@ class FaultyDataLoader(LocalTextDataLoader):
             return self._pause
 
     def __iter__(self) -> Iterator[Any]:
+        if self._is_trial:
+            yield from super().__iter__()
+            return
         record = self._folder / f"shard_{self.dp_rank}"
         with record.open("a") as file:
             print(file=file)  # a life begins

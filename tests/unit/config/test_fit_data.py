@@ -11,14 +11,12 @@ import pytest
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_record import RunRecord, SourceTokens
 from monarch_titan.config.checks import check
-from monarch_titan.config.fit_data import require_whole_chats
 from monarch_titan.config.loader import load
-from monarch_titan.config.origins import options_chosen
 from monarch_titan.config.writer import to_toml
 from monarch_titan.data.reading import sampling
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
-from monarch_titan.resume.data import list_data
+from monarch_titan.plugin.start_check import StartCheck, without_starting
 from monarch_titan.resume.one_time_options import apply_once, chosen_for_model
 from monarch_titan.resume.phase_defaults import fit_to_phase
 from monarch_titan.titan import installed
@@ -77,8 +75,9 @@ def test_few_chats_do_not_make_every_step_many_times_as_large(chosen, monkeypatc
 
 def require_chats(model, rows, tmp_path, *options):
     path = write_rows(tmp_path / "a.jsonl", rows)
-    config = load("llama3_debug", f"hf_assets_path={model}", f"dataloader.dataset_path={path}", *options)
-    require_whole_chats(config, list_data(config), options_chosen(config))
+    given = f"hf_assets_path={model}", f"dataloader.dataset_path={path}", f"dump_folder={tmp_path}/run"
+    with without_starting(load("llama3_debug", *given, *options)) as start:
+        start.check_job()
 
 
 def test_chats_beyond_a_recipes_length_are_refused_unless_the_user_sets_it(model, tmp_path):
@@ -199,3 +198,11 @@ def test_phase_gets_its_own_warm_up_and_length_and_keeps_them_with_more_steps(mo
     assert (record.schedule_start, schedule) == (500, (6, 60))
     read = RunRecord(sources=[SourceTokens(path=str(path), tokens=256 * 200)])
     assert started(read, 200, phase, ONE_PASS)[1] == (10, 100)
+
+
+def test_start_fits_the_warm_up_to_a_phase(model, tmp_path):
+    path = write_rows(tmp_path / "a.jsonl", [{"prompt": "Q", "completion": "A"}])
+    options = f"dump_folder={tmp_path}/run", "checkpoint.exclude_from_loading=[lr_scheduler]", "training.steps=530"
+    point = ResumePoint(step=500, options=RunRecord().as_options())
+    start = StartCheck(configured(model, path, *options), None, point)
+    assert installed.titan_options(start.config).schedule.warmup_steps == 3

@@ -1,6 +1,7 @@
 """Data that changes during a run, or between two starts, is read once or refused in one line."""
 
 import gzip
+import json
 import shutil
 from dataclasses import replace
 
@@ -124,8 +125,17 @@ def test_rows_that_were_converted_to_another_format_are_trained_once(run, data):
     first.read()
     write(data, {"m.parquet": parquet(A), "p.jsonl": jsonl(["", *C]), "p.parquet": parquet(["", *C])})
     second = Start(run, data, before=first)
-    assert second.read() == C
-    assert Start(run, data, before=second).read() == []
+    assert second.read(5) + Start(run, data, before=second).read() == C
+
+
+def test_converted_array_is_trained_once_and_a_longer_copy_is_refused(run, tmp_path):
+    data = write(tmp_path / "data", {"m.json": json.dumps([{"text": each} for each in A])})
+    first = Start(run, data)
+    first.read(5)
+    assert Start(run, write(data, {"m.parquet": parquet(A[:5])}), before=first).read() == A[5:]
+    first = Start(run, data := write(tmp_path / "lines", {"m.jsonl": jsonl(A)}))
+    with pytest.raises(ConfigError, match=r"got m\.parquet, which begins like m\.jsonl and is longer"):
+        Start(run, write(data, {"m.parquet": parquet(A + C)}), before=first)
 
 
 def test_copy_of_a_file_that_has_grown_is_not_trained_again(run, data):

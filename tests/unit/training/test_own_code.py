@@ -316,14 +316,14 @@ def test_step_that_is_left_out_counts_in_the_window(run, subclass):
 
 
 @pytest.mark.parametrize("accumulation", [1, 2])
-@pytest.mark.parametrize("position", [lambda saved: 0, lambda saved: saved + 3], ids=["ignored", "prefetched"])
+@pytest.mark.parametrize("position", [lambda saved: 0, lambda saved: saved + 9], ids=["ignored", "prefetched"])
 def test_dataloader_that_resumes_elsewhere_is_refused_before_any_failure(run, monkeypatch, position, accumulation):
     load = model.NumberedBatches.load_state_dict
     monkeypatch.setattr(
         model.NumberedBatches, "load_state_dict", lambda loader, state: load(loader, {"next": position(state["next"])})
     )
     with pytest.raises(RunFailed, match=r"NumberedBatches\.load_state_dict does not return to the batch after"):
-        run.train("training.steps=12", f"training.global_batch_size={accumulation}", survives=ConfigError)
+        run.train("training.steps=16", f"training.global_batch_size={accumulation}", survives=ConfigError)
     assert not run.events(ReplicaFailed)
 
 

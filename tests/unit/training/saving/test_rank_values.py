@@ -53,7 +53,8 @@ def test_each_rank_gets_its_own_values_and_equal_ones_are_stored_once(step):
 
 
 def test_excluded_key_keeps_its_present_value(step):
-    user = loaded(step, RankValues(0, RankLayout(dp=2, tp=2), PIPELINE, ["user.of_stage"]))["user"]
+    user = loaded(step, RankValues(0, RankLayout(dp=2, tp=2), PIPELINE, ["user.of_stage", "user.ragged"]), 7)["user"]
+    assert len(user["ragged"]) == 7
     assert user["of_stage"].eq(-1).all() and user["common"].eq(1).all()
 
 
