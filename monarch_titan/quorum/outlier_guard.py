@@ -31,7 +31,7 @@ from monarch_titan.quorum.outliers.response import SHARED_STATS, TRIES, OutlierR
 from monarch_titan.quorum.outliers.rows import COLUMNS, MemberRole, MemberRow
 from monarch_titan.quorum.outliers.rule import (
     OVERFLOW,
-    WEIGHT_STATS,
+    USER_CHANGE,
     Excess,
     HealthyBaseline,
     OutlierVerdict,
@@ -232,7 +232,9 @@ class OutlierGuard(BaseGuard):
 
     def _has_spread(self, damaged: Excess) -> bool:
         """Return whether wrong weights may have entered a state that a return to the global parameters leaves."""
-        return not damaged.keys().isdisjoint(WEIGHT_STATS) and self._has_further_state()
+        update, _ = damaged.get("largest_update", (0.0, 0.0))
+        # A user's own edit would return after each restart, and only undone windows count towards training it.
+        return update > (USER_CHANGE if self._has_user_code else 0.0) and self._has_further_state()
 
     def after_failure(self) -> None:
         if not (self._acts and self._manager.on_all_ranks(bool(self._response.left_out))):

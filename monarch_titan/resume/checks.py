@@ -177,12 +177,13 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
         point = with_changes(config, saved, point)
         checkpoint = point.step_dirs[point.replicas[0]]
         check_resumed(config, checkpoint)
+        require_whole_user_states(config, point)
         point = dataclasses.replace(point, notes=[*point.notes, *model_notes(config, checkpoint)])
     keep_special_inputs(config, point)
     return point
 
 
-def _require_whole_user_states(config: MonarchTrainer.Config, point: ResumePoint) -> None:
+def require_whole_user_states(config: MonarchTrainer.Config, point: ResumePoint) -> None:
     """Raise ConfigError if other ranks would all get the tensors that a user's code had on one of the saved ranks."""
     options = installed.titan_options(config)
     if RankLayout.recorded(point.options) in (None, RankLayout.of(options)):
@@ -214,7 +215,6 @@ def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePo
     """Adapt a checkpoint to the options that have changed, and to the replicas that start. Raises as ``adapt``."""
     previous = point.options
     check_changes(previous, config)
-    _require_whole_user_states(config, point)
     replicas = replicas_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
     if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
         del replicas[1:]  # averaging gradients requires equal optimizer states, so the other replicas heal

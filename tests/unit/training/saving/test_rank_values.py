@@ -4,6 +4,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
+from monarch_titan.config.loader import load
+from monarch_titan.errors import ConfigError
+from monarch_titan.resume.checks import require_whole_user_states
 from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, load_alone
 from monarch_titan.training.recovery import pickles
 from monarch_titan.training.saving.rank_files import SaveActivity, SavingPeer, SharedFiles
@@ -50,6 +54,19 @@ def test_each_rank_gets_its_own_values_and_equal_ones_are_stored_once(step):
     for rank in range(4):
         torch.testing.assert_close(loaded(step, RankValues(rank, PIPELINE, PIPELINE), rank), state_of(rank))
     assert sum(path.stat().st_size for path in step.iterdir()) // (4 * LARGE) == 3
+
+
+def test_other_ranks_are_refused_unless_the_tensors_that_differ_are_excluded(step):
+    point = ResumePoint(step=1, replicas=[0], step_dirs={0: step}, options=PIPELINE.record())
+
+    def require(*excluded):
+        options = "checkpoint.enable=true", f"checkpoint.exclude_from_loading={list(excluded)}"
+        require_whole_user_states(load("llama3_debug", *options), point)
+
+    with pytest.raises(ConfigError, match=r"because user\.of_stage has other tensors on each.* add 'user\.of_stage'"):
+        require("user.ragged")
+    require("user.ragged", "user.of_stage")
+    require("user")
 
 
 def test_excluded_key_keeps_its_present_value(step):
