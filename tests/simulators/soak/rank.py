@@ -160,7 +160,7 @@ class Rank:
         before(StateTable, "load", lambda _, use, __: use is StateScope.OWN_COPY and self._at(Moment.RESTORE))
         before(CallbackRunner, "heal", at(Moment.LOAD))
         before(SnapshotWriter, "start", lambda _, __, label=None: label or self._at(Moment.SERVE))
-        before(CallbackRunner, "begin", lambda _: self._at(Moment.BACK))
+        before(CallbackRunner, "begin", at(Moment.BACK))
         before(CallbackRunner, "call", lambda _, hook, *__: self._step() if hook == "on_step" else None)
         before(TrainLoop, "_train", lambda loop, *_: self._be_slow(loop))
         before(TrainLoop, "after_backward", lambda *_, **__: self._audit.damage())
