@@ -26,6 +26,7 @@ from monarch_titan.control.folder.requests import RequestRefused
 from monarch_titan.errors import RunFailed
 from monarch_titan.plugin.run import build_controller
 from monarch_titan.resume.data import list_data
+from monarch_titan.resume.one_time_options import apply_once
 from monarch_titan.resume.previous import saved_run
 from monarch_titan.resume.run_checkpoints import RunCheckpoints
 from monarch_titan.titan import installed
@@ -106,6 +107,7 @@ class Player:
         saved = saved_run(config)
         saved.open()
         first = saved.begin(resume_point(config, saved), range(config.monarch.num_replicas), keep=0)
+        apply_once(config, first)  # the trainers count on from the checkpoint's record
         list_data(config, first).store(folder, first.readers)
         (folder / "config.toml").write_text(resolved, encoding="utf-8")
         self._stopped, self._awaited, self._spoiled = False, {}, None
