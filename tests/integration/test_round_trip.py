@@ -125,7 +125,8 @@ def test_kill_in_a_synchronous_replica_changes_no_batch(projects, tmp_path, fami
 @pytest.mark.parametrize("family", FAMILIES)
 def test_replica_that_loses_its_first_window_of_diloco_loses_and_repeats_no_sample(projects, tmp_path, family):
     project = projects(family)
-    run = project.round_trip(tmp_path, "fault_tolerance.sync_steps=10", KILL, NO_COPIES)
+    # Steps that are made up for would read beyond the batches that torchrun has noted.
+    run = project.round_trip(tmp_path, "fault_tolerance.sync_steps=10", "monarch.missed_steps=drop", KILL, NO_COPIES)
     assert run.events(ReplicaFailed)
     processes = [rows for rows in rows_in(tmp_path) if rows[-1][0] >= 40]  # the others' window was lost with them
     readers = [[batch for step, batch, _ in rows if step > 20] for rows in rows_in(project.whole)]

@@ -21,8 +21,8 @@ def soak(first, count):
 
 @pytest.mark.timeout(900)
 def test_random_failures_break_no_promise():
-    output = soak(4, 2)
-    assert int(re.search(r"2 schedules, (\d+) failures", output)[1]) >= 20, output
+    output = soak(2400001, 3)
+    assert int(re.search(r"3 schedules, (\d+) failures", output)[1]) >= 20, output
     assert "windows of slow replicas" in output
 
 

@@ -400,6 +400,10 @@ def test_shrinking_leaves_the_fault_that_matters_as_code(monkeypatch):
     assert eval(repr(shrunk)) == shrunk
 
 
+def test_stop_does_not_blame_a_batch_that_no_peer_has_tried():
+    assert not play(draw(15500236)).broken
+
+
 @pytest.mark.not_in_ci
 def test_seed_replays_in_another_process():
     command = [sys.executable, "-m", "tests.simulators.histories", "1"]
