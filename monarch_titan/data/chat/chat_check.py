@@ -52,7 +52,7 @@ class ChatCheck:
         self._split_rows = 0
         self._skipped: list[UnusableDocument] = []
         self._unrendered: list[UnusableDocument] = []
-        """The intact chats that are skipped because of the template."""
+        """The intact chats of which the template leaves out text, or on which it raises an error."""
         self._sampled: ChatCheck | None = None
         self._warnings: Counter[str] = Counter()
         self._first_rows: dict[str, str] = {}
@@ -80,7 +80,7 @@ class ChatCheck:
             sequence = label_chat(chat, self._tokenizer, self._seq_len, done, skips_incomplete=skips)
             if isinstance(sequence, UnusableDocument):
                 self._skipped.append(sequence)
-                if not (sequence.is_too_long or sequence.broken):
+                if not sequence.is_too_long:
                     self._unrendered.append(sequence)
                 break
             sequences.append(sequence)

@@ -43,12 +43,13 @@ def begin_alike(file: FileRange, other: FileRange, options: ReadOptions) -> bool
 
 
 def has_more_rows(file: FileRange, other: FileRange, options: ReadOptions) -> bool:
-    """Return whether a file is sure to have more rows than one that begins alike. Streams are too slow to count."""
-    opened = open_rows(file, options), open_rows(other, options)
-    if any(each.blocks is None for each in opened) or _last_content(opened[0]) == _last_content(opened[1]):
+    """Return whether a file has more rows than another. With a stream, that takes a pass over the shorter one."""
+    first = open_rows(file, options)
+    second = open_rows(other, options)
+    if first.blocks is not None and second.blocks is not None and _last_content(first) == _last_content(second):
         return False
-    rows, other_rows = (sum(block.documents for block in blocks_of(each)) for each in opened)
-    return rows > other_rows
+    limit = sum(block.documents for block in blocks_of(second))
+    return any(rows > limit for rows in itertools.accumulate(block.documents for block in blocks_of(first)))
 
 
 def _first_content(file: FileRange, options: ReadOptions) -> object:

@@ -12,7 +12,7 @@ from monarch_titan.data.decompression import bom_encoding
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
 from monarch_titan.data.file_ranges import FileRange, Format, first_bytes
 from monarch_titan.data.formats.json_array import is_json_array
-from monarch_titan.data.formats.rows import first_row, has_more_rows, is_chat
+from monarch_titan.data.formats.rows import first_row, is_chat
 from monarch_titan.data.positions import SourceDivision
 from monarch_titan.data.selection.ambiguity import refusal
 from monarch_titan.data.selection.listing import (
@@ -22,6 +22,7 @@ from monarch_titan.data.selection.listing import (
     list_files,
     without_compression,
 )
+from monarch_titan.data.selection.longer_copies import require_no_longer_copy
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry, probe
 from monarch_titan.data.selection.search import absolute
 
@@ -46,6 +47,8 @@ def list_new(path: str | None, listing: FileListing, options: ReadOptions) -> So
     """List a source that the run has not read yet. Raises ConfigError if it has no data or is ambiguous."""
     if (error := refusal(path, listing, options)) is not None:
         raise error
+    if not options.held_out:
+        require_no_longer_copy(listing, options)
     source = listed_source(path, listing, _finished(listing.files, listing), options)
     source = replace(
         source,
@@ -238,13 +241,10 @@ def _keep_new_files(before: ListedSource, known: set[str], listing: FileListing)
 
 
 def _ignore_converted(listing: FileListing, known: Mapping[str, Format], options: ReadOptions) -> None:
-    """Ignore new files that have the rows of another in a second format. Raises ConfigError if they also have more."""
-    old_files = (FileRange(path, os.path.getsize(path), kind) for path, kind in known.items() if listing.files)
-    pairs = list(converted_files(listing.files, options, old_files))
-    for first, second in pairs:
-        if has_more_rows(second, first, options):
-            name, other = (listing.found.name(each.path) for each in (second, first))
-            remedy = "put only its further rows into a file with another name"
-            raise options.error("hold each document once", f"{name}, which begins like {other} and is longer: {remedy}")
-    converted = {second for _, second in pairs}
+    """Ignore new files that have the rows of another in a second format. Raises ConfigError if a copy has more."""
+    if not listing.files and all(reason is not IgnoreReason.COPY for reason, _ in listing.ignored.values()):
+        return  # without a call to the file system for each known file
+    old_files = [FileRange(path, os.path.getsize(path), kind) for path, kind in known.items()]
+    converted = {second for _, second in converted_files(listing.files, options, old_files)}
     listing.ignore(IgnoreReason.COPY, lambda file: file in converted)
+    require_no_longer_copy(listing, options, old_files)

@@ -176,6 +176,11 @@ def without_compression(path: str) -> str:
     return os.path.splitext(path)[0] if suffixes(path)[1] else path
 
 
+def without_format(path: str) -> str:
+    """Return the name that all formats and compressed forms of a file share."""
+    return os.path.splitext(without_compression(path))[0]
+
+
 def converted_files(
     files: Iterable[FileRange], options: ReadOptions, known: Iterable[FileRange] = ()
 ) -> Iterator[tuple[FileRange, FileRange]]:
@@ -183,7 +188,7 @@ def converted_files(
     by_name: defaultdict[str, list[FileRange]] = defaultdict(list)
     for is_new, group in ((False, known), (True, files)):
         for file in (each for each in group if each.format in ROW_FORMATS):
-            namesakes = by_name[os.path.splitext(without_compression(file.path))[0]]
+            namesakes = by_name[without_format(file.path)]
             if is_new and (first := next((each for each in namesakes if begin_alike(each, file, options)), None)):
                 yield first, file
             namesakes.append(file)

@@ -102,6 +102,15 @@ def test_template_may_cost_only_a_few_chats(model, tmp_path, rows, few, many):
         require_chats(model, chats(many), tmp_path)
 
 
+def test_template_may_raise_on_only_a_few_chats(model, tmp_path):
+    (template := tmp_path / "strict.jinja").write_text("{{ raise_exception('No') if messages[2] }}" + PLAIN)
+    row = {"prompt": "Q", "completion": "A"}
+    option = f"torchtitan.chat_template={template}"
+    require_chats(model, [row] * 980 + [row | {"system": "S"}] * 15, tmp_path, option)
+    with pytest.raises(ConfigError, match=r"template renders in full, got 50 of 950 .* refused by the chat template"):
+        require_chats(model, [row] * 900 + [row | {"system": "S"}] * 50, tmp_path, option)
+
+
 def test_chats_beyond_the_context_are_refused_unless_the_user_sets_the_length(chosen):
     with pytest.raises(ConfigError, match=r"model's 1,500 tokens, got 8\d% .* training\.seq_len=1500"):
         chosen([20] * 20 + [2000])

@@ -1,20 +1,24 @@
 """Data that changes during a run, or between two starts, is read once or refused in one line."""
 
 import gzip
+import itertools
 import json
+import os
 import shutil
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN
 from monarch_titan.config.loader import load
 from monarch_titan.data.file_ranges import fingerprint
+from monarch_titan.data.selection import longer_copies
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.resume.data import list_data
 from monarch_titan.stored.data_files import released_files
-from tests.support.data_files import Start, jsonl, numbered, parquet, write
+from tests.support.data_files import Start, check_files, jsonl, numbered, parquet, write
 
 A, B, C = (numbered(name, range(12)) for name in "abc")
 
@@ -128,14 +132,57 @@ def test_rows_that_were_converted_to_another_format_are_trained_once(run, data):
     assert second.read(5) + Start(run, data, before=second).read() == C
 
 
-def test_converted_array_is_trained_once_and_a_longer_copy_is_refused(run, tmp_path):
+def test_converted_array_is_trained_once(run, tmp_path):
     data = write(tmp_path / "data", {"m.json": json.dumps([{"text": each} for each in A])})
     first = Start(run, data)
     first.read(5)
     assert Start(run, write(data, {"m.parquet": parquet(A[:5])}), before=first).read() == A[5:]
-    first = Start(run, data := write(tmp_path / "lines", {"m.jsonl": jsonl(A)}))
-    with pytest.raises(ConfigError, match=r"got m\.parquet, which begins like m\.jsonl and is longer"):
-        Start(run, write(data, {"m.parquet": parquet(A + C)}), before=first)
+
+
+FORMS = {
+    "m.jsonl": jsonl,
+    "m.jsonl.gz": lambda rows: gzip.compress(jsonl(rows)),
+    "m.json": lambda rows: json.dumps([{"text": each} for each in rows]),
+    "m.parquet": parquet,
+    "m.txt": "".join,
+    "m.txt.gz": lambda rows: gzip.compress("".join(rows).encode()),
+}
+
+PAIRS = [
+    *itertools.permutations(["m.jsonl", "m.jsonl.gz", "m.json", "m.parquet"], 2),
+    *itertools.permutations(["m.txt", "m.txt.gz"]),
+]
+
+
+@pytest.mark.parametrize(("name", "copy"), PAIRS)
+def test_copy_that_appears_before_a_resume_is_ignored_unless_it_is_longer(run, tmp_path, name, copy):
+    first = Start(run, data := write(tmp_path / "data", {name: FORMS[name](A)}))
+    first.read(5)
+    rest = Start(run, data, before=first).read()
+    assert Start(run, write(data, {copy: FORMS[copy](A)}), before=first).read() == rest
+    with pytest.raises(ConfigError, match=f"got {copy}, which is a longer form of {name}: put only its further"):
+        Start(run, write(data, {copy: FORMS[copy](A + C[:1])}), before=first)
+    os.utime(data / copy, (0, 0))  # the run's file was made from it
+    assert Start(run, data, before=first).read() == rest
+
+
+@pytest.mark.parametrize(("name", "copy"), [("m.jsonl", "m.jsonl.gz"), ("m.jsonl", "m.json"), ("m.txt", "m.txt.gz")])
+def test_new_run_is_refused_an_excerpt_beside_its_whole_file(run, tmp_path, name, copy):
+    Start(run, data := write(tmp_path / "data", {each: FORMS[each](A) for each in (name, copy)}))
+    with pytest.raises(ConfigError, match=f"got {copy}, which is a longer form of {name}: move one of them away"):
+        Start(run, write(data, {name: FORMS[name](A[:-1])}))
+
+
+def test_start_reads_few_compressed_copies_and_first_the_one_that_looks_longer(run, tmp_path, monkeypatch):
+    rows = {f"{number}.jsonl": numbered(str(number), range(99)) for number in range(5)}
+    files = {name: jsonl(each) for name, each in rows.items()}
+    data = write(tmp_path / "data", files | {f"{name}.gz": gzip.compress(each) for name, each in files.items()})
+    monkeypatch.setattr(longer_copies, "STREAMED_BYTES", len(files["0.jsonl"]))
+    monkeypatch.setattr(longer_copies, "has_more_rows", compare := Mock(wraps=longer_copies.has_more_rows))
+    Start(run, data)
+    assert compare.call_count == 1
+    with pytest.raises(ConfigError, match=r"got 3\.jsonl\.gz"):
+        Start(run, write(data, {"3.jsonl.gz": gzip.compress(jsonl(rows["3.jsonl"] + A))}))
 
 
 def test_copy_of_a_file_that_has_grown_is_not_trained_again(run, data):
@@ -143,6 +190,14 @@ def test_copy_of_a_file_that_has_grown_is_not_trained_again(run, data):
     first.read()
     write(data, dict.fromkeys(("m.jsonl", "backup.jsonl"), jsonl([*A, *C])))
     assert Start(run, data, before=first).read() == C
+
+
+def test_only_the_chats_of_an_added_source_are_new_at_a_resume(tmp_path):
+    for name, rows in (("a", A), ("b", B)):
+        write(tmp_path, {f"{name}.jsonl": "".join(json.dumps({"prompt": "Q", "completion": x}) + "\n" for x in rows)})
+    sources = [Source(path=str(tmp_path / f"{name}.jsonl")) for name in "ab"]
+    before = check_files(None, sources=sources[:1]).manifest
+    assert [each.path for each in check_files(None, sources=sources, before=before).new_chats] == [sources[1].path]
 
 
 def test_text_keeps_growing_when_token_files_appear_beside_it(run, tmp_path):
