@@ -165,7 +165,7 @@ class OutlierGuard(BaseGuard):
 
     def drop_if_wrong(self, drift: WeightDrift, shard: int) -> bool:
         if found := self._excess_alone(drift, shard):
-            if self._has_spread(found):
+            if self._may_be_in_further_state(found):
                 raise StateDamaged(f"its last state cannot be saved: {self._explain(found)}")
             self._report_stats(found, shard, "left out" if drift.steps else "restored")
             self._meter.forget()
@@ -228,9 +228,9 @@ class OutlierGuard(BaseGuard):
         if not self._own_excess:
             return False
         is_last_try = self._suspects.undone + 1 >= TRIES and not self.skips_data
-        return is_last_try or self._has_spread(self._damage_of(self._consumed.replica))
+        return is_last_try or self._may_be_in_further_state(self._damage_of(self._consumed.replica))
 
-    def _has_spread(self, damaged: Excess) -> bool:
+    def _may_be_in_further_state(self, damaged: Excess) -> bool:
         """Return whether wrong weights may have entered a state that a return to the global parameters leaves."""
         update, _ = damaged.get("largest_update", (0.0, 0.0))
         # A user's own edit would return after each restart, and only undone windows count towards training it.

@@ -508,9 +508,8 @@ class RankAdapter(bases.Adapter):
         # A user's trainer may build several dataloaders, or wrap ours in its own. We can open a peer's shard only with
         # a bare dataloader, whose batches may differ from the wrapper's. So a replica with a wrapper takes over no
         # shard, unless the data is finite: that run could not end otherwise.
-        in_use = [(dataloader, loaders) for dataloader, loaders in self._opened if dataloader is self.dataloader]
-        _, loaders = in_use[0] if in_use else self._opened[0]
-        if not in_use and self.shares_shards and not self.options.data.infinite:
+        _, loaders = self._opened_in_use or self._opened[0]
+        if not self.has_bare_dataloader and self.shares_shards and not self.options.data.infinite:
             self.checks.refuse("self.dataloader", WRAPPED)
         parts = [
             *self._trainer_parts(),
@@ -549,7 +548,11 @@ class RankAdapter(bases.Adapter):
     @property
     def has_bare_dataloader(self) -> bool:
         """Whether the trainer reads from a dataloader as it was built, so that another one like it can be opened."""
-        return any(dataloader is self.dataloader for dataloader, _ in self._opened)
+        return self._opened_in_use is not None
+
+    @property
+    def _opened_in_use(self) -> tuple[Any, ShardLoaders] | None:
+        return next((each for each in self._opened if each[0] is self.dataloader), None)
 
     @property
     def has_users_generator(self) -> bool:

@@ -177,8 +177,8 @@ def _stays(repeat: RepeatedFailure, run: FailureContext, action: Action) -> bool
     if _may_be_gpus(repeat, run) or _needs_second_try(repeat, run):
         return False
     if repeat.blame is FailureBlame.DATA:
-        is_untried = run.is_stopping and bool(run.peers_with_state) and len(repeat.tries) == 1  # no peer takes over now
-        return repeat.is_due and host_sets(repeat.failures) > 1 and not (_needs_peer(repeat) or is_untried)
+        stops_before_peer = run.is_stopping and bool(run.peers_with_state) and len(repeat.tries) == 1
+        return repeat.is_due and host_sets(repeat.failures) > 1 and not (_needs_peer(repeat) or stops_before_peer)
     peers_repeat = all(repeat.tries[peer] > 1 for peer in run.peers_with_state)
     return repeat.is_due and peers_repeat and (repeat.has_tried_other_hosts or not run.is_cluster)
 
