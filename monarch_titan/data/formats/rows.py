@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from monarch_titan.data.chat_rows import ChatRow
-from monarch_titan.data.documents import DataFile, Document, ReadOptions, UnusableDocument, blocks_of
+from monarch_titan.data.documents import DataFile, Document, DocumentBlock, ReadOptions, UnusableDocument, blocks_of
 from monarch_titan.data.file_ranges import FileRange
 from monarch_titan.data.formats.json_array import JsonArray, is_json_array
 from monarch_titan.data.formats.table_formats import ArrowRows, ParquetRows
@@ -43,13 +43,26 @@ def begin_alike(file: FileRange, other: FileRange, options: ReadOptions) -> bool
 
 
 def has_more_rows(file: FileRange, other: FileRange, options: ReadOptions) -> bool:
-    """Return whether a file has more rows than another. With a stream, that takes a pass over the shorter one."""
-    first = open_rows(file, options)
-    second = open_rows(other, options)
-    if first.blocks is not None and second.blocks is not None and _last_content(first) == _last_content(second):
+    """Return whether a file has more usable rows than another. With a stream, that takes a pass over the other."""
+    opened = open_rows(file, options), open_rows(other, options)
+    if all(each.blocks is not None for each in opened) and _last_content(opened[0]) == _last_content(opened[1]):
         return False
-    limit = sum(block.documents for block in blocks_of(second))
-    return any(rows > limit for rows in itertools.accumulate(block.documents for block in blocks_of(first)))
+
+    def has_more(count: Callable[[DocumentBlock], int]) -> bool:
+        rows, other_rows = (map(count, blocks_of(open_rows(each, options))) for each in (file, other))
+        return exceeds(rows, sum(other_rows))
+
+    # Lines are counted faster than they are parsed, but a further one may be empty, or the place where an archive ends.
+    return has_more(lambda block: block.documents) and has_more(_usable_rows)
+
+
+def exceeds(counts: Iterable[int], limit: int) -> bool:
+    """Return whether the sum of some counts is above a limit. No further count is taken after that."""
+    return any(total > limit for total in itertools.accumulate(counts))
+
+
+def _usable_rows(block: DocumentBlock) -> int:
+    return sum(not isinstance(block.read(row), UnusableDocument) for row in range(block.documents))
 
 
 def _first_content(file: FileRange, options: ReadOptions) -> object:

@@ -22,9 +22,10 @@ from monarch_titan.data.selection.listing import (
     list_files,
     without_compression,
 )
-from monarch_titan.data.selection.longer_copies import require_no_longer_copy
+from monarch_titan.data.selection.longer_copies import ignored_copies, longer_copy
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry, probe
 from monarch_titan.data.selection.search import absolute
+from monarch_titan.errors import ConfigError
 
 LAST_LINE = 2**20
 """Bytes up to which the last line of JSON Lines is tested for being unfinished."""
@@ -47,8 +48,8 @@ def list_new(path: str | None, listing: FileListing, options: ReadOptions) -> So
     """List a source that the run has not read yet. Raises ConfigError if it has no data or is ambiguous."""
     if (error := refusal(path, listing, options)) is not None:
         raise error
-    if not options.held_out:
-        require_no_longer_copy(listing, options)
+    if not options.held_out and (pair := longer_copy(ignored_copies(listing), listing.files, options)):
+        raise _longer_copy_error(listing, pair, options, "move one of them away")
     source = listed_source(path, listing, _finished(listing.files, listing), options)
     source = replace(
         source,
@@ -130,7 +131,7 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
         listing.ignore(IgnoreReason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
     appended = _appended(entries, listing, options)
     _keep_new_files(before, known, listing)
-    _ignore_converted(listing, {paths[entry.name]: entry.format for entry in before.entries}, options)
+    _ignore_converted(before, listing, {paths[entry.name]: entry.format for entry in before.entries}, options)
     new = _finished([*appended, *listing.files], listing)
     if before.indexed:
         listing.ignored |= {file.path: (IgnoreReason.EARLIER, file.size) for file in new}
@@ -240,11 +241,23 @@ def _keep_new_files(before: ListedSource, known: set[str], listing: FileListing)
         listing.ignore(IgnoreReason.METADATA, lambda file: file.format == "text")
 
 
-def _ignore_converted(listing: FileListing, known: Mapping[str, Format], options: ReadOptions) -> None:
+def _ignore_converted(
+    before: ListedSource, listing: FileListing, known: Mapping[str, Format], options: ReadOptions
+) -> None:
     """Ignore new files that have the rows of another in a second format. Raises ConfigError if a copy has more."""
-    if not listing.files and all(reason is not IgnoreReason.COPY for reason, _ in listing.ignored.values()):
+    # A source from before 0.8.0 may have begun beside a longer archive, from which its file was filtered.
+    copies = [] if before.division is None else ignored_copies(listing)
+    if not (listing.files or copies):
         return  # without a call to the file system for each known file
     old_files = [FileRange(path, os.path.getsize(path), kind) for path, kind in known.items()]
     converted = {second for _, second in converted_files(listing.files, options, old_files)}
     listing.ignore(IgnoreReason.COPY, lambda file: file in converted)
-    require_no_longer_copy(listing, options, old_files)
+    if pair := longer_copy([*copies, *sorted(converted)], [*old_files, *listing.files], options):
+        raise _longer_copy_error(listing, pair, options, "move it away, and put its further data into another file")
+
+
+def _longer_copy_error(
+    listing: FileListing, pair: tuple[FileRange, FileRange], options: ReadOptions, remedy: str
+) -> ConfigError:
+    name, other = (listing.found.name(each.path) for each in pair)
+    return options.error("hold each document once", f"{name}, which is a longer form of {other}: {remedy}")

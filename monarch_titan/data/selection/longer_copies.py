@@ -1,67 +1,90 @@
-"""Refuse a file that is ignored as a copy of its namesake although it has more data, which would never be trained."""
+"""Find a file that is ignored as a copy of its namesake although it has more data, which would never be trained."""
 
 from __future__ import annotations
 
-import os
+import itertools
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 
 from monarch_titan.data.decompression import TextContent
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange, format_of
 from monarch_titan.data.formats.json_array import is_json_array
-from monarch_titan.data.formats.rows import begin_alike, has_more_rows
+from monarch_titan.data.formats.rows import begin_alike, exceeds, has_more_rows
 from monarch_titan.data.selection.listing import FileListing, IgnoreReason, without_compression, without_format
 
 STREAMED_BYTES = 2**27
-"""Bytes of the originals that are compared with a copy by reading both to their ends, which delays each start."""
+"""The text in the originals that each start may read to their ends, to compare them with a copy."""
+
+COMPRESSION_RATIO = 8
+"""The bytes of text that a compressed byte counts as."""
+
+SAMPLE_BYTES = 2**24
+"""The text from which the length of a compressed file is estimated."""
+
+LOOKS_LONGER = 1.25
+"""The estimated length, relative to the original, from which a copy of any size is compared."""
+
+NO_TEXT = b" \t\r\n\xef\xbb\xbf"
+"""The bytes in which editors differ: white space, and those of a byte order mark."""
 
 
-def require_no_longer_copy(listing: FileListing, options: ReadOptions, known: Collection[FileRange] = ()) -> None:
-    """Raise ConfigError if an ignored copy is sure to be longer than the file with its name that is read.
+def ignored_copies(listing: FileListing) -> list[FileRange]:
+    """Return the files that a listing takes for copies."""
+    sizes = {path: size for path, (reason, size) in listing.ignored.items() if reason is IgnoreReason.COPY and size}
+    return [FileRange(path, size, kind) for path, size in sizes.items() if (kind := format_of(path))]
 
-    Args:
-        known: the files of earlier starts, which the listing lacks.
-    """
-    known_paths = {file.path for file in known}
-    pairs = _namesakes(listing, [*known, *listing.files])
-    left = STREAMED_BYTES
+
+def longer_copy(
+    copies: Iterable[FileRange], originals: Iterable[FileRange], options: ReadOptions
+) -> tuple[FileRange, FileRange] | None:
+    """Return a copy that is sure to have more data than the original with its name, and that original."""
     # A longer copy is likely to be large for its original, so it comes before the bytes are used up.
-    for copy, original in sorted(pairs, key=lambda pair: pair[1].size / pair[0].size):
-        is_known = original.path in known_paths
-        if is_known and os.path.getmtime(copy.path) < os.path.getmtime(original.path):
-            continue  # such as the download from which the run's file was filtered
-        streamed = original.size if _is_stream(copy) or _is_stream(original) else 0
-        if streamed > left:
-            continue
-        left -= streamed
-        if _is_longer(copy, original, options):
-            name, other = (listing.found.name(each.path) for each in (copy, original))
-            remedy = "put only its further data into a file with another name" if is_known else "move one of them away"
-            raise options.error("hold each document once", f"{name}, which is a longer form of {other}: {remedy}")
+    pairs = sorted(_namesakes(copies, originals), key=lambda pair: pair[1].size / pair[0].size)
+    left = STREAMED_BYTES
+    too_large = []
+    for pair in pairs:
+        if (streamed := _streamed_bytes(*pair)) > left:
+            too_large.append(pair)
+        elif _is_longer(*pair, options):
+            return pair
+        else:
+            left -= streamed
+    return next((pair for pair in too_large[:1] if _looks_longer(*pair, options) and _is_longer(*pair, options)), None)
 
 
-def _namesakes(listing: FileListing, read: Iterable[FileRange]) -> Iterator[tuple[FileRange, FileRange]]:
-    """Yield each ignored copy with each file that is read and has its name, in any format and compression."""
-    copies: defaultdict[str, list[FileRange]] = defaultdict(list)
-    for path, (reason, size) in listing.ignored.items():
-        if reason is IgnoreReason.COPY and (kind := format_of(path)):
-            copies[without_format(path)].append(FileRange(path, size, kind))
-    for original in read if copies else ():
-        yield from ((copy, original) for copy in copies.get(without_format(original.path), ()))
+def _namesakes(copies: Iterable[FileRange], originals: Iterable[FileRange]) -> Iterator[tuple[FileRange, FileRange]]:
+    by_name: defaultdict[str, list[FileRange]] = defaultdict(list)
+    for copy in copies:
+        by_name[without_format(copy.path)].append(copy)
+    for original in originals if by_name else ():
+        yield from ((copy, original) for copy in by_name.get(without_format(original.path), ()))
 
 
-def _is_stream(file: FileRange) -> bool:
-    return file.compressed or is_json_array(file)
+def _streamed_bytes(copy: FileRange, original: FileRange) -> int:
+    if original.compressed:
+        return COMPRESSION_RATIO * original.size
+    return original.size if copy.compressed or is_json_array(copy) or is_json_array(original) else 0
+
+
+def _looks_longer(copy: FileRange, original: FileRange, options: ReadOptions) -> bool:
+    """Return whether the beginning of a compressed file suggests more text than its plain form has."""
+    if without_compression(copy.path) != original.path:
+        return False
+    content = TextContent(copy, options.encoding)
+    if not content.read(SAMPLE_BYTES, 1):
+        return False
+    return SAMPLE_BYTES * copy.size > LOOKS_LONGER * original.size * content.used
 
 
 def _is_longer(copy: FileRange, original: FileRange, options: ReadOptions) -> bool:
     is_same_format = without_compression(copy.path) == without_compression(original.path)
     if copy.format in ROW_FORMATS and original.format in ROW_FORMATS:
         return (is_same_format or begin_alike(copy, original, options)) and has_more_rows(copy, original, options)
-    return is_same_format and bool(TextContent(copy, options.encoding).read(_text_bytes(original, options), 1))
+    return is_same_format and exceeds(_text_sizes(copy, options), sum(_text_sizes(original, options)))
 
 
-def _text_bytes(file: FileRange, options: ReadOptions) -> int:
-    beyond = 2**62  # a stream keeps nothing before this offset
-    return TextContent(file, options.encoding).length(beyond, beyond + 1)
+def _text_sizes(file: FileRange, options: ReadOptions) -> Iterator[int]:
+    content = TextContent(file, options.encoding)
+    chunks = (content.read(offset, SAMPLE_BYTES) for offset in itertools.count(0, SAMPLE_BYTES))
+    return (len(chunk.translate(None, NO_TEXT)) for chunk in itertools.takewhile(bool, chunks))

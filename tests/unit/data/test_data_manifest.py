@@ -1,9 +1,10 @@
 """Data that changes during a run, or between two starts, is read once or refused in one line."""
 
+import codecs
 import gzip
 import itertools
 import json
-import os
+import random
 import shutil
 from dataclasses import replace
 from unittest.mock import Mock
@@ -160,10 +161,47 @@ def test_copy_that_appears_before_a_resume_is_ignored_unless_it_is_longer(run, t
     first.read(5)
     rest = Start(run, data, before=first).read()
     assert Start(run, write(data, {copy: FORMS[copy](A)}), before=first).read() == rest
-    with pytest.raises(ConfigError, match=f"got {copy}, which is a longer form of {name}: put only its further"):
+    with pytest.raises(ConfigError, match=f"got {copy}, which is a longer form of {name}: move it away, and put"):
         Start(run, write(data, {copy: FORMS[copy](A + C[:1])}), before=first)
-    os.utime(data / copy, (0, 0))  # the run's file was made from it
-    assert Start(run, data, before=first).read() == rest
+
+
+def test_run_of_0_7_0_continues_beside_the_archive_that_its_file_was_filtered_from(tmp_path):
+    (source,) = check_files(data := write(tmp_path / "data", {"m.jsonl": jsonl(A)})).manifest
+    write(data, {"m.jsonl.gz": gzip.compress(jsonl(A + C))})
+    assert check_files(data, before=[replace(source, division=None)]).manifest[0].entries == source.entries
+
+
+LINES = "\n".join(A).encode()
+LONG_ROWS = jsonl(each * 9999 for each in A[:3])
+
+NO_LONGER = {
+    "CRLF": ("m.txt", LINES, "m.txt.gz", gzip.compress(codecs.BOM_UTF8 + LINES.replace(b"\n", b"\r\n") + b"\n")),
+    "empty rows": ("m.jsonl", jsonl(A), "m.jsonl.gz", gzip.compress(jsonl([*A, "", None]))),
+    "unfinished archive": ("m.jsonl", LONG_ROWS, "m.jsonl.gz", gzip.compress(LONG_ROWS)[:-4]),
+    "unfinished array": ("m.jsonl", jsonl(A), "m.json", FORMS["m.json"](A)[:-1]),
+    "empty archive": ("m.jsonl", jsonl(A), "m.jsonl.gz", b""),
+}
+
+
+@pytest.mark.parametrize("case", NO_LONGER)
+def test_copy_that_has_only_more_bytes_or_lines_is_ignored(tmp_path, case):
+    name, content, copy, copied = NO_LONGER[case]
+    write(tmp_path, {name: content, copy: copied})
+    if not copied:  # the target of a link counts as its copy
+        (tmp_path / f"link-{copy}").symlink_to(copy)
+    assert [entry.name for entry in check_files(tmp_path).manifest[0].entries] == [name]
+
+
+def test_copy_that_is_too_large_to_compare_is_refused_if_it_looks_longer(tmp_path, monkeypatch):
+    monkeypatch.setattr(longer_copies, "STREAMED_BYTES", 0)
+    monkeypatch.setattr(longer_copies, "SAMPLE_BYTES", 2**21)
+    text = random.Random(0).randbytes(2**22).hex().encode()
+    write(tmp_path, {"m.txt": text, "m.txt.gz": gzip.compress(text, 1)})
+    with monkeypatch.context() as patch:
+        patch.delattr(longer_copies, "_is_longer")
+        check_files(tmp_path)
+    with pytest.raises(ConfigError, match="which is a longer form"):
+        check_files(write(tmp_path, {"m.txt": text[: len(text) // 2]}))
 
 
 @pytest.mark.parametrize(("name", "copy"), [("m.jsonl", "m.jsonl.gz"), ("m.jsonl", "m.json"), ("m.txt", "m.txt.gz")])
