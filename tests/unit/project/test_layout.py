@@ -35,10 +35,14 @@ def test_import_of_a_test_file_is_seen(code):
     assert imported_test_files(code)
 
 
+OPT_OUTS = {"data": pytest.mark.since(4, "0.3 lacks the dataloader that is its peer")}
+BENCHMARKS = [module.name for module in pkgutil.iter_modules(tests.bench.__path__)]
+
+
 @pytest.mark.slow
-def test_every_benchmark_can_be_imported():
-    for module in pkgutil.iter_modules(tests.bench.__path__):
-        importlib.import_module(f"tests.bench.{module.name}")
+@pytest.mark.parametrize("name", [pytest.param(name, marks=OPT_OUTS.get(name, ())) for name in BENCHMARKS])
+def test_every_benchmark_can_be_imported(name):
+    importlib.import_module(f"tests.bench.{name}")
 
 
 def test_tests_and_their_tools_have_separate_folders():
