@@ -11,9 +11,9 @@ from tests.support import ROOT
 pytestmark = pytest.mark.integration
 
 
-def soak(first, count):
+def soak(first, limit):
     """Return the output of these seeds, which have to keep all promises."""
-    command = [sys.executable, "-m", "tests.simulators.soak", f"--first={first}", f"--count={count}", "--parallel=2"]
+    command = [sys.executable, "-m", "tests.simulators.soak", f"--first={first}", limit, "--parallel=2"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=880, check=False)
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
     return done.stdout
@@ -21,11 +21,11 @@ def soak(first, count):
 
 @pytest.mark.timeout(900)
 def test_random_failures_break_no_promise():
-    output = soak(2400001, 3)
-    assert int(re.search(r"3 schedules, (\d+) failures", output)[1]) >= 20, output
+    output = soak(2400001, "--failures=20")  # how many of a schedule's faults strike depends on the machine's speed
+    assert int(re.search(r"schedules, (\d+) failures", output)[1]) >= 20, output
     assert "windows of slow replicas" in output
 
 
 @pytest.mark.timeout(900)
 def test_damage_to_a_bucket_is_found_as_a_wrong_sum():
-    assert "wrong sums" in soak(700012, 1)
+    assert "wrong sums" in soak(700012, "--count=1")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import math
 import os
 import random
 import shutil
@@ -58,8 +59,12 @@ class Soak:
         finally:
             server.stop()
 
+    def _has_enough(self):
+        has_found = self._options.without and self.counts["broken schedules"]
+        return has_found or time.monotonic() >= self._until or self.counts["failures"] >= self._options.failures
+
     async def _play_seeds(self, server):
-        while time.monotonic() < self._until and not (self._options.without and self.counts["broken schedules"]):
+        while not self._has_enough():
             if (seed := next(self._seeds, None)) is None:
                 return
             await server.ready()  # reads the exit codes
@@ -103,6 +108,7 @@ def main():
     parser.add_argument("--minutes", type=float, default=10.0, help="after which no further schedule starts")
     parser.add_argument("--first", type=int, help="the first seed; default: a random one")
     parser.add_argument("--count", type=int, help="the number of seeds, if time allows")
+    parser.add_argument("--failures", type=float, default=math.inf, help="after which no further schedule starts")
     parser.add_argument("--parallel", type=int, default=len(os.sched_getaffinity(0)), help="schedules at once")
     parser.add_argument("--without", choices=mutations.FIXES, help="take out a fix, and stop when that is found")
     parser.add_argument("--overlapped", action="store_true", help="only kills within sums in a backward pass")
