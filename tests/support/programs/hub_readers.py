@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import datasets
+import torch  # noqa: F401 (else datasets imports it in each process, which takes 300 MB)
 from datasets.distributed import split_dataset_by_node
 
 from monarch_titan.titan.hf.hub_requests import share_hub_requests
