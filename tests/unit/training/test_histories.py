@@ -32,6 +32,7 @@ from monarch_titan.quorum.outliers.response import OutlierResponse
 from monarch_titan.rank.data_position import ShardBatches, ShardReader
 from monarch_titan.rank.missed_steps import MissedSteps
 from monarch_titan.rank.process_groups import QuorumPeers, member_numbers
+from monarch_titan.training.user_loop.batch_checks import UsersBatches
 from tests.simulators.histories.generate import draw
 from tests.simulators.histories.history import ALL, Fault, FaultHistory, Plant, Timing
 from tests.simulators.histories.oracle import Oracle
@@ -338,6 +339,7 @@ def apply_each_delay(monkeypatch):
 
 def never_go_back_in_the_data(monkeypatch):
     monkeypatch.setattr(ShardBatches, "return_to", lambda *_: None)
+    monkeypatch.setattr(UsersBatches, "_resume_after_first", lambda *_: None)  # or the first steps would be refused
 
 
 def stay_at_the_start_of_the_shard(monkeypatch):
