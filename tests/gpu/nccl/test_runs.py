@@ -58,7 +58,7 @@ def test_the_exchange_of_the_largest_recipe_survives_a_kill_within_it(tmp_path, 
     with TrainingRun(tmp_path, *options, PEER_WAITS, NO_COPIES, config=config, environment=gpus) as run:
         run.assert_ended_well(survivors=(0,))
     assert_retried_at_once(run, survivors=(0,))
-    assert run.committed()[0] == [1, 2] and "gloo" not in run.terminal()
+    assert run.committed()[0] == [1, 2, 3] and "gloo" not in run.terminal()  # with one for the lost window
     steps = [event for event in run.events(Step) if event.replica == 0]
     assert steps[-1].loss < steps[0].loss - 1
     assert all(path["bytes"] < path["plain_bytes"] for path in steps[-1].float8.values()) and len(steps[-1].float8) > 2
@@ -108,6 +108,7 @@ def test_full_replica_stays_equal_to_one_with_room_and_they_swap_on_a_resume(tmp
     options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=2", PEER_WAITS, "checkpoint.enable=true")
     options += ("torchtitan.config=one_replica_is_full", "checkpoint.last_save_model_only=false", method[0])
     options += ("monarch.callbacks=['tests.support.in_trainers.gpu_models.ReadsGradients']", "dataloader.shard=1")
+    options += ("monarch.missed_steps=drop",)  # so that the checkpoints have the numbers below
     faults = method[1], "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 13']"
     for full, fault in enumerate(faults):
         (tmp_path / "full").write_text(str(full))

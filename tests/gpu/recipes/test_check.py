@@ -24,7 +24,11 @@ def test_check_passes_and_names_the_faults_of_the_version(tmp_path, mi325x):
         assert run.finish(1100) == 0, run.terminal()
     fault = upstream.ROCM_FAULTS["blocking connect"].describe()
     assert re.findall(r"(\w.*?) +NOTE +(.*)", run.terminal()) == [("ROCm", f"10.0.0: {fault}")]
-    for line in (r"GPU 1 +ok +AMD Instinct MI325X", r"exchange +ok +RCCL sums", r"training +ok .* was back after \d"):
+    for line in (
+        r"GPU 1 +ok +AMD Instinct MI325X",
+        r"exchange +ok +RCCL all-reduces",
+        r"training +ok .* was back after \d",
+    ):
         assert re.search(line, run.terminal())
     assert re.findall(r"compiled +ok +(\w+)", run.terminal()) == ["llama3", "deepseek_v3"]
 

@@ -141,6 +141,7 @@ class ReadsGradients(Callback):
     """Fails unless a step leaves the gradients that its optimizer has got."""
 
     def on_begin(self):
+        self._before = None
         self.trainer.optimizers.optimizers[0].register_step_post_hook(self._note)
 
     def _gradients(self):
@@ -150,4 +151,6 @@ class ReadsGradients(Callback):
         self._before = self._gradients()
 
     def on_step(self):
-        assert all(map(torch.equal, self._before, self._gradients()))
+        if self._before is not None:  # a step that a restarted replica skips has no gradients
+            assert all(map(torch.equal, self._before, self._gradients()))
+        self._before = None

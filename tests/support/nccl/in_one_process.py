@@ -91,7 +91,7 @@ def check_times_sums_and_loses_a_peer():
         host.healthy, host._exchanged_bytes = [0, 1], lambda table: 2**22
         sums, lost = host.sums("nccl", HardwareRates()), host.lost_peer(table=False)
     assert sums.subject == "NCCL" and [row.name for row in sums.rows] == ["float32", "FP8"]
-    assert not lost.wrong and lost.message.startswith("NCCL sums") and lost.figures["let_go"] < 5, lost
+    assert not lost.wrong and lost.message.startswith("NCCL all-reduces") and lost.figures["let_go"] < 5, lost
 
 
 CASES = [
