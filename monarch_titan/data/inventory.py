@@ -15,6 +15,7 @@ from monarch_titan.data.documents import TO_CHANGE_DATA
 from monarch_titan.data.file_ranges import suffixes
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.changes import SourceAtStart, holds, list_again, list_new
+from monarch_titan.data.selection.copies import compare_copies
 from monarch_titan.data.selection.listing import FileListing, list_files
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry
 from monarch_titan.data.selection.search import absolute
@@ -51,11 +52,14 @@ class DataInventory:
     """The first file of each source of flat token arrays -> how often each id occurs at its start."""
 
 
-def take_inventory(sources: Sequence[ConfiguredSource], before: Sequence[ListedSource] = ()) -> DataInventory:
+def take_inventory(
+    sources: Sequence[ConfiguredSource], before: Sequence[ListedSource] = (), *, compares_copies: bool = False
+) -> DataInventory:
     """List the files, check their permissions and headers, and sample their content. Raises ConfigError.
 
     Args:
         before: the manifest of the checkpoint to resume from.
+        compares_copies: whether to make sure of the training files that are ignored as copies, which reads them whole.
     """
     listings = _Listings(sources)
     numbers = _match(before, listings)
@@ -68,12 +72,16 @@ def take_inventory(sources: Sequence[ConfiguredSource], before: Sequence[ListedS
             reason = "it is not among the sources any more" if number is None else "its weight is 0"
             inventory.lines.append(f"data: {source.path or 'the standard library'} is not read: {reason}")
             continue
-        with readable(sources[number].options.option):
+        options = sources[number].options
+        with readable(options.option):
             listed = _list(sources[number], earlier, listings, number)
             is_new = earlier is None or not earlier.entries
             known = 0 if is_new else len(listed.source.entries) - listed.added
             _refuse_known(sources[number], listed.source.entries[known:], (e for e in before if e is not earlier))
             _add(inventory, sources[number], replace(listed, source=replace(listed.source, number=number)), known)
+            if compares_copies:  # it is slow, so it comes after the other checks
+                copies = compare_copies(listed.listing, options, listed.source.copies)
+                inventory.manifest[-1] = replace(inventory.manifest[-1], copies=copies)
     return inventory
 
 

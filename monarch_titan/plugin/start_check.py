@@ -112,7 +112,7 @@ class StartCheck:
         self.notes += use_trained_tokenizer(config, point)
         check_outcome(config, point)
         with _naming_what_has_acted(one_time.notes):
-            self.data = list_data(config, point)
+            self.data = list_data(config, point, compares_copies=True)
             require_whole_chats(config, self.data, is_users_length=has_users_length(self._original, self._chosen))
             self.resume_notes += keep_shards(config, point)
             self.checkpoint = adapt(config, saved, point)

@@ -36,7 +36,6 @@ class _Entry(NamedTuple):
 class IndexedCorpus:
     """All documents under a path. A document's key is its position in epoch 0."""
 
-    ambiguity = None
     has_grown = False
 
     def __init__(self, path: str | None, encoding: str, files: list[FileRange]) -> None:
@@ -46,6 +45,9 @@ class IndexedCorpus:
         self._first = [0, *itertools.accumulate(entry.documents for entry in self._entries)]
         self.fingerprint = self._first[-1]
         """The number of documents, including unusable ones."""
+
+    def require_clear_path(self) -> None:
+        """Do nothing: a checkpoint has named the files."""
 
     def _index(self, file: FileRange) -> Iterator[_Entry]:
         if file.format == "jsonl":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable
+from collections.abc import Hashable
 
 from monarch_titan.data.chat_rows import ChatRow
 from monarch_titan.data.documents import DataFile, Document, DocumentBlock, ReadOptions, UnusableDocument, blocks_of
@@ -42,47 +42,38 @@ def begin_alike(file: FileRange, other: FileRange, options: ReadOptions) -> bool
     return first is not None and first == _first_content(other, options)
 
 
-def has_more_rows(file: FileRange, other: FileRange, options: ReadOptions) -> bool:
-    """Return whether a file has more usable rows than another. With a stream, that takes a pass over the other."""
-    opened = open_rows(file, options), open_rows(other, options)
-    if all(each.blocks is not None for each in opened) and _last_content(opened[0]) == _last_content(opened[1]):
-        return False
+def further_row(file: FileRange, other: FileRange, options: ReadOptions) -> str | None:
+    """Return the place of a file's first usable row that another file has nowhere. It takes 8 bytes per row of that."""
+    import numpy
 
-    def has_more(count: Callable[[DocumentBlock], int]) -> bool:
-        rows, other_rows = (map(count, blocks_of(open_rows(each, options))) for each in (file, other))
-        return exceeds(rows, sum(other_rows))
-
-    # Lines are counted faster than they are parsed, but a further one may be empty, or the place where an archive ends.
-    return has_more(lambda block: block.documents) and has_more(_usable_rows)
-
-
-def exceeds(counts: Iterable[int], limit: int) -> bool:
-    """Return whether the sum of some counts is above a limit. No further count is taken after that."""
-    return any(total > limit for total in itertools.accumulate(counts))
+    blocks = blocks_of(open_rows(other, options))
+    known = numpy.fromiter((each for block in blocks for each in _hashes(block).values()), numpy.int64)
+    known.sort()
+    for block in blocks_of(open_rows(file, options)):
+        hashes = _hashes(block)
+        values = list(hashes.values())
+        is_new = known.searchsorted(values, "left") == known.searchsorted(values, "right")
+        for row in itertools.compress(hashes, is_new):
+            return block.where(row)
+    return None
 
 
-def _usable_rows(block: DocumentBlock) -> int:
-    return sum(not isinstance(block.read(row), UnusableDocument) for row in range(block.documents))
+def _hashes(block: DocumentBlock) -> dict[int, int]:
+    contents = enumerate(_content(block.read(row)) for row in range(block.documents))
+    return {row: hash(content) for row, content in contents if content is not None}
 
 
-def _first_content(file: FileRange, options: ReadOptions) -> object:
+def _first_content(file: FileRange, options: ReadOptions) -> Hashable:
     try:
         block = open_rows(file, options).block(0)
     except ConfigError:
         return None
-    return None if block is None else _content(map(block.read, range(block.documents)))
+    rows = map(block.read, range(block.documents)[:SEARCHED_ROWS]) if block is not None else ()
+    return next(filter(None, map(_content, rows)), None)
 
 
-def _last_content(file: DataFile) -> object:
-    blocks = filter(None, map(file.block, reversed(range(file.blocks or 0))))
-    return _content(block.read(row) for block in blocks for row in reversed(range(block.documents)))
-
-
-def _content(rows: Iterable[Document]) -> object:
-    """Return the first usable row in a form that compares by value, or None."""
-    for row in itertools.islice(rows, SEARCHED_ROWS):
-        if isinstance(row, ChatRow):
-            return row.messages
-        if not isinstance(row, UnusableDocument):
-            return row if isinstance(row, str) else [ids.tolist() for ids in row]
-    return None
+def _content(row: Document) -> Hashable:
+    """Return what stays of a row when it is converted to another format, or None if it is unusable."""
+    if isinstance(row, ChatRow):
+        return tuple((message["role"], message["content"]) for message in row.messages)
+    return row if isinstance(row, str) else None

@@ -19,7 +19,6 @@ from monarch_titan.data.reading.damage import broken_share
 from monarch_titan.data.reading.division import EpochShares, weight_of
 from monarch_titan.data.reading.span_reader import DocumentChunk, SpanReader, chunks_in_part
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.errors import ConfigError
 
 ENOUGH_BYTES = 2**20
 """With so many bytes for each reader, and two parts' worth, nothing is counted."""
@@ -34,8 +33,7 @@ class SourceFiles(Protocol):
     options: ReadOptions
     path: str | None
 
-    @property
-    def ambiguity(self) -> ConfigError | None: ...
+    def require_clear_path(self) -> None: ...
 
     @property
     def fingerprint(self) -> str | int: ...

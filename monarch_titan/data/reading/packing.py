@@ -154,8 +154,7 @@ class PackedSource:
 
     def samples(self, reader: ReaderIdentity) -> Iterator[Sample]:
         """Yield a reader's samples, advancing the cursor past each sample first."""
-        if (ambiguity := self.dealer.corpus.ambiguity) is not None:
-            raise ambiguity
+        self.dealer.corpus.require_clear_path()
         turns, skipped = self.dealer.begin(reader.shard, reader.num_shards)
         self._samples += skipped
         for sample in self._pack_documents(self._unread_ids(reader)):

@@ -35,9 +35,9 @@ from monarch_titan.data.formats import table_formats, text_formats
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.formats.rows import is_chat, open_rows
 from monarch_titan.data.selection.ambiguity import refusal
-from monarch_titan.data.selection.listing import list_files
+from monarch_titan.data.selection.copies import compare_copies
+from monarch_titan.data.selection.listing import FileListing, list_files
 from monarch_titan.data.selection.manifest import ListedSource, probe
-from monarch_titan.errors import ConfigError
 
 CHECKED = 100
 """Number of files whose content is sampled before a run."""
@@ -80,8 +80,8 @@ class Corpus:
         """Index of a damaged file -> its lost bytes."""
         self.damage_folder: Path | None = None
         """Where all readers of a run tell each other of damaged files. Each of them opens only a few."""
-        self.ambiguity: ConfigError | None = None
-        """The error to raise unless a checkpoint shows which files are meant."""
+        self._unchecked: FileListing | None = None
+        """The listing of a corpus without a manifest, until it is sure which files are meant."""
         self._probes: dict[FileRange, int] = {}
         if listed is not None:
             self.options = dataclasses.replace(
@@ -95,10 +95,9 @@ class Corpus:
                 file: e.probe for file, e in zip(self.files, listed.entries, strict=True) if not file.is_whole_text
             }
             return
-        listing = list_files(path, self.options)
-        self.ambiguity = refusal(path, listing, self.options)
-        if self.ambiguity is not None and not listing.files:
-            raise self.ambiguity
+        listing = self._unchecked = list_files(path, self.options)
+        if not listing.files:
+            self.require_clear_path()
         self._use(listing.files)
 
     @classmethod
@@ -131,9 +130,17 @@ class Corpus:
         """Return how often files had been added when a file was listed."""
         return bisect.bisect_right(self.counts, file)
 
+    def require_clear_path(self) -> None:
+        """Raise ConfigError if the path may mean other files, unless a manifest or a checkpoint has named them."""
+        if self._unchecked is not None:
+            if (error := refusal(self.path, self._unchecked, self.options)) is not None:
+                raise error
+            compare_copies(self._unchecked, self.options)
+            self._unchecked = None
+
     def resume_from(self, saved: object) -> None:
         """Check that a checkpoint's fingerprint is that of these files, or of their first ones. Raises ConfigError."""
-        self.ambiguity = None
+        self._unchecked = None
         count = str(saved).partition(" ")[0]
         if saved == self.fingerprint or (
             count in map(str, self.counts) and saved == fingerprint(self.files[: int(count)])
@@ -151,8 +158,7 @@ class Corpus:
             known: the number of files whose headers an earlier start has checked. The type of their token ids is not
                 checked again either, because that check is a guess, which must not stop a resumed run.
         """
-        if self.ambiguity is not None:
-            raise self.ambiguity
+        self.require_clear_path()
         stride = -(-len(self.files) // CHECKED)
         for number, file in enumerate(self.files):
             if not os.access(file.path, os.R_OK):

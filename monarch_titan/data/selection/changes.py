@@ -22,10 +22,8 @@ from monarch_titan.data.selection.listing import (
     list_files,
     without_compression,
 )
-from monarch_titan.data.selection.longer_copies import ignored_copies, longer_copy
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry, probe
 from monarch_titan.data.selection.search import absolute
-from monarch_titan.errors import ConfigError
 
 LAST_LINE = 2**20
 """Bytes up to which the last line of JSON Lines is tested for being unfinished."""
@@ -48,8 +46,6 @@ def list_new(path: str | None, listing: FileListing, options: ReadOptions) -> So
     """List a source that the run has not read yet. Raises ConfigError if it has no data or is ambiguous."""
     if (error := refusal(path, listing, options)) is not None:
         raise error
-    if not options.held_out and (pair := longer_copy(ignored_copies(listing), listing.files, options)):
-        raise _longer_copy_error(listing, pair, options, "move one of them away")
     source = listed_source(path, listing, _finished(listing.files, listing), options)
     source = replace(
         source,
@@ -131,7 +127,7 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
         listing.ignore(IgnoreReason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
     appended = _appended(entries, listing, options)
     _keep_new_files(before, known, listing)
-    _ignore_converted(before, listing, {paths[entry.name]: entry.format for entry in before.entries}, options)
+    _ignore_converted(listing, {paths[entry.name]: entry.format for entry in before.entries}, options)
     new = _finished([*appended, *listing.files], listing)
     if before.indexed:
         listing.ignored |= {file.path: (IgnoreReason.EARLIER, file.size) for file in new}
@@ -225,9 +221,11 @@ def _keep_new_files(before: ListedSource, known: set[str], listing: FileListing)
     identities |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
     listing.files = [file for file in listing.files if file.path not in known]
     left_out = set(before.left_out or ())
-    stems = set(map(without_compression, known))
+    forms = {without_compression(path): path for path in sorted(known)}
     listing.ignore(IgnoreReason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
-    listing.ignore(IgnoreReason.COPY, lambda file: without_compression(file.path) in stems)
+    namesakes = ((file.path, forms.get(without_compression(file.path))) for file in listing.files)
+    listing.ignore_copies({path: original for path, original in namesakes if original})
+    identities |= set(before.copies)  # their originals may have been renamed
     sizes = {size for size, _ in identities}
     listing.ignore(
         IgnoreReason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in identities
@@ -241,23 +239,10 @@ def _keep_new_files(before: ListedSource, known: set[str], listing: FileListing)
         listing.ignore(IgnoreReason.METADATA, lambda file: file.format == "text")
 
 
-def _ignore_converted(
-    before: ListedSource, listing: FileListing, known: Mapping[str, Format], options: ReadOptions
-) -> None:
-    """Ignore new files that have the rows of another in a second format. Raises ConfigError if a copy has more."""
-    # A source from before 0.8.0 may have begun beside a longer archive, from which its file was filtered.
-    copies = [] if before.division is None else ignored_copies(listing)
-    if not (listing.files or copies):
+def _ignore_converted(listing: FileListing, known: Mapping[str, Format], options: ReadOptions) -> None:
+    """Ignore new files that have the rows of another in a second format."""
+    if not listing.files:
         return  # without a call to the file system for each known file
     old_files = [FileRange(path, os.path.getsize(path), kind) for path, kind in known.items()]
-    converted = {second for _, second in converted_files(listing.files, options, old_files)}
-    listing.ignore(IgnoreReason.COPY, lambda file: file in converted)
-    if pair := longer_copy([*copies, *sorted(converted)], [*old_files, *listing.files], options):
-        raise _longer_copy_error(listing, pair, options, "move it away, and put its further data into another file")
-
-
-def _longer_copy_error(
-    listing: FileListing, pair: tuple[FileRange, FileRange], options: ReadOptions, remedy: str
-) -> ConfigError:
-    name, other = (listing.found.name(each.path) for each in pair)
-    return options.error("hold each document once", f"{name}, which is a longer form of {other}: {remedy}")
+    pairs = converted_files(listing.files, options, old_files)
+    listing.ignore_copies({second.path: first.path for first, second in pairs})

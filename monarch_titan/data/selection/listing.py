@@ -14,14 +14,13 @@ import mimetypes
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.file_ranges import (
     ROW_FORMATS,
     FileRange,
-    Format,
     first_bytes,
     format_of,
     is_json_lines,
@@ -52,14 +51,7 @@ NOT_IDS = re.compile(r"(.*[._-])?(masks?|labels|position_ids|token_type_ids|offs
 
 LFS_POINTER = re.compile(rb"version https://git-lfs\S+\s+oid \S+\s+size (\d+)\s*")
 
-
-CONVERTED: dict[str, Format] = {
-    ".jsonl": "jsonl",
-    ".jsonl.gz": "jsonl",
-    ".jsonl.zst": "jsonl",
-    ".ndjson": "jsonl",
-    ".parquet": "parquet",
-}
+CONVERTED = (".jsonl", ".jsonl.gz", ".jsonl.zst", ".ndjson", ".parquet")
 """A JSON array beside a file of its name with such an ending is a copy, if they begin alike."""
 
 
@@ -94,6 +86,8 @@ class FileListing:
     files: list[FileRange] = field(default_factory=list)
     ignored: dict[str, tuple[IgnoreReason, int]] = field(default_factory=dict)
     """Path -> reason and bytes. Those of an LFS pointer are the bytes that it stands for."""
+    originals: dict[str, str] = field(default_factory=dict)
+    """Path -> the namesake whose copy it is taken for. ``copies`` compares the two."""
     splits: dict[str, str] = field(default_factory=dict)
     """Path -> ``train``, ``validation`` or ``test``, for files of a known format whose names say so."""
     is_dataset: bool = False
@@ -103,6 +97,11 @@ class FileListing:
         """Move some of the files to the ignored ones."""
         self.ignored |= {file.path: (reason, file.size) for file in self.files if which(file)}
         self.files = [file for file in self.files if file.path not in self.ignored]
+
+    def ignore_copies(self, originals: Mapping[str, str]) -> None:
+        """Ignore the files that are taken for copies of others."""
+        self.originals |= originals
+        self.ignore(IgnoreReason.COPY, lambda file: file.path in originals)
 
 
 def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = None) -> FileListing:
@@ -117,6 +116,7 @@ def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = 
         _add(listing, each, options)
     if listing.found.kind in ("file", "standard library"):
         return listing
+    listing.ignore_copies(dict(_converted_arrays(listing.files, options)))
     _ignore_duplicates(listing)
     listing.splits = find_splits(listing.found, listing.files)
     has_card = any(reason is IgnoreReason.CARD for reason, _ in listing.ignored.values())
@@ -150,10 +150,6 @@ def _reason_for_json(file: FileRange, options: ReadOptions) -> IgnoreReason | No
     """Return why a ``.json`` file in a folder is no data, or None if it has rows in its lines or in an array."""
     if not is_json_array(file):
         return None if is_json_lines(file.path, options.text_field) else IgnoreReason.NOT_LINES
-    for ending, kind in CONVERTED.items():
-        other = os.path.splitext(file.path)[0] + ending
-        if os.path.isfile(other) and begin_alike(file, FileRange(other, os.path.getsize(other), kind), options):
-            return IgnoreReason.COPY
     try:
         JsonArray(file, options).check()
     except ConfigError:  # an index of files, for example
@@ -194,22 +190,36 @@ def converted_files(
             namesakes.append(file)
 
 
+def _converted_arrays(files: list[FileRange], options: ReadOptions) -> Iterator[tuple[str, str]]:
+    """Yield each JSON array whose rows another of the files has in a second format, and that file."""
+    by_path = {file.path: file for file in files}
+    for array in (file for file in files if suffixes(file.path) == (".json", "")):
+        others = filter(None, (by_path.get(without_format(array.path) + ending) for ending in CONVERTED))
+        if other := next((each for each in others if is_json_array(array) and begin_alike(array, each, options)), None):
+            yield array.path, other.path
+
+
 def _ignore_duplicates(listing: FileListing) -> None:
     """Keep one of the links to a file, and one of its compressed forms. Plain files come first."""
     found = listing.found
     seen = set()
-    duplicates = set()
+    links = set()
+    forms: dict[str, str] = {}
+    originals = {}
     root = os.path.realpath(found.root)
 
     def real(path: str) -> str:
         return found.links.get(path) or os.path.join(root, found.name(path))
 
     for file in sorted(listing.files, key=lambda file: (file.compressed, file.path in found.links)):
-        names = {real(file.path), without_compression(file.path)}
-        if names & seen:
-            duplicates.add(file.path)
-        seen |= names
-    listing.ignore(IgnoreReason.COPY, lambda file: file.path in duplicates)
+        first = forms.setdefault(without_compression(file.path), file.path)
+        if real(file.path) in seen:
+            links.add(file.path)
+        elif first != file.path:
+            originals[file.path] = first
+        seen.add(real(file.path))
+    listing.ignore(IgnoreReason.COPY, lambda file: file.path in links)
+    listing.ignore_copies(originals)
     targets = set(found.links.values())
     for path, (_, size) in listing.ignored.items():
         if path not in found.links and real(path) in targets:  # as the blobs in a cache of the Hugging Face Hub

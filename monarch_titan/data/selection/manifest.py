@@ -91,6 +91,8 @@ class ListedSource:
     """None in a source that was begun before version 0.8.0, which ``stored.numbered_documents`` reads."""
     first_sizes: list[tuple[int, int]] = field(default_factory=list)
     """The index of each edited entry, and its size when it was listed."""
+    copies: list[tuple[int, int]] = field(default_factory=list)
+    """The ``ManifestEntry.mark`` of each ignored copy that has been compared with its original."""
     chats: bool = False
     """Whether its rows with messages are read, as in all sources that version 0.3.0 or a later one has begun."""
     skips_incomplete: bool = False
@@ -135,5 +137,6 @@ def _source_of(table: dict[str, Any]) -> ListedSource:
         "entries": [ManifestEntry(*row) for row in table["entries"]],
         "division": table.get("division") and SourceDivision.of(table["division"]),
         "first_sizes": list(map(tuple, table.get("first_sizes", ()))),
+        "copies": list(map(tuple, table.get("copies", ()))),
     }
     return ListedSource(**table | parts)

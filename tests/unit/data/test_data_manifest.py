@@ -4,22 +4,23 @@ import codecs
 import gzip
 import itertools
 import json
-import random
 import shutil
 from dataclasses import replace
-from unittest.mock import Mock
 
 import pytest
 
 from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN
 from monarch_titan.config.loader import load
 from monarch_titan.data.file_ranges import fingerprint
-from monarch_titan.data.selection import longer_copies
+from monarch_titan.data.selection import copies
+from monarch_titan.data.selection.manifest import read_manifest, write_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.resume.data import list_data
 from monarch_titan.stored.data_files import released_files
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 from tests.support.data_files import Start, check_files, jsonl, numbered, parquet, write
+from tests.support.text_loaders import build
 
 A, B, C = (numbered(name, range(12)) for name in "abc")
 
@@ -155,72 +156,90 @@ PAIRS = [
 ]
 
 
+OTHER_ROWS = {"longer": A + C[:1], "shorter": A[:2] + C[:1], "the same ends": [*A[:5], C[0], *A[6:]]}
+
+
 @pytest.mark.parametrize(("name", "copy"), PAIRS)
-def test_copy_that_appears_before_a_resume_is_ignored_unless_it_is_longer(run, tmp_path, name, copy):
+def test_copy_that_appears_before_a_resume_is_ignored_unless_it_has_other_rows(run, tmp_path, name, copy):
     first = Start(run, data := write(tmp_path / "data", {name: FORMS[name](A)}))
     first.read(5)
     rest = Start(run, data, before=first).read()
-    assert Start(run, write(data, {copy: FORMS[copy](A)}), before=first).read() == rest
-    with pytest.raises(ConfigError, match=f"got {copy}, which is a longer form of {name}: move it away, and put"):
-        Start(run, write(data, {copy: FORMS[copy](A + C[:1])}), before=first)
+    second = Start(run, write(data, {copy: FORMS[copy](A)}), before=first)
+    assert second.read() == rest
+    for rows in OTHER_ROWS.values():
+        place = "text differs from" if ".txt" in copy else f"(line|row) {rows.index(C[0]) + 1} is not in"
+        with pytest.raises(ConfigError, match=f"got {copy}, whose {place} {name}: move it away, and put"):
+            Start(run, write(data, {copy: FORMS[copy](rows)}), before=second)
 
 
-def test_run_of_0_7_0_continues_beside_the_archive_that_its_file_was_filtered_from(tmp_path):
+@pytest.mark.parametrize("case", OTHER_ROWS)
+@pytest.mark.parametrize(("name", "copy"), [("m.jsonl", "m.jsonl.gz"), ("m.jsonl", "m.json"), ("m.txt", "m.txt.gz")])
+def test_new_run_is_refused_a_copy_with_other_rows_also_under_torchrun(run, tmp_path, name, copy, case):
+    Start(run, data := write(tmp_path / "data", {each: FORMS[each](A) for each in (name, copy)}))
+    write(data, {copy: FORMS[copy](OTHER_ROWS[case])})
+    with pytest.raises(ConfigError, match=f"got {copy}, whose .* {name}: move it away"):
+        Start(run, data)
+    with pytest.raises(ConfigError, match=f"got {copy}, whose .* {name}: move it away"):
+        next(iter(build(LocalTextDataLoader.Config(dataset_path=str(data)))))
+
+
+def test_run_of_0_7_0_is_refused_an_archive_that_it_has_ignored_despite_further_rows(tmp_path):
     (source,) = check_files(data := write(tmp_path / "data", {"m.jsonl": jsonl(A)})).manifest
-    write(data, {"m.jsonl.gz": gzip.compress(jsonl(A + C))})
-    assert check_files(data, before=[replace(source, division=None)]).manifest[0].entries == source.entries
+    with pytest.raises(ConfigError, match="whose line 13 is not in"):
+        check_files(write(data, {"m.jsonl.gz": gzip.compress(jsonl(A + C))}), before=[replace(source, division=None)])
 
 
 LINES = "\n".join(A).encode()
-LONG_ROWS = jsonl(each * 9999 for each in A[:3])
+LONG_ROWS = jsonl(each * 99999 for each in A[:5])
+CHATS = [[{"role": "user", "content": "Q", "name": None}, {"content": each, "role": "assistant"}] for each in A]
 
-NO_LONGER = {
+NO_OTHER_DATA = {
     "CRLF": ("m.txt", LINES, "m.txt.gz", gzip.compress(codecs.BOM_UTF8 + LINES.replace(b"\n", b"\r\n") + b"\n")),
+    "UTF-16": ("m.txt", LINES.decode().encode("utf-16"), "m.txt.gz", gzip.compress(LINES)),
     "empty rows": ("m.jsonl", jsonl(A), "m.jsonl.gz", gzip.compress(jsonl([*A, "", None]))),
-    "unfinished archive": ("m.jsonl", LONG_ROWS, "m.jsonl.gz", gzip.compress(LONG_ROWS)[:-4]),
+    "shuffled": ("m.jsonl", jsonl(A), "m.jsonl.gz", gzip.compress(jsonl(A[::-1]))),
+    "filtered": ("m.jsonl", jsonl(A), "m.jsonl.gz", gzip.compress(jsonl(A[1::2]))),
+    "unfinished archive": ("m.jsonl", LONG_ROWS, "m.jsonl.gz", gzip.compress(LONG_ROWS)[:-1000]),
+    "unfinished text": ("m.txt", LONG_ROWS, "m.txt.gz", gzip.compress(LONG_ROWS.replace(b"\n", b"\r\n"))[:-1000]),
     "unfinished array": ("m.jsonl", jsonl(A), "m.json", FORMS["m.json"](A)[:-1]),
     "empty archive": ("m.jsonl", jsonl(A), "m.jsonl.gz", b""),
+    "chats": ("m.parquet", parquet(CHATS, "messages"), "m.json", json.dumps([{"messages": each} for each in CHATS])),
 }
 
 
-@pytest.mark.parametrize("case", NO_LONGER)
-def test_copy_that_has_only_more_bytes_or_lines_is_ignored(tmp_path, case):
-    name, content, copy, copied = NO_LONGER[case]
+@pytest.mark.parametrize("case", NO_OTHER_DATA)
+def test_copy_that_has_only_other_bytes_or_fewer_rows_is_ignored(tmp_path, case):
+    name, content, copy, copied = NO_OTHER_DATA[case]
     write(tmp_path, {name: content, copy: copied})
     if not copied:  # the target of a link counts as its copy
         (tmp_path / f"link-{copy}").symlink_to(copy)
     assert [entry.name for entry in check_files(tmp_path).manifest[0].entries] == [name]
 
 
-def test_copy_that_is_too_large_to_compare_is_refused_if_it_looks_longer(tmp_path, monkeypatch):
-    monkeypatch.setattr(longer_copies, "STREAMED_BYTES", 0)
-    monkeypatch.setattr(longer_copies, "SAMPLE_BYTES", 2**21)
-    text = random.Random(0).randbytes(2**22).hex().encode()
-    write(tmp_path, {"m.txt": text, "m.txt.gz": gzip.compress(text, 1)})
-    with monkeypatch.context() as patch:
-        patch.delattr(longer_copies, "_is_longer")
+def test_archive_beside_a_link_to_another_file_is_compared(tmp_path):
+    write(tmp_path, {"a.jsonl": jsonl(A), "b.jsonl.gz": gzip.compress(jsonl(B))})
+    (tmp_path / "b.jsonl").symlink_to("a.jsonl")
+    with pytest.raises(ConfigError, match=r"got b\.jsonl\.gz, whose line 1 is not in b\.jsonl"):
         check_files(tmp_path)
-    with pytest.raises(ConfigError, match="which is a longer form"):
-        check_files(write(tmp_path, {"m.txt": text[: len(text) // 2]}))
 
 
-@pytest.mark.parametrize(("name", "copy"), [("m.jsonl", "m.jsonl.gz"), ("m.jsonl", "m.json"), ("m.txt", "m.txt.gz")])
-def test_new_run_is_refused_an_excerpt_beside_its_whole_file(run, tmp_path, name, copy):
-    Start(run, data := write(tmp_path / "data", {each: FORMS[each](A) for each in (name, copy)}))
-    with pytest.raises(ConfigError, match=f"got {copy}, which is a longer form of {name}: move one of them away"):
-        Start(run, write(data, {name: FORMS[name](A[:-1])}))
+def test_array_is_read_if_the_pattern_leaves_out_its_other_format(run, tmp_path):
+    data = write(tmp_path / "data", {"m.json": FORMS["m.json"](A), "m.jsonl": jsonl(A), "n.json": FORMS["m.json"](B)})
+    assert Start(run, data / "*.json").read() == A + B
 
 
-def test_start_reads_few_compressed_copies_and_first_the_one_that_looks_longer(run, tmp_path, monkeypatch):
-    rows = {f"{number}.jsonl": numbered(str(number), range(99)) for number in range(5)}
-    files = {name: jsonl(each) for name, each in rows.items()}
-    data = write(tmp_path / "data", files | {f"{name}.gz": gzip.compress(each) for name, each in files.items()})
-    monkeypatch.setattr(longer_copies, "STREAMED_BYTES", len(files["0.jsonl"]))
-    monkeypatch.setattr(longer_copies, "has_more_rows", compare := Mock(wraps=longer_copies.has_more_rows))
-    Start(run, data)
-    assert compare.call_count == 1
-    with pytest.raises(ConfigError, match=r"got 3\.jsonl\.gz"):
-        Start(run, write(data, {"3.jsonl.gz": gzip.compress(jsonl(rows["3.jsonl"] + A))}))
+def test_run_compares_a_copy_once_and_knows_it_after_its_original_is_renamed(run, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(copies, "ANNOUNCED_BYTES", 1)
+    data = write(tmp_path / "data", {each: FORMS[each](A) for each in ("m.jsonl", "m.jsonl.gz")})
+    first = Start(run, data)
+    assert f"comparing 1 file such as {data}/m.jsonl.gz with" in capsys.readouterr().err
+    first.inventory.manifest[:] = read_manifest(str(write_manifest(run, first.inventory.manifest)))
+    moved = shutil.copytree(data, tmp_path / "moved", copy_function=shutil.copy)
+    monkeypatch.delattr(copies, "TextContent")
+    assert Start(run, moved, before=first).read() == A
+    (moved / "m.jsonl").rename(moved / "n.jsonl")
+    assert Start(run, moved, before=first).read() == A
+    assert not capsys.readouterr().err
 
 
 def test_copy_of_a_file_that_has_grown_is_not_trained_again(run, data):
