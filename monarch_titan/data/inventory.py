@@ -80,8 +80,9 @@ def take_inventory(
             _refuse_known(sources[number], listed.source.entries[known:], (e for e in before if e is not earlier))
             _add(inventory, sources[number], replace(listed, source=replace(listed.source, number=number)), known)
             if compares_copies:  # it is slow, so it comes after the other checks
-                copies = compare_copies(listed.listing, options, listed.source.copies)
-                inventory.manifest[-1] = replace(inventory.manifest[-1], copies=copies)
+                last = inventory.manifest[-1]
+                copies = compare_copies(listed.listing, last.files(), options, compared=last.copies, resumes=not is_new)
+                inventory.manifest[-1] = replace(last, copies=copies)
     return inventory
 
 

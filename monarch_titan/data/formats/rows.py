@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Hashable
+from typing import Any
 
+from monarch_titan.data.chat_messages import CALLS, REASONING
 from monarch_titan.data.chat_rows import ChatRow
 from monarch_titan.data.documents import DataFile, Document, DocumentBlock, ReadOptions, UnusableDocument, blocks_of
 from monarch_titan.data.file_ranges import FileRange
@@ -16,6 +18,8 @@ from monarch_titan.errors import ConfigError
 READERS = {"jsonl": JsonLines, "parquet": ParquetRows, "arrow": ArrowRows}
 
 SEARCHED_ROWS = 100
+
+CHAT_KEYS = "role", "content", REASONING, CALLS
 
 
 def open_rows(file: FileRange, options: ReadOptions) -> DataFile:
@@ -75,5 +79,14 @@ def _first_content(file: FileRange, options: ReadOptions) -> Hashable:
 def _content(row: Document) -> Hashable:
     """Return what stays of a row when it is converted to another format, or None if it is unusable."""
     if isinstance(row, ChatRow):
-        return tuple((message["role"], message["content"]) for message in row.messages)
+        return _frozen([row.tools, *([message.get(key) for key in CHAT_KEYS] for message in row.messages)])
     return row if isinstance(row, str) else None
+
+
+def _frozen(value: Any) -> Hashable:
+    """Return a value of JSON without the order of its keys and without its null fields, which a table does not keep."""
+    if isinstance(value, dict):
+        return frozenset((key, _frozen(item)) for key, item in value.items() if item is not None)
+    if isinstance(value, list):
+        return tuple(map(_frozen, value))
+    return str(value).removesuffix(".0") if isinstance(value, int | float) else value  # -1 and -2 have the same hash

@@ -135,7 +135,7 @@ class Corpus:
         if self._unchecked is not None:
             if (error := refusal(self.path, self._unchecked, self.options)) is not None:
                 raise error
-            compare_copies(self._unchecked, self.options)
+            compare_copies(self._unchecked, self._unchecked.files, self.options)
             self._unchecked = None
 
     def resume_from(self, saved: object) -> None:

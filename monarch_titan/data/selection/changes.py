@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from monarch_titan.data.decompression import bom_encoding
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
-from monarch_titan.data.file_ranges import FileRange, Format, first_bytes
+from monarch_titan.data.file_ranges import FileRange, first_bytes
 from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.formats.rows import first_row, is_chat
 from monarch_titan.data.positions import SourceDivision
@@ -126,8 +126,9 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     if arrays and not is_chat(first_row(first, options)):
         listing.ignore(IgnoreReason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
     appended = _appended(entries, listing, options)
-    _keep_new_files(before, known, listing)
-    _ignore_converted(listing, {paths[entry.name]: entry.format for entry in before.entries}, options)
+    whole = {paths[entry.name]: FileRange(paths[entry.name], entry.end, entry.format) for entry in before.entries}
+    _keep_new_files(before, whole, listing)
+    listing.ignore_copies({second: first for first, second in converted_files(listing.files, options, whole.values())})
     new = _finished([*appended, *listing.files], listing)
     if before.indexed:
         listing.ignored |= {file.path: (IgnoreReason.EARLIER, file.size) for file in new}
@@ -211,20 +212,17 @@ def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadO
     return files
 
 
-def _keep_new_files(before: ListedSource, known: set[str], listing: FileListing) -> None:
-    """Leave in a listing only the new files that are of the same kind as the known ones.
-
-    Other new files are ignored: they never stop a run from resuming.
-    """
+def _keep_new_files(before: ListedSource, known: Mapping[str, FileRange], listing: FileListing) -> None:
+    """Leave in a listing only the new files that are of the same kind as the known ones. Others are ignored."""
     identities = {entry.mark for entry in before.entries}
     ends = {entry.end for entry in before.entries}
     identities |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
     listing.files = [file for file in listing.files if file.path not in known]
     left_out = set(before.left_out or ())
-    forms = {without_compression(path): path for path in sorted(known)}
+    forms = {without_compression(path): file for path, file in known.items()}
     listing.ignore(IgnoreReason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
-    namesakes = ((file.path, forms.get(without_compression(file.path))) for file in listing.files)
-    listing.ignore_copies({path: original for path, original in namesakes if original})
+    namesakes = ((file, forms.get(without_compression(file.path))) for file in listing.files)
+    listing.ignore_copies({file: original for file, original in namesakes if original})
     identities |= set(before.copies)  # their originals may have been renamed
     sizes = {size for size, _ in identities}
     listing.ignore(
@@ -237,12 +235,3 @@ def _keep_new_files(before: ListedSource, known: set[str], listing: FileListing)
     listing.ignore(IgnoreReason.TEXT if tokens else IgnoreReason.TOKENS, lambda file: file.has_tokens != tokens)
     if listing.is_dataset and all(entry.format != "text" for entry in before.entries):
         listing.ignore(IgnoreReason.METADATA, lambda file: file.format == "text")
-
-
-def _ignore_converted(listing: FileListing, known: Mapping[str, Format], options: ReadOptions) -> None:
-    """Ignore new files that have the rows of another in a second format."""
-    if not listing.files:
-        return  # without a call to the file system for each known file
-    old_files = [FileRange(path, os.path.getsize(path), kind) for path, kind in known.items()]
-    pairs = converted_files(listing.files, options, old_files)
-    listing.ignore_copies({second.path: first.path for first, second in pairs})

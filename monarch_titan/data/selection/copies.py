@@ -6,11 +6,12 @@ That takes a pass over both files. So a run does it once, and its manifest recor
 from __future__ import annotations
 
 import codecs
+import contextlib
 import itertools
 import os
 import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ from rich.filesize import decimal
 
 from monarch_titan.data.decompression import TextContent
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange, format_of
+from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange
 from monarch_titan.data.formats.rows import further_row
 from monarch_titan.data.selection.listing import FileListing, IgnoreReason, without_compression
 from monarch_titan.data.selection.manifest import probe
@@ -26,11 +27,7 @@ from monarch_titan.runtime.plurals import plural
 
 CHUNK = 2**20
 
-ANNOUNCED_BYTES = 2**30
-"""The bytes from which a comparison takes long enough to need a line."""
-
-TRAINED = None, IgnoreReason.COPY, IgnoreReason.APPENDED, IgnoreReason.UNFINISHED
-"""The reasons in a listing for a file whose data is trained. The copies of other files do not matter."""
+SILENT_SECONDS = 3.0
 
 
 class _Pair(NamedTuple):
@@ -39,44 +36,89 @@ class _Pair(NamedTuple):
 
 
 def compare_copies(
-    listing: FileListing, options: ReadOptions, compared: Iterable[tuple[int, int]] = ()
+    listing: FileListing,
+    files: Iterable[FileRange],
+    options: ReadOptions,
+    *,
+    compared: Iterable[tuple[int, int]] = (),
+    resumes: bool = False,
 ) -> list[tuple[int, int]]:
-    """Return ``ListedSource.copies``, given the earlier ones. Raises ConfigError if a copy has data of its own."""
-    if options.held_out:  # it is listed anew at each start, and is not trained
-        return []
+    """Return ``ListedSource.copies`` for a source. Raises ConfigError if a copy has data of its own.
+
+    Args:
+        files: those that the source reads.
+        compared: the result of an earlier start.
+    """
+    if options.held_out or not listing.originals:  # validation data is listed anew at each start, and is not trained
+        return [*compared]
     known = set(compared)
-    marks = {pair: (pair.copy.size, probe(pair.copy.path, pair.copy.size)) for pair in _pairs(listing)}
+    marks = {pair: (pair.copy.size, probe(pair.copy.path, pair.copy.size)) for pair in _pairs(listing, files)}
     pairs = [pair for pair, mark in marks.items() if mark not in known]
-    if (size := sum(file.size for pair in pairs for file in pair)) >= ANNOUNCED_BYTES:
-        files = f"{plural(len(pairs), 'file')} such as {pairs[0].copy.path}"
-        skip = "a path without those copies starts sooner"
-        print(f"data: comparing {files} with the originals ({decimal(size)}); {skip}", file=sys.stderr)
-    ended = threading.Event()
-    with ThreadPoolExecutor() as pool:  # reading and decompressing release the GIL
-        try:
-            for pair, is_part in zip(pairs, pool.map(lambda each: _is_start(each, options, ended), pairs), strict=True):
-                if not is_part:
-                    _require_known_rows(pair, listing, options)
-        finally:
-            ended.set()
-            pool.shutdown(cancel_futures=True)
+    if pairs and (found := _first_difference(pairs, options)):
+        pair, difference = found
+        name, other = (listing.found.name(file.path) for file in pair)
+        remedy = "move it away, and put only what it adds into another file" if resumes else "keep only one of the two"
+        raise options.error("hold no copy with data of its own", f"{name}, whose {difference} {other}: {remedy}")
     return sorted(known.union(marks.values()))
 
 
-def _pairs(listing: FileListing) -> Iterator[_Pair]:
-    reasons = {path: reason for path, (reason, _) in listing.ignored.items()}
-    for copy, original in listing.originals.items():
-        if reasons.get(copy) is IgnoreReason.COPY and reasons.get(original) in TRAINED:
-            yield _Pair(_whole(copy), _whole(original))
+def _pairs(listing: FileListing, files: Iterable[FileRange]) -> Iterator[_Pair]:
+    """Yield each copy with the part of a file that is trained in its place."""
+    read = {os.path.normpath(path): FileRange(path, start + size, kind) for path, size, kind, start in files}
+    copies = {path for path, (reason, _) in listing.ignored.items() if reason is IgnoreReason.COPY}
+    for copy in (each for each in listing.originals if each.path in copies):
+        original = listing.originals[copy]
+        while original.path in copies and original in listing.originals:
+            original = listing.originals[original]
+        # A link or a duplicate stands for the file that is read. The copies of other ignored files do not matter.
+        if trained := original if original.path in copies else read.get(os.path.normpath(original.path)):
+            yield _Pair(copy, trained)
 
 
-def _whole(path: str) -> FileRange:
-    kind = format_of(path)
-    assert kind is not None
-    return FileRange(path, os.path.getsize(path), kind)
+def _first_difference(pairs: list[_Pair], options: ReadOptions) -> tuple[_Pair, str] | None:
+    """Return a pair whose copy has data of its own, and words for that data."""
+    ended = threading.Event()
+    with _announced(pairs), ThreadPoolExecutor() as pool:  # reading and decompressing release the GIL
+        try:
+            are_prefixes = pool.map(lambda pair: _is_prefix(pair, options, ended), pairs)
+            for pair, is_prefix in zip(pairs, are_prefixes, strict=True):
+                if difference := _difference(pair, options, is_prefix=is_prefix):
+                    return pair, difference
+        finally:
+            ended.set()
+            pool.shutdown(cancel_futures=True)
+    return None
 
 
-def _is_start(pair: _Pair, options: ReadOptions, ended: threading.Event) -> bool:
+def _difference(pair: _Pair, options: ReadOptions, *, is_prefix: bool) -> str | None:
+    copy, original = pair
+    if is_prefix:
+        # It may have no readable text, as with zstd --long=31. Then only its size can show that it is no copy.
+        if copy.size > original.size and not original.compressed:
+            content = TextContent(copy, options.encoding)
+            if not content.read(0, 1) and content.damage:
+                return "bytes cannot be decompressed, and are more than those of"
+        return None
+    if copy.format not in ROW_FORMATS or original.format not in ROW_FORMATS:
+        return "text differs from"
+    return (place := further_row(copy, original, options)) and f"{place} is not in"
+
+
+@contextlib.contextmanager
+def _announced(pairs: list[_Pair]) -> Generator[None]:
+    """Enclose a comparison, and say what the start waits for if it takes long."""
+    size = decimal(sum(file.size for pair in pairs for file in pair))
+    files = f"{plural(len(pairs), 'file')} such as {pairs[0].copy.path}"
+    line = f"data: comparing {files} with the originals ({size} in all); a path without those copies starts sooner"
+    timer = threading.Timer(SILENT_SECONDS, print, [line], {"file": sys.stderr})
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def _is_prefix(pair: _Pair, options: ReadOptions, ended: threading.Event) -> bool:
     """Return whether a copy's text is its original's, or the start of it, as in an archive that is being written."""
     if without_compression(pair.copy.path) != without_compression(pair.original.path):
         return False
@@ -92,20 +134,9 @@ def _is_start(pair: _Pair, options: ReadOptions, ended: threading.Event) -> bool
 
 
 def _text(file: FileRange, options: ReadOptions) -> Iterator[bytes]:
-    """Yield a file's text without that in which editors differ: the byte order mark and the line ends."""
+    """Yield a file's text without that in which editors differ: the byte order mark, and white space."""
     content = TextContent(file, options.encoding)
     start = len(codecs.BOM_UTF8) if content.read(0, CHUNK).startswith(codecs.BOM_UTF8) else 0
-    chunks = (content.read(offset, CHUNK) for offset in itertools.count(start, CHUNK))
-    return (chunk.replace(b"\r", b"").replace(b"\n", b"") for chunk in itertools.takewhile(bool, chunks))
-
-
-def _require_known_rows(pair: _Pair, listing: FileListing, options: ReadOptions) -> None:
-    name, other = (listing.found.name(file.path) for file in pair)
-    if pair.copy.format not in ROW_FORMATS:
-        problem = f"whose text differs from {other}"
-    elif place := further_row(*pair, options):
-        problem = f"whose {place} is not in {other}"
-    else:
-        return
-    remedy = "move it away, and put what else is to be trained into a file with another name"
-    raise options.error("have no data in a file that is ignored as a copy", f"{name}, {problem}: {remedy}")
+    for chunk in itertools.takewhile(bool, (content.read(each, CHUNK) for each in itertools.count(start, CHUNK))):
+        # Rows that differ are parsed, so they only need what is fast.
+        yield chunk.translate(None, b" \t\r\n") if file.format == "text" else chunk.replace(b"\r", b"")

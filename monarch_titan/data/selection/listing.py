@@ -86,8 +86,8 @@ class FileListing:
     files: list[FileRange] = field(default_factory=list)
     ignored: dict[str, tuple[IgnoreReason, int]] = field(default_factory=dict)
     """Path -> reason and bytes. Those of an LFS pointer are the bytes that it stands for."""
-    originals: dict[str, str] = field(default_factory=dict)
-    """Path -> the namesake whose copy it is taken for. ``copies`` compares the two."""
+    originals: dict[FileRange, FileRange] = field(default_factory=dict)
+    """A file -> the namesake whose copy it is taken for. ``copies`` compares the two."""
     splits: dict[str, str] = field(default_factory=dict)
     """Path -> ``train``, ``validation`` or ``test``, for files of a known format whose names say so."""
     is_dataset: bool = False
@@ -98,10 +98,10 @@ class FileListing:
         self.ignored |= {file.path: (reason, file.size) for file in self.files if which(file)}
         self.files = [file for file in self.files if file.path not in self.ignored]
 
-    def ignore_copies(self, originals: Mapping[str, str]) -> None:
+    def ignore_copies(self, originals: Mapping[FileRange, FileRange]) -> None:
         """Ignore the files that are taken for copies of others."""
         self.originals |= originals
-        self.ignore(IgnoreReason.COPY, lambda file: file.path in originals)
+        self.ignore(IgnoreReason.COPY, lambda file: file in originals)
 
 
 def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = None) -> FileListing:
@@ -190,13 +190,13 @@ def converted_files(
             namesakes.append(file)
 
 
-def _converted_arrays(files: list[FileRange], options: ReadOptions) -> Iterator[tuple[str, str]]:
+def _converted_arrays(files: list[FileRange], options: ReadOptions) -> Iterator[tuple[FileRange, FileRange]]:
     """Yield each JSON array whose rows another of the files has in a second format, and that file."""
     by_path = {file.path: file for file in files}
     for array in (file for file in files if suffixes(file.path) == (".json", "")):
         others = filter(None, (by_path.get(without_format(array.path) + ending) for ending in CONVERTED))
         if other := next((each for each in others if is_json_array(array) and begin_alike(array, each, options)), None):
-            yield array.path, other.path
+            yield array, other
 
 
 def _ignore_duplicates(listing: FileListing) -> None:
@@ -204,7 +204,7 @@ def _ignore_duplicates(listing: FileListing) -> None:
     found = listing.found
     seen = set()
     links = set()
-    forms: dict[str, str] = {}
+    forms: dict[str, FileRange] = {}
     originals = {}
     root = os.path.realpath(found.root)
 
@@ -212,11 +212,11 @@ def _ignore_duplicates(listing: FileListing) -> None:
         return found.links.get(path) or os.path.join(root, found.name(path))
 
     for file in sorted(listing.files, key=lambda file: (file.compressed, file.path in found.links)):
-        first = forms.setdefault(without_compression(file.path), file.path)
+        first = forms.setdefault(without_compression(file.path), file)
         if real(file.path) in seen:
             links.add(file.path)
-        elif first != file.path:
-            originals[file.path] = first
+        elif first != file:
+            originals[file] = first
         seen.add(real(file.path))
     listing.ignore(IgnoreReason.COPY, lambda file: file.path in links)
     listing.ignore_copies(originals)

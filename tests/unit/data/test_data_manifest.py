@@ -4,7 +4,9 @@ import codecs
 import gzip
 import itertools
 import json
+import lzma
 import shutil
+import time
 from dataclasses import replace
 
 import pytest
@@ -168,7 +170,7 @@ def test_copy_that_appears_before_a_resume_is_ignored_unless_it_has_other_rows(r
     assert second.read() == rest
     for rows in OTHER_ROWS.values():
         place = "text differs from" if ".txt" in copy else f"(line|row) {rows.index(C[0]) + 1} is not in"
-        with pytest.raises(ConfigError, match=f"got {copy}, whose {place} {name}: move it away, and put"):
+        with pytest.raises(ConfigError, match=f"got {copy}, whose {place} {name}: move it away, and put only"):
             Start(run, write(data, {copy: FORMS[copy](rows)}), before=second)
 
 
@@ -177,9 +179,9 @@ def test_copy_that_appears_before_a_resume_is_ignored_unless_it_has_other_rows(r
 def test_new_run_is_refused_a_copy_with_other_rows_also_under_torchrun(run, tmp_path, name, copy, case):
     Start(run, data := write(tmp_path / "data", {each: FORMS[each](A) for each in (name, copy)}))
     write(data, {copy: FORMS[copy](OTHER_ROWS[case])})
-    with pytest.raises(ConfigError, match=f"got {copy}, whose .* {name}: move it away"):
+    with pytest.raises(ConfigError, match=f"got {copy}, whose .* {name}: keep only one of the two"):
         Start(run, data)
-    with pytest.raises(ConfigError, match=f"got {copy}, whose .* {name}: move it away"):
+    with pytest.raises(ConfigError, match=f"got {copy}, whose .* {name}: keep only one of the two"):
         next(iter(build(LocalTextDataLoader.Config(dataset_path=str(data)))))
 
 
@@ -191,10 +193,18 @@ def test_run_of_0_7_0_is_refused_an_archive_that_it_has_ignored_despite_further_
 
 LINES = "\n".join(A).encode()
 LONG_ROWS = jsonl(each * 99999 for each in A[:5])
-CHATS = [[{"role": "user", "content": "Q", "name": None}, {"content": each, "role": "assistant"}] for each in A]
+
+
+def call(**arguments):
+    calls = [{"function": {"name": "f", "arguments": arguments}}]
+    return [{"role": "user", "content": "Q"}, {"role": "assistant", "content": None, "tool_calls": calls}]
+
+
+CHATS = [call(x=-1), call(y="a", x=0.5, z=None)]
 
 NO_OTHER_DATA = {
     "CRLF": ("m.txt", LINES, "m.txt.gz", gzip.compress(codecs.BOM_UTF8 + LINES.replace(b"\n", b"\r\n") + b"\n")),
+    "trailing spaces": ("m.txt", LINES, "m.txt.gz", gzip.compress(LINES.replace(b"\n", b" \t\n"))),
     "UTF-16": ("m.txt", LINES.decode().encode("utf-16"), "m.txt.gz", gzip.compress(LINES)),
     "empty rows": ("m.jsonl", jsonl(A), "m.jsonl.gz", gzip.compress(jsonl([*A, "", None]))),
     "shuffled": ("m.jsonl", jsonl(A), "m.jsonl.gz", gzip.compress(jsonl(A[::-1]))),
@@ -216,6 +226,48 @@ def test_copy_that_has_only_other_bytes_or_fewer_rows_is_ignored(tmp_path, case)
     assert [entry.name for entry in check_files(tmp_path).manifest[0].entries] == [name]
 
 
+@pytest.mark.parametrize("chat", [call(x=-2), [CHATS[0][0], CHATS[0][1] | {"reasoning_content": "R"}]])
+def test_copy_is_refused_if_its_chats_differ_only_in_calls_or_reasoning(tmp_path, chat):
+    write(tmp_path, {"m.jsonl": jsonl(CHATS, "messages"), "m.jsonl.gz": gzip.compress(jsonl([chat], "messages"))})
+    with pytest.raises(ConfigError, match="whose line 1 is not in"):
+        check_files(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["m.old", "m.txt"])
+def test_copy_is_compared_with_an_original_that_has_got_another_ending(run, tmp_path, name):
+    first = Start(run, data := write(tmp_path / "data", {"m.jsonl": jsonl(A)}))
+    (data / "m.jsonl").rename(data / name)
+    assert Start(run, write(data, {"m.parquet": parquet(A)}), before=first).read() == A
+
+
+def test_copy_is_compared_with_what_is_trained_and_not_with_an_ignored_excerpt(run, tmp_path):
+    first = Start(run, data := write(tmp_path / "data", {"m.jsonl.gz": gzip.compress(jsonl(A))}))
+    write(data, {"m.jsonl": jsonl(A[:5]), "m.jsonl.xz": lzma.compress(jsonl(A))})
+    assert Start(run, data, before=first).read() == A
+    append(data / "m.jsonl.gz", gzip.compress(jsonl(C)))
+    with pytest.raises(ConfigError, match=r"got m\.jsonl, whose line 13 is not in m\.jsonl\.gz"):
+        Start(run, write(data, {"m.jsonl": jsonl(A + C)}), before=first)
+
+
+def test_long_comparison_says_what_the_start_waits_for(tmp_path, monkeypatch, capsys):
+    def wait_for_line(*_):
+        deadline = time.monotonic() + 30
+        while not printed[-1] and time.monotonic() < deadline:
+            printed.append(capsys.readouterr().err)
+
+    printed = [""]
+    monkeypatch.setattr(copies, "SILENT_SECONDS", 0)
+    monkeypatch.setattr(copies, "further_row", wait_for_line)
+    check_files(write(tmp_path, {each: FORMS[each](A) for each in ("m.jsonl", "m.json")}))
+    assert f"comparing 1 file such as {tmp_path}/m.json with" in printed[-1]
+
+
+def test_archive_that_cannot_be_decompressed_is_refused_only_if_it_is_larger_than_the_plain_file(tmp_path):
+    check_files(write(tmp_path, {"m.jsonl": jsonl(A), "m.jsonl.gz": bytes(100)}))
+    with pytest.raises(ConfigError, match=r"got m\.jsonl\.gz, whose bytes cannot be decompressed, and are more"):
+        check_files(write(tmp_path, {"m.jsonl.gz": jsonl(A + C)}))
+
+
 def test_archive_beside_a_link_to_another_file_is_compared(tmp_path):
     write(tmp_path, {"a.jsonl": jsonl(A), "b.jsonl.gz": gzip.compress(jsonl(B))})
     (tmp_path / "b.jsonl").symlink_to("a.jsonl")
@@ -228,18 +280,15 @@ def test_array_is_read_if_the_pattern_leaves_out_its_other_format(run, tmp_path)
     assert Start(run, data / "*.json").read() == A + B
 
 
-def test_run_compares_a_copy_once_and_knows_it_after_its_original_is_renamed(run, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(copies, "ANNOUNCED_BYTES", 1)
+def test_run_compares_a_copy_once_and_knows_it_after_its_original_is_renamed(run, tmp_path, monkeypatch):
     data = write(tmp_path / "data", {each: FORMS[each](A) for each in ("m.jsonl", "m.jsonl.gz")})
     first = Start(run, data)
-    assert f"comparing 1 file such as {data}/m.jsonl.gz with" in capsys.readouterr().err
     first.inventory.manifest[:] = read_manifest(str(write_manifest(run, first.inventory.manifest)))
     moved = shutil.copytree(data, tmp_path / "moved", copy_function=shutil.copy)
     monkeypatch.delattr(copies, "TextContent")
     assert Start(run, moved, before=first).read() == A
     (moved / "m.jsonl").rename(moved / "n.jsonl")
     assert Start(run, moved, before=first).read() == A
-    assert not capsys.readouterr().err
 
 
 def test_copy_of_a_file_that_has_grown_is_not_trained_again(run, data):
