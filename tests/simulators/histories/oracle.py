@@ -81,7 +81,10 @@ class Oracle:
         self._passes_of[reading.replica][number] = True
         if self._fragments > 1:
             uncommitted = numpy.flatnonzero(reading.uncommitted)
-            self._lines[number] = self._lines[uncommitted[-1]] if len(uncommitted) else number
+            line = self._lines[uncommitted[-1]] if len(uncommitted) else number
+            # Two replicas may start from the checkpoint of one. Each of them can then lose its own weights.
+            taken = {self._lines[last] for replica, last in self._last_pass.items() if replica != reading.replica}
+            self._lines[number] = number if line in taken else line
             self._last_pass[reading.replica] = number
             if self.is_damaged and reading.own[:, 0].any():  # the fault may have come before this pass
                 self.note_damage(reading.replica)

@@ -194,6 +194,11 @@ FOUND = {
         Fault("scale", 2, "ReplicaFailed", skip=1, replicas=2),
         options={"monarch.num_replicas": 1, "monarch.max_replicas": 2, "monarch.recovery.backoff_seconds": 20},
     ),
+    "two replicas begin from the uncommitted fragment of one, which then heals": FaultHistory(
+        options=PAIR | FRAGMENTS | SHORT | {"training.steps": 24, "monarch.missed_steps": "drop"},
+        faults=[Fault("kill", 3, of=1), Fault("cut_power", 7, of=0), Fault("kill", 8, of=0)],
+        timing=Timing(start=10, disk=0.01),
+    ),
 }
 
 
