@@ -32,7 +32,9 @@ class Echo(Actor):
 START
 names = {{each.laddr for each in psutil.Process().net_connections("unix") if each.laddr.startswith("@")}}
 subprocess.run([sys.executable, {other_user.__file__!r}, *names])
-assert len(this_host().spawn_procs().spawn("echo", Echo).echo.call_one(10**7).get(timeout=60)) == 10**7
+procs = this_host().spawn_procs()
+assert len(procs.spawn("echo", Echo).echo.call_one(10**7).get(timeout=60)) == 10**7
+procs.stop().get(timeout=60)  # Monarch may exit with 1 if a process ends while its exit handler stops the host
 """
 
 
