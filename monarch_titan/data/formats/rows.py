@@ -19,7 +19,8 @@ READERS = {"jsonl": JsonLines, "parquet": ParquetRows, "arrow": ArrowRows}
 
 SEARCHED_ROWS = 100
 
-CHAT_KEYS = "role", "content", REASONING, CALLS
+COMPARED_KEYS = "role", "content", REASONING, CALLS
+"""The keys of a message that tell two chats apart."""
 
 
 def open_rows(file: FileRange, options: ReadOptions) -> DataFile:
@@ -79,7 +80,7 @@ def _first_content(file: FileRange, options: ReadOptions) -> Hashable:
 def _content(row: Document) -> Hashable:
     """Return what stays of a row when it is converted to another format, or None if it is unusable."""
     if isinstance(row, ChatRow):
-        return _frozen([row.tools, *([message.get(key) for key in CHAT_KEYS] for message in row.messages)])
+        return _frozen([row.tools, *([message.get(key) for key in COMPARED_KEYS] for message in row.messages)])
     return row if isinstance(row, str) else None
 
 
@@ -89,4 +90,5 @@ def _frozen(value: Any) -> Hashable:
         return frozenset((key, _frozen(item)) for key, item in value.items() if item is not None)
     if isinstance(value, list):
         return tuple(map(_frozen, value))
-    return str(value).removesuffix(".0") if isinstance(value, int | float) else value  # -1 and -2 have the same hash
+    # Numbers become text, because -1 and -2 have the same hash. A table may have turned 1 into 1.0.
+    return str(value).removesuffix(".0") if isinstance(value, int | float) else value

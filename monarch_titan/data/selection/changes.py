@@ -119,16 +119,15 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     listing = list_files(path, options, tokens=old_files[0].has_tokens)
     paths, edited = _locate(before, path, listing, options)
     entries = [_as_found(entry, paths[entry.name], listing, edited=entry.name in edited) for entry in before.entries]
+    known = {paths[entry.name]: FileRange(paths[entry.name], entry.end, entry.format) for entry in before.entries}
     # A JSON array was once ignored in a folder, so it may be new to a run whose tokenizer cannot render chats.
-    known = {*paths.values()}
     arrays = [file for file in listing.files if file.path not in known and is_json_array(file)]
     first = FileRange(paths[before.entries[0].name], *old_files[0][1:])
     if arrays and not is_chat(first_row(first, options)):
         listing.ignore(IgnoreReason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
     appended = _appended(entries, listing, options)
-    whole = {paths[entry.name]: FileRange(paths[entry.name], entry.end, entry.format) for entry in before.entries}
-    _keep_new_files(before, whole, listing)
-    listing.ignore_copies({second: first for first, second in converted_files(listing.files, options, whole.values())})
+    _keep_new_files(before, known, listing)
+    listing.ignore_copies({second: first for first, second in converted_files(listing.files, options, known.values())})
     new = _finished([*appended, *listing.files], listing)
     if before.indexed:
         listing.ignored |= {file.path: (IgnoreReason.EARLIER, file.size) for file in new}
