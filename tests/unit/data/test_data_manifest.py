@@ -18,6 +18,7 @@ from monarch_titan.data.selection import copies
 from monarch_titan.data.selection.manifest import read_manifest, write_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
+from monarch_titan.plugin.start_check import without_starting
 from monarch_titan.resume.data import list_data
 from monarch_titan.stored.data_files import released_files
 from monarch_titan.titan.text_loader import LocalTextDataLoader
@@ -183,6 +184,13 @@ def test_new_run_is_refused_a_copy_with_other_rows_also_under_torchrun(run, tmp_
         Start(run, data)
     with pytest.raises(ConfigError, match=f"got {copy}, whose .* {name}: keep only one of the two"):
         next(iter(build(LocalTextDataLoader.Config(dataset_path=str(data)))))
+
+
+def test_check_of_a_start_compares_the_copies(run, tmp_path):
+    data = write(tmp_path / "data", {"m.jsonl": jsonl(A), "m.jsonl.gz": gzip.compress(jsonl(A + C))})
+    config = load("llama3_debug", f"dump_folder={run}", f"dataloader.dataset_path={data}")
+    with without_starting(config) as start, pytest.raises(ConfigError, match="whose line 13 is not in"):
+        start.check_job()
 
 
 def test_run_of_0_7_0_is_refused_an_archive_that_it_has_ignored_despite_further_rows(tmp_path):
