@@ -209,7 +209,10 @@ class DiLoCo(PeerSync):
 
     def count_steps(self, steps: int, *, trained: bool) -> None:
         self._steps += steps
-        self._batches.uncounted_steps += steps * self._step_share if trained else 0
+        # A replica that heals at the start of a delay trains in a shard that a peer still owns. Those batches come
+        # again after the outer step, and count then.
+        if trained and self._consumed.reads(self._batches.present.shard):
+            self._batches.uncounted_steps += steps * self._step_share
         self._synced_fragments = 0
         for fragment in self.fragments:
             fragment.steps += steps

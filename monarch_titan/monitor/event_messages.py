@@ -375,9 +375,10 @@ def _not_committed(event: events.OuterStep, run: RunState) -> Lines:
 
 
 def _make_up(event: events.OuterStep, run: RunState) -> Lines:
-    """Yield a line for the first of a series. With fewer replicas or hosts, a synchronous run repeats steps often."""
+    """Yield a line for the first of a series. A synchronous run that lacks replicas, hosts or data repeats often."""
     last = run.last_make_up
-    is_short = event.participants < run.planned_replicas or bool(run.started and run.started.planned_step_tokens)
+    with_data = event.participants - len(run.trained.idle_replicas)
+    is_short = with_data < run.planned_replicas or bool(run.started and run.started.planned_step_tokens)
     is_series = last is not None and last.participants == event.participants and is_short
     if last is not None and event.outer_step <= last.outer_step + (QUIET_WINDOWS if is_series else 0):
         return

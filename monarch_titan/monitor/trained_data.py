@@ -86,6 +86,8 @@ class TrainedData:
         self._windows: dict[int, _Window] = {}
         self._idle_ranks: dict[int, int] = {}
         self._idle_since: int | None = None
+        """A step, with ``_repeated_steps`` added: the numbers go back while the peers make up for idle replicas."""
+        self._repeated_steps = 0
         self.has_idled_long = False
         """Whether most ranks have been without data for ``LONG_IDLE_STEPS``."""
         self.has_padding = False
@@ -175,7 +177,7 @@ class TrainedData:
 
     def idles_long_at(self, step: int) -> bool:
         """Return whether ``has_idled_long`` becomes true with this step."""
-        is_long = self._idle_since is not None and step - self._idle_since >= LONG_IDLE_STEPS
+        is_long = self._idle_since is not None and step + self._repeated_steps - self._idle_since >= LONG_IDLE_STEPS
         return is_long and not self.has_idled_long
 
     def __call__(self, event: events.Event) -> None:
@@ -201,6 +203,7 @@ class TrainedData:
             case events.DataLeft():
                 self.has_left_data = True
             case events.OuterStep(committed=True):
+                self._repeated_steps = event.repeated_steps
                 self._add_outer_step(event)
         if isinstance(event, events.Step | events.StepPadded):
             self.has_idled_long |= self.idles_long_at(event.step)
@@ -251,7 +254,7 @@ class TrainedData:
         if 2 * sum(self._idle_ranks.values()) <= self._ranks:
             self._idle_since = None
         elif self._idle_since is None:
-            self._idle_since = event.step
+            self._idle_since = event.step + self._repeated_steps
 
     def _add_skip(self, event: events.BatchesSkipped) -> None:
         shard = self._shard(event.shard)

@@ -58,6 +58,7 @@ class SumAttempt:
         same_step: bool = False,
     ) -> None:
         self._consumed = consumed
+        self._ended_shards = sum(consumed.ended)
         self.same_step = same_step
         self.steps_to_train = 0
         """After a RETRY, the steps by which this member has to catch up first."""
@@ -107,7 +108,12 @@ class SumAttempt:
     def window(self, outcome: AttemptOutcome) -> WindowWork:
         """Return the work of all members, once the attempt has committed."""
         rows = [MemberWork(*row) for row in self.buffer["work"].view(-1, len(self.work)).tolist()]
-        return WindowWork.of(rows, self._consumed.ended.count(False), is_dropped=outcome is AttemptOutcome.DROPPED)
+        return WindowWork.of(
+            rows,
+            self._consumed.readers_with_data(),
+            is_dropped=outcome is AttemptOutcome.DROPPED,
+            ends_shard=sum(self._consumed.ended) > self._ended_shards,
+        )
 
     def _steps_cut(self) -> set[int]:
         """Return the members' values of ``steps_cut`` if they have to be equal."""

@@ -352,12 +352,8 @@ class PeerSync(ReplicaSync):
 
     def _begin_attempt(self, request: GlobalRequest, *, contributes: bool, trained: float) -> SumAttempt:
         self._in_quorum = False
-        present = self._batches.present
-        lacks_data = present.ended or self._consumed.ended[present.shard]
-        work = MemberWork(
-            planned=request.replicas, position=self._clock.position, trained=trained, lacks_data=lacks_data
-        )
-        position = present.position()
+        work = MemberWork(planned=request.replicas, position=self._clock.position, trained=trained)
+        position = self._batches.present.position()
         if len(self._consumed.counts) > 1:
             self._manager.announce_position(position.shard, position.drawn, position.state)
         return SumAttempt(

@@ -127,6 +127,10 @@ class CommittedBatches:
         """Return whether this replica owns a shard."""
         return self.owners.by_shard[shard] == self.replica
 
+    def readers_with_data(self) -> set[int]:
+        """Return the replicas that own a shard which has not ended."""
+        return {reader for reader, ended in zip(self.owners.by_shard, self.ended, strict=True) if not ended}
+
     def write(
         self, tail: torch.Tensor, shard: int, drawn: int, ended: bool = False, request: GlobalRequest = NO_REQUEST
     ) -> None:

@@ -4,13 +4,14 @@ A *position* is a place in the plan: that of the learning-rate schedule, where t
 of all planned replicas. Each member adds its trained steps to the outer step's sum, so all reach the same count. Once a
 whole window is missing, the position goes back by a window, and the weights stay. The rest is repeated at the end.
 
-Steps are counted, and not batches: a trainer may ramp up its batch, or read data of its own.
+Steps are counted, and not batches: a trainer may ramp up its batch, or read data of its own. A replica whose data has
+ended misses its steps too, so its peers train on until the plan is met or all data has ended.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -29,7 +30,6 @@ class MemberWork(NamedTuple):
     position: float
     trained: float
     """Its steps that no outer step has counted. With a fixed global batch, one step may count as several."""
-    lacks_data: float
 
 
 class WindowWork(NamedTuple):
@@ -38,19 +38,23 @@ class WindowWork(NamedTuple):
     position: int
     trained: float
     planned: int
-    """The replicas that should have trained. One without data owes nothing."""
-    present: int
+    """The replicas that should have trained."""
+    with_data: int
+    """The members that have data for the next window."""
+    ends_shard: bool = False
 
     @classmethod
-    def of(cls, rows: Sequence[MemberWork], unread_shards: int, *, is_dropped: bool) -> WindowWork:
-        members = [each for each in rows if each.planned]
-        with_data = [each for each in members if not each.lacks_data]
-        planned = round(min(each.planned for each in members)) - (len(members) - len(with_data))
+    def of(
+        cls, rows: Sequence[MemberWork], readers: Collection[int], *, is_dropped: bool, ends_shard: bool
+    ) -> WindowWork:
+        """Add up the rows of all replicas. ``readers``: those that own a shard which has not ended."""
+        members = {replica: each for replica, each in enumerate(rows) if each.planned}
         return cls(
-            position=round(max(each.position for each in members)),
-            trained=0.0 if is_dropped else sum(each.trained for each in with_data),
-            planned=max(0, min(planned, unread_shards)),
-            present=len(with_data),
+            position=round(max(each.position for each in members.values())),
+            trained=0.0 if is_dropped else sum(each.trained for each in members.values()),
+            planned=round(min(each.planned for each in members.values())),
+            with_data=sum(replica in readers for replica in members),
+            ends_shard=ends_shard,
         )
 
 
@@ -72,13 +76,13 @@ class MissedSteps:
         """Add a committed window. Further replicas make up for earlier losses, but earn no credit for later ones."""
         steps = window.position - self.counted
         self.counted = window.position
-        if not window.planned:
-            return
         trained = window.trained / window.planned
         self.owed = max(min(0.0, self.owed), self.owed + steps - trained)
         if steps > 0:
-            self.rate = min(1.0, max(trained / steps, window.present / window.planned)) or 1.0
-            self.empty_ends = self.empty_ends + 1 if is_last and not trained else 0
+            self.rate = min(1.0, max(trained / steps, window.with_data / window.planned)) or 1.0
+            # Shards of equal length may end one after the other in the last window, each without a step.
+            is_empty = is_last and not (trained or window.ends_shard)
+            self.empty_ends = self.empty_ends + 1 if is_empty else 0
 
     def due(self, interval: int, steps_left: int) -> int:
         """Return the steps to repeat now, of which the caller may take fewer.

@@ -119,7 +119,7 @@ def inner_step(model, optimizers, loss, rate):
 
 def go_back(missed, trained, step, variant, replicas):
     """Count a window with each replica's ``trained`` steps, and return the step after which the run continues."""
-    window = WindowWork(step, sum(trained), planned=len(trained), present=len(trained))
+    window = WindowWork(step, sum(trained), planned=len(trained), with_data=len(trained))
     missed.count(window, is_last=step == variant.steps)
     missed.repeat(steps := min(missed.due(variant.sync_steps, variant.steps - step), variant.sync_steps))
     for replica in replicas:

@@ -61,12 +61,20 @@ def draw(seed):
     is_local = rng.random() < 0.2
     faults = _faults(rng, options, timing, is_local=is_local)
     if "dataloader.lengths" in options:
-        options["training.steps"] *= 6  # the data ends the run
+        _choose_end(rng, options)
     if rng.random() < 0.2:
         options["torchtitan.config"] = "plain_job"
     return FaultHistory(
         options=options, faults=faults, timing=timing, is_local=is_local, is_full=seed % 3 == 0, seed=seed
     )
+
+
+def _choose_end(rng, options):
+    """Let the data end the run, or make the data longer than the plan, so that only some shards end."""
+    if rng.random() < 0.5:
+        options["training.steps"] *= 6
+    else:
+        options["dataloader.lengths"] = [round(1.5 * length) for length in options["dataloader.lengths"]]
 
 
 def _is_synchronous(options):

@@ -214,9 +214,7 @@ class Oracle:
         passes = [self.passes[each + 1] for each in numpy.flatnonzero(reading.global_[:, 1:].any(0))]
         batches = len({(each.shard, each.batch) for each in passes})
         steps = self._config.training.steps
-        least = min(self._plans) * (steps - 1)
-        if lengths:  # a replica without data owes nothing, but one batch in each step is always possible
-            least = min(steps - 1 - options.applied_delay, sum(lengths))
+        least = min(min(self._plans) * steps, sum(lengths) if lengths else math.inf)
         window = options.sync_steps if reading.has_windows else 1
         if not least <= batches <= max(self._plans) * (steps + window):
             self._broken("planned batches", f"{batches} in {steps} steps of {sorted(self._plans)} replicas")

@@ -116,15 +116,17 @@ def test_skipped_batches_do_not_count(run):
     assert " 128 tokens trained " in trained(run, CHECKPOINTS, "monarch.skip_data=[4,3]")
 
 
+@pytest.mark.parametrize("missed_steps", ["make_up", "drop"])
 @pytest.mark.parametrize("method", ["diloco", "none"])
-def test_one_pass_counts_no_padding_and_says_once_that_most_ranks_idle(run, tmp_path, method):
+def test_one_pass_counts_no_padding_and_says_once_that_most_ranks_idle(run, tmp_path, method, missed_steps):
     (tmp_path / "texts").mkdir()
     for name, length in {"a": 250, "b": 9, "c": 20}.items():
         (tmp_path / "texts" / f"{name}.txt").write_text(name * length)
     options = f"dataloader.dataset_path='{tmp_path}/texts'", f"fault_tolerance.semi_sync_method={method}"
-    text = trained(run, *TEXTS, *options, "monarch.num_replicas=3")
+    text = trained(run, *TEXTS, *options, "monarch.num_replicas=3", f"monarch.missed_steps={missed_steps}")
     assert "282 tokens trained, 1,878 fewer than the planned 2,160: the data has ended All data is trained" in text
     assert text.count("most ranks have had no data for 20 steps") == 1
+    assert text.count("to make up for missed steps") <= 2
 
 
 @pytest.mark.parametrize(("lengths", "is_left"), [("[4,6]", False), ("[4,7]", True)])

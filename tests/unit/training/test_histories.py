@@ -109,6 +109,22 @@ FOUND = {
         timing=Timing(step=0.5, start=0.3, exchange=0.05),
         is_local=True,
     ),
+    "a replica heals in a delay while a peer owns its shard": FaultHistory(
+        options=PAIR | FRAGMENTS | DELAY | {"fault_tolerance.sync_steps": 12, "training.steps": 72},
+        faults=[Fault("lose_host", 2, of=1, seconds=140)],
+    ),
+    "a shard ends while another is unread": FaultHistory(
+        options={"monarch.num_replicas": 1, "monarch.max_replicas": 2, "fault_tolerance.sync_steps": 12}
+        | {"training.steps": 77, "dataloader.lengths": [52, 52]}
+    ),
+    "a shard ends while the replica that was down is behind in its own": FaultHistory(
+        options=PAIR | {"training.steps": 100, "dataloader.lengths": [100, 100]},
+        faults=[Fault("lose_host", 2, of=1, seconds=70)],
+    ),
+    "shards end one after the other in the last window": FaultHistory(
+        options={"monarch.num_replicas": 1, "monarch.max_replicas": 5}
+        | {"training.steps": 10, "dataloader.lengths": [1, 0, 0, 0, 20]}
+    ),
     "damage after outer steps without data": FaultHistory(
         options=PAIR
         | USER_CODE
