@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from rich.filesize import decimal
@@ -15,7 +15,7 @@ from monarch_titan.data.documents import TO_CHANGE_DATA
 from monarch_titan.data.file_ranges import suffixes
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.changes import SourceAtStart, holds, list_again, list_new
-from monarch_titan.data.selection.copies import compare_copies
+from monarch_titan.data.selection.copies import ReadFile, compare_copies, refuse_twins
 from monarch_titan.data.selection.listing import FileListing, list_files
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry
 from monarch_titan.data.selection.search import absolute
@@ -53,18 +53,23 @@ class DataInventory:
 
 
 def take_inventory(
-    sources: Sequence[ConfiguredSource], before: Sequence[ListedSource] = (), *, compares_copies: bool = False
+    sources: Sequence[ConfiguredSource],
+    before: Sequence[ListedSource] = (),
+    *,
+    compared: Collection[tuple[int, int]] | None = None,
 ) -> DataInventory:
     """List the files, check their permissions and headers, and sample their content. Raises ConfigError.
 
     Args:
         before: the manifest of the checkpoint to resume from.
-        compares_copies: whether to make sure of the training files that are ignored as copies, which reads them whole.
+        compared: the ``ListedSource.copies`` of other dataloaders. Unless it is None, all further copies and namesakes
+            are compared, which reads them whole.
     """
     listings = _Listings(sources)
     numbers = _match(before, listings)
     pairs = [*zip(before, numbers, strict=True), *((None, n) for n in range(len(sources)) if n not in numbers)]
     inventory = DataInventory(manifest=[], lines=[], owners={}, first_files=[])
+    read: list[ReadFile] = []
     for earlier, number in pairs:
         if number is None or not sources[number].weight:
             source = earlier or ListedSource(path=listings.path(number or 0))
@@ -79,10 +84,14 @@ def take_inventory(
             known = 0 if is_new else len(listed.source.entries) - listed.added
             _refuse_known(sources[number], listed.source.entries[known:], (e for e in before if e is not earlier))
             _add(inventory, sources[number], replace(listed, source=replace(listed.source, number=number)), known)
-            if compares_copies:  # it is slow, so it comes after the other checks
+            if compared is not None:  # it is slow, so it comes after the other checks
                 last = inventory.manifest[-1]
-                copies = compare_copies(listed.listing, last.files(), options, compared=last.copies, resumes=not is_new)
+                files = last.files()
+                passed = *last.copies, *compared
+                copies = compare_copies(listed.listing, files, options, compared=passed, resumes=not is_new)
                 inventory.manifest[-1] = replace(last, copies=copies)
+                read += (ReadFile(file, options, index >= known) for index, file in enumerate(files))
+    refuse_twins(read)
     return inventory
 
 

@@ -63,6 +63,11 @@ def further_row(file: FileRange, other: FileRange, options: ReadOptions) -> str 
     return None
 
 
+def repeats(file: FileRange, other: FileRange, options: ReadOptions) -> bool:
+    """Return whether a file has usable rows, and another file has all of them in any order."""
+    return _first_content(file, options) is not None and further_row(file, other, options) is None
+
+
 def _hashes(block: DocumentBlock) -> dict[int, int]:
     contents = enumerate(_content(block.read(row)) for row in range(block.documents))
     return {row: hash(content) for row, content in contents if content is not None}

@@ -35,7 +35,7 @@ from monarch_titan.data.formats import table_formats, text_formats
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.formats.rows import is_chat, open_rows
 from monarch_titan.data.selection.ambiguity import refusal
-from monarch_titan.data.selection.copies import compare_copies
+from monarch_titan.data.selection.copies import ReadFile, compare_copies, refuse_twins
 from monarch_titan.data.selection.listing import FileListing, list_files
 from monarch_titan.data.selection.manifest import ListedSource, probe
 
@@ -136,6 +136,7 @@ class Corpus:
             if (error := refusal(self.path, self._unchecked, self.options)) is not None:
                 raise error
             compare_copies(self._unchecked, self._unchecked.files, self.options)
+            refuse_twins(ReadFile(file, self.options) for file in self._unchecked.files)
             self._unchecked = None
 
     def resume_from(self, saved: object) -> None:

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from monarch_titan.data.decompression import bom_encoding
+from monarch_titan.data.decompression import TextContent, bom_encoding
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
 from monarch_titan.data.file_ranges import FileRange, first_bytes
 from monarch_titan.data.formats.json_array import is_json_array
@@ -197,18 +197,27 @@ def _as_found(entry: ManifestEntry, path: str, listing: FileListing, *, edited: 
 
 
 def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadOptions) -> list[FileRange]:
-    """Return the bytes that were appended to plain text and JSON Lines. Those of other files are ignored."""
+    """Return the bytes that were appended to files. Raises ConfigError if they cannot be read by themselves."""
     files = []
     for entry in {entry.name: entry for entry in entries}.values():
         path = os.path.join(listing.found.root, entry.name)
         if size := os.path.getsize(path) - entry.end:
             file = FileRange(path, size, entry.format, entry.end)
-            wide = (bom_encoding(first_bytes(path, 4)) or options.encoding).lower().startswith(("utf-16", "utf-32"))
-            if file.format in ("text", "jsonl") and not (file.compressed or wide):
-                files.append(file)
-            else:
-                listing.ignored[path] = IgnoreReason.APPENDED, size
+            if not _reads_by_itself(file, options):
+                problem = f"{entry.name} has grown, and its new bytes cannot be read by themselves"
+                remedy = f"cut it back to {entry.end} bytes, and put the new data into another file; {TO_CHANGE_DATA}"
+                raise options.error("hold the data of the checkpoint", f"a source where {problem} ({remedy})")
+            files.append(file)
     return files
+
+
+def _reads_by_itself(appended: FileRange, options: ReadOptions) -> bool:
+    """Return whether bytes are further lines, or a further compressed stream as from ``gzip >>``."""
+    encoding = bom_encoding(first_bytes(appended.path, 4)) or options.encoding
+    if appended.format not in ("text", "jsonl") or encoding.lower().startswith(("utf-16", "utf-32")):
+        return False
+    content = TextContent(appended, options.encoding)
+    return not appended.compressed or bool(content.read(0, 1)) or not content.damage
 
 
 def _keep_new_files(before: ListedSource, known: Mapping[str, FileRange], listing: FileListing) -> None:

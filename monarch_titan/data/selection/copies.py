@@ -1,6 +1,7 @@
 """Compare each file that is ignored as a copy with its original, so that no data is left out for its name alone.
 
 That takes a pass over both files. So a run does it once, and its manifest records the copies that have passed.
+Namesakes that are both read are compared too, so that no rows are trained twice because of their format.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import itertools
 import os
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
@@ -20,8 +22,8 @@ from rich.filesize import decimal
 from monarch_titan.data.decompression import TextContent
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange
-from monarch_titan.data.formats.rows import further_row
-from monarch_titan.data.selection.listing import FileListing, IgnoreReason, without_compression
+from monarch_titan.data.formats.rows import further_row, repeats
+from monarch_titan.data.selection.listing import FileListing, IgnoreReason, without_compression, without_format
 from monarch_titan.data.selection.manifest import probe
 from monarch_titan.runtime.plurals import plural
 
@@ -33,6 +35,15 @@ SILENT_SECONDS = 3.0
 class _Pair(NamedTuple):
     copy: FileRange
     original: FileRange
+
+
+class ReadFile(NamedTuple):
+    """A file that a source reads."""
+
+    file: FileRange
+    options: ReadOptions
+    is_new: bool = True
+    """Whether no earlier start of the run has listed it."""
 
 
 def compare_copies(
@@ -49,7 +60,7 @@ def compare_copies(
         files: those that the source reads.
         compared: the result of an earlier start.
     """
-    if options.held_out or not listing.originals:  # validation data is listed anew at each start, and is not trained
+    if not listing.originals:
         return [*compared]
     known = set(compared)
     marks = {pair: (pair.copy.size, probe(pair.copy.path, pair.copy.size)) for pair in _pairs(listing, files)}
@@ -60,6 +71,29 @@ def compare_copies(
         remedy = "move it away, and put only what it adds into another file" if resumes else "keep only one of the two"
         raise options.error("hold no copy with data of its own", f"{name}, whose {difference} {other}: {remedy}")
     return sorted(known.union(marks.values()))
+
+
+def refuse_twins(files: Iterable[ReadFile]) -> None:
+    """Raise ConfigError if a new file and its namesake are both read, and one has only rows of the other.
+
+    The listing tells such a copy by its first row, so it misses a shuffled one, and one in another source.
+    """
+    by_name: defaultdict[tuple[str, str], list[ReadFile]] = defaultdict(list)
+    for each in files:
+        if each.file.format in ROW_FORMATS and not each.file.start:
+            by_name[without_format(os.path.abspath(each.file.path)), each.options.text_field].append(each)
+    pairs = {
+        _Pair(first.file, second.file): first.options
+        for namesakes in by_name.values()
+        for first, second in itertools.combinations(namesakes, 2)
+        if first.is_new or second.is_new
+    }
+    with _announced([*pairs]) if pairs else contextlib.nullcontext():
+        for pair, options in pairs.items():
+            for copy, original in itertools.permutations(pair):
+                if repeats(copy, original, options):
+                    value = f"{copy.path!r}, all of whose rows are in {original.path!r}: select only one of the two"
+                    raise options.error("hold no rows that are also read in another format", value)
 
 
 def _pairs(listing: FileListing, files: Iterable[FileRange]) -> Iterator[_Pair]:

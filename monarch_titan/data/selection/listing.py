@@ -73,7 +73,6 @@ class IgnoreReason(enum.StrEnum):
     TEXT = "text beside tokens"
     CHATS = "chats beside text"
     SPLIT = "another split"
-    APPENDED = "appended to a file that cannot grow"
     UNFINISHED = "an unfinished last line"
     EARLIER = "not read when the run began"
 

@@ -1,5 +1,6 @@
 """Data that changes during a run, or between two starts, is read once or refused in one line."""
 
+import bz2
 import codecs
 import gzip
 import itertools
@@ -9,6 +10,7 @@ import shutil
 import time
 from dataclasses import replace
 
+import pyarrow
 import pytest
 
 from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN
@@ -253,8 +255,9 @@ def test_copy_is_compared_with_what_is_trained_and_not_with_an_ignored_excerpt(r
     write(data, {"m.jsonl": jsonl(A[:5]), "m.jsonl.xz": lzma.compress(jsonl(A))})
     assert Start(run, data, before=first).read() == A
     append(data / "m.jsonl.gz", gzip.compress(jsonl(C)))
-    with pytest.raises(ConfigError, match=r"got m\.jsonl, whose line 13 is not in m\.jsonl\.gz"):
-        Start(run, write(data, {"m.jsonl": jsonl(A + C)}), before=first)
+    assert Start(run, write(data, {"m.jsonl": jsonl(A + C)}), before=first).read() == A + C
+    with pytest.raises(ConfigError, match=r"got m\.jsonl, whose line 25 is not in m\.jsonl\.gz"):
+        Start(run, write(data, {"m.jsonl": jsonl(A + C + B)}), before=first)
 
 
 def test_long_comparison_says_what_the_start_waits_for(tmp_path, monkeypatch, capsys):
@@ -286,6 +289,39 @@ def test_archive_beside_a_link_to_another_file_is_compared(tmp_path):
 def test_array_is_read_if_the_pattern_leaves_out_its_other_format(run, tmp_path):
     data = write(tmp_path / "data", {"m.json": FORMS["m.json"](A), "m.jsonl": jsonl(A), "n.json": FORMS["m.json"](B)})
     assert Start(run, data / "*.json").read() == A + B
+
+
+@pytest.mark.parametrize("name", ["m.parquet", "m.json"])
+@pytest.mark.parametrize("rows", [A[::-1], A[3:], B + A], ids=["shuffled", "a part", "more"])
+def test_namesake_with_the_same_rows_in_another_order_is_refused(run, tmp_path, name, rows):
+    first = Start(run, data := write(tmp_path / "data", {"m.jsonl": jsonl(A)}))
+    write(data, {name: FORMS[name](rows)})
+    for before in (None, first):
+        with pytest.raises(ConfigError, match="must hold no rows that are also read in another format"):
+            Start(run, data, before=before)
+    with pytest.raises(ConfigError, match="must hold no rows that are also read in another format"):
+        next(iter(build(LocalTextDataLoader.Config(dataset_path=str(data)))))
+
+
+def test_namesakes_with_other_rows_are_both_trained_and_compared_once(run, tmp_path, monkeypatch):
+    first = Start(run, data := write(tmp_path / "data", {"m.jsonl": jsonl(A), "m.parquet": parquet(B + A[:1])}))
+    monkeypatch.delattr(copies, "repeats")
+    assert Start(run, data, before=first).read() == A + B + A[:1]
+
+
+@pytest.mark.parametrize("name", ["m.json", "m.jsonl.gz", "m.parquet"])
+def test_copy_in_another_source_is_refused(tmp_path, name):
+    write(tmp_path, {each: FORMS[each](A) for each in ("m.jsonl", name)})
+    sources = [Source(path=f"{tmp_path}/*{each[1:]}") for each in ("m.jsonl", name)]
+    with pytest.raises(ConfigError, match=f"all of whose rows are in .*{name}"):
+        check_files(None, sources=sources)
+
+
+def test_copy_of_validation_data_is_compared(run, tmp_path):
+    write(tmp_path, {"a/m.jsonl": jsonl(A), "b/m.jsonl": jsonl(B), "b/m.jsonl.gz": gzip.compress(jsonl(B + C))})
+    paths = f"dataloader.dataset_path={tmp_path}/a", f"validator.dataloader.dataset_path={tmp_path}/b"
+    with pytest.raises(ConfigError, match=r"^validator\..* whose line 13 is not in"):
+        list_data(load("llama3_debug", f"dump_folder={run}", "validator.enable=true", *paths), compares_copies=True)
 
 
 def test_run_compares_a_copy_once_and_knows_it_after_its_original_is_renamed(run, tmp_path, monkeypatch):
@@ -336,12 +372,41 @@ def test_moved_folder_continues(run, data):
     assert read + Start(run, moved, before=first).read() == [*A, *B[:2]]
 
 
-def test_compressed_file_that_has_grown_keeps_its_first_part(run, tmp_path):
-    first = Start(run, data := write(tmp_path / "data", {"a.jsonl.gz": gzip.compress(jsonl(A))}))
-    append(data / "a.jsonl.gz", gzip.compress(jsonl(C)))
-    second = Start(run, data, before=first)
-    assert second.read() == A
-    assert second.inventory.lines[0].endswith("a.jsonl.gz (appended to a file that cannot grow)")
+COMPRESS = {
+    "gz": gzip.compress,
+    "bz2": bz2.compress,
+    "xz": lzma.compress,
+    "zst": lambda content: pyarrow.compress(content, "zstd", asbytes=True),
+}
+
+
+@pytest.mark.parametrize("rows", [C, []], ids=["rows", "empty"])
+@pytest.mark.parametrize("ending", COMPRESS)
+def test_stream_that_is_appended_to_a_compressed_file_is_trained_once(run, tmp_path, ending, rows):
+    data = write(tmp_path / "data", {f"a.jsonl.{ending}": COMPRESS[ending](jsonl(A))})
+    first = Start(run, data, shards=3)
+    read = first.read(2)
+    append(data / f"a.jsonl.{ending}", COMPRESS[ending](jsonl(rows)))
+    second = Start(run, data, before=first, shards=3)
+    read += second.read(1)
+    assert sorted(read + Start(run, data, before=second, shards=3).read()) == A + rows
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "options"),
+    [
+        ("a.jsonl.gz", gzip.compress(jsonl(numbered("a", range(40_000)))), {}),
+        ("a.jsonl", jsonl(A + C).decode().encode("utf-16"), {}),
+        ("a.bin", bytes([7, 0]) * 100, {"dtype": "uint16"}),
+    ],
+    ids=["a download", "UTF-16", "tokens"],
+)
+def test_file_whose_new_bytes_cannot_be_read_is_refused_until_it_is_cut_back(run, tmp_path, name, content, options):
+    size = len(content) // 4 * 2
+    first = Start(run, data := write(tmp_path / "data", {name: content[:size]}), **options)
+    with pytest.raises(ConfigError, match=f"where {name} has grown, .*cut it back to {size} bytes"):
+        Start(run, write(data, {name: content}), before=first, **options)
+    assert Start(run, write(data, {name: content[:size]}), before=first, **options).read(1)
 
 
 def test_edited_document_is_counted(run, data):
