@@ -129,7 +129,7 @@ FOUND = {
         options=PAIR
         | USER_CODE
         | {"fault_tolerance.sync_steps": 4, "dataloader.lengths": [4, 16], "training.steps": 99},
-        faults=[Fault("lose_host", 6, of=1, seconds=600), Fault("damage", 14, of=0)],
+        faults=[Fault("lose_host", 6, of=1, seconds=600), Fault("damage", 10, of=0)],
     ),
     "stop during a delayed exchange": FaultHistory(options=PAIR | DELAY | ALPHA, faults=[Fault("stop", 18, "quorum")]),
     "one crash after resuming the checkpoint of one replica": FaultHistory(
