@@ -56,14 +56,15 @@ def take_inventory(
     sources: Sequence[ConfiguredSource],
     before: Sequence[ListedSource] = (),
     *,
-    compared: Collection[tuple[int, int]] | None = None,
+    compares_copies: bool = False,
+    compared: Collection[tuple[int, int]] = (),
 ) -> DataInventory:
     """List the files, check their permissions and headers, and sample their content. Raises ConfigError.
 
     Args:
         before: the manifest of the checkpoint to resume from.
-        compared: the ``ListedSource.copies`` of other dataloaders. Unless it is None, all further copies and namesakes
-            are compared, which reads them whole.
+        compares_copies: whether to compare copies and namesakes with their originals, which reads them whole.
+        compared: the ``ListedSource.copies`` of other dataloaders.
     """
     listings = _Listings(sources)
     numbers = _match(before, listings)
@@ -84,7 +85,7 @@ def take_inventory(
             known = 0 if is_new else len(listed.source.entries) - listed.added
             _refuse_known(sources[number], listed.source.entries[known:], (e for e in before if e is not earlier))
             _add(inventory, sources[number], replace(listed, source=replace(listed.source, number=number)), known)
-            if compared is not None:  # it is slow, so it comes after the other checks
+            if compares_copies:  # it is slow, so it comes after the other checks
                 last = inventory.manifest[-1]
                 files = last.files()
                 passed = *last.copies, *compared

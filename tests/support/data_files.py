@@ -23,7 +23,7 @@ SEQ_LEN = 6
 
 def check_files(path, encoding="utf-8", sources=(), before=(), fingerprints=(), **options):
     sources = configured(path and str(path), sources, ReadOptions(encoding=encoding, **options))
-    return take_inventory(sources, upgraded_manifest(before, fingerprints, sources), compared=())
+    return take_inventory(sources, upgraded_manifest(before, fingerprints, sources), compares_copies=True)
 
 
 def numbered(name, numbers):

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from monarch_titan.data.decompression import TextContent, bom_encoding
+from monarch_titan.data.decompression import TextContent, bom_encoding, read_range
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
 from monarch_titan.data.file_ranges import FileRange, first_bytes
 from monarch_titan.data.formats.json_array import is_json_array
@@ -27,6 +28,9 @@ from monarch_titan.data.selection.search import absolute
 
 LAST_LINE = 2**20
 """Bytes up to which the last line of JSON Lines is tested for being unfinished."""
+
+MAGIC_BYTES = 2
+"""All streams of one compression begin with at least this many equal bytes."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -203,21 +207,32 @@ def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadO
         path = os.path.join(listing.found.root, entry.name)
         if size := os.path.getsize(path) - entry.end:
             file = FileRange(path, size, entry.format, entry.end)
-            if not _reads_by_itself(file, options):
+            if not _begins_anew(file, options):
                 problem = f"{entry.name} has grown, and its new bytes cannot be read by themselves"
-                remedy = f"cut it back to {entry.end} bytes, and put the new data into another file; {TO_CHANGE_DATA}"
+                remedy = f"move it away, put a copy of its first {entry.end} bytes in its place"
+                remedy += f", and the data that they lack into another file; {TO_CHANGE_DATA}"
                 raise options.error("hold the data of the checkpoint", f"a source where {problem} ({remedy})")
-            files.append(file)
+            # If the manifest took a stream that is still being written, no later start could read its rest.
+            if file.compressed and not _is_complete(file, options):
+                listing.ignored[path] = IgnoreReason.UNFINISHED, size
+            else:
+                files.append(file)
     return files
 
 
-def _reads_by_itself(appended: FileRange, options: ReadOptions) -> bool:
+def _begins_anew(appended: FileRange, options: ReadOptions) -> bool:
     """Return whether bytes are further lines, or a further compressed stream as from ``gzip >>``."""
-    encoding = bom_encoding(first_bytes(appended.path, 4)) or options.encoding
+    start = first_bytes(appended.path, 4)
+    encoding = bom_encoding(start) or options.encoding
     if appended.format not in ("text", "jsonl") or encoding.lower().startswith(("utf-16", "utf-32")):
         return False
-    content = TextContent(appended, options.encoding)
-    return not appended.compressed or bool(content.read(0, 1)) or not content.damage
+    return not appended.compressed or start.startswith(read_range(appended, 0, MAGIC_BYTES))
+
+
+def _is_complete(streams: FileRange, options: ReadOptions) -> bool:
+    content = TextContent(streams, options.encoding)
+    content.read(sys.maxsize, 1)
+    return not content.damage
 
 
 def _keep_new_files(before: ListedSource, known: Mapping[str, FileRange], listing: FileListing) -> None:

@@ -25,6 +25,7 @@ from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange
 from monarch_titan.data.formats.rows import further_row, repeats
 from monarch_titan.data.selection.listing import FileListing, IgnoreReason, without_compression, without_format
 from monarch_titan.data.selection.manifest import probe
+from monarch_titan.data.sources import readable
 from monarch_titan.runtime.plurals import plural
 
 CHUNK = 2**20
@@ -78,22 +79,28 @@ def refuse_twins(files: Iterable[ReadFile]) -> None:
 
     The listing tells such a copy by its first row, so it misses a shuffled one, and one in another source.
     """
-    by_name: defaultdict[tuple[str, str], list[ReadFile]] = defaultdict(list)
-    for each in files:
-        if each.file.format in ROW_FORMATS and not each.file.start:
-            by_name[without_format(os.path.abspath(each.file.path)), each.options.text_field].append(each)
-    pairs = {
-        _Pair(first.file, second.file): first.options
-        for namesakes in by_name.values()
-        for first, second in itertools.combinations(namesakes, 2)
-        if first.is_new or second.is_new
-    }
-    with _announced([*pairs]) if pairs else contextlib.nullcontext():
-        for pair, options in pairs.items():
-            for copy, original in itertools.permutations(pair):
-                if repeats(copy, original, options):
-                    value = f"{copy.path!r}, all of whose rows are in {original.path!r}: select only one of the two"
-                    raise options.error("hold no rows that are also read in another format", value)
+    by_name: defaultdict[tuple[str, str, str], dict[str, ReadFile]] = defaultdict(dict)
+    for each in (each for each in files if each.file.format in ROW_FORMATS):
+        path, size, kind, start = each.file
+        namesakes = by_name[without_format(os.path.abspath(path)), each.options.text_field, each.options.encoding]
+        namesakes[path] = namesakes.get(path, each)._replace(file=FileRange(path, start + size, kind))  # it may grow
+    in_order = (sorted(namesakes.values(), key=lambda each: each.is_new) for namesakes in by_name.values())
+    twins = [(first, new) for each in in_order for first, new in itertools.combinations(each, 2) if new.is_new]
+    with _announced([_Pair(new.file, first.file) for first, new in twins]) if twins else contextlib.nullcontext():
+        for first, new in twins:
+            _refuse_twin(first, new)
+
+
+def _refuse_twin(first: ReadFile, new: ReadFile) -> None:
+    options = new.options
+    with readable(options.option):
+        for copy, original in itertools.permutations((new.file, first.file)):
+            if repeats(copy, original, options):
+                remedy = "select only one of the two"
+                if not first.is_new:
+                    remedy = f"move {new.file.path!r} away, and put only what it adds into another file"
+                value = f"{copy.path!r}, all of whose rows are in {original.path!r}: {remedy}"
+                raise options.error("hold no rows that are also read in another format", value)
 
 
 def _pairs(listing: FileListing, files: Iterable[FileRange]) -> Iterator[_Pair]:
@@ -143,7 +150,7 @@ def _announced(pairs: list[_Pair]) -> Generator[None]:
     """Enclose a comparison, and say what the start waits for if it takes long."""
     size = decimal(sum(file.size for pair in pairs for file in pair))
     files = f"{plural(len(pairs), 'file')} such as {pairs[0].copy.path}"
-    line = f"data: comparing {files} with the originals ({size} in all); a path without those copies starts sooner"
+    line = f"data: comparing {files} with namesakes ({size} in all); a path without such pairs starts sooner"
     timer = threading.Timer(SILENT_SECONDS, print, [line], {"file": sys.stderr})
     timer.start()
     try:

@@ -73,7 +73,7 @@ class IgnoreReason(enum.StrEnum):
     TEXT = "text beside tokens"
     CHATS = "chats beside text"
     SPLIT = "another split"
-    UNFINISHED = "an unfinished last line"
+    UNFINISHED = "an unfinished last line or stream"
     EARLIER = "not read when the run began"
 
 

@@ -119,7 +119,7 @@ def test_line_that_is_being_written_is_read_whole_by_a_later_start(run, tmp_path
     start, read, content = None, [], jsonl(A)
     for size, lines in ((40, 2), (45, 0), (100, 3), (len(content) - 1, 7), (len(content), None)):
         start = Start(run, write(tmp_path / "data", {"a.jsonl": content[:size]}), before=start)
-        assert ("(an unfinished last line)" in start.inventory.lines[0]) == (size <= 100)
+        assert ("(an unfinished last line or stream)" in start.inventory.lines[0]) == (size <= 100)
         read += start.read(lines)
     assert read == A
 
@@ -296,11 +296,19 @@ def test_array_is_read_if_the_pattern_leaves_out_its_other_format(run, tmp_path)
 def test_namesake_with_the_same_rows_in_another_order_is_refused(run, tmp_path, name, rows):
     first = Start(run, data := write(tmp_path / "data", {"m.jsonl": jsonl(A)}))
     write(data, {name: FORMS[name](rows)})
-    for before in (None, first):
-        with pytest.raises(ConfigError, match="must hold no rows that are also read in another format"):
+    for before, remedy in ((None, "select only one"), (first, f"move '{data / name}' away")):
+        with pytest.raises(ConfigError, match=f"must hold no rows that are also read in another format.*: {remedy}"):
             Start(run, data, before=before)
     with pytest.raises(ConfigError, match="must hold no rows that are also read in another format"):
         next(iter(build(LocalTextDataLoader.Config(dataset_path=str(data)))))
+
+
+def test_namesake_of_appended_rows_is_refused(run, data):
+    first = Start(run, data)
+    append(data / "m.jsonl", jsonl(C))
+    second = Start(run, data, before=first)
+    with pytest.raises(ConfigError, match=r"m\.parquet', all of whose rows are in"):
+        Start(run, write(data, {"m.parquet": parquet(C)}), before=second)
 
 
 def test_namesakes_with_other_rows_are_both_trained_and_compared_once(run, tmp_path, monkeypatch):
@@ -313,7 +321,7 @@ def test_namesakes_with_other_rows_are_both_trained_and_compared_once(run, tmp_p
 def test_copy_in_another_source_is_refused(tmp_path, name):
     write(tmp_path, {each: FORMS[each](A) for each in ("m.jsonl", name)})
     sources = [Source(path=f"{tmp_path}/*{each[1:]}") for each in ("m.jsonl", name)]
-    with pytest.raises(ConfigError, match=f"all of whose rows are in .*{name}"):
+    with pytest.raises(ConfigError, match=rf"{name}', all of whose rows are in .*m\.jsonl'"):
         check_files(None, sources=sources)
 
 
@@ -392,6 +400,19 @@ def test_stream_that_is_appended_to_a_compressed_file_is_trained_once(run, tmp_p
     assert sorted(read + Start(run, data, before=second, shards=3).read()) == A + rows
 
 
+@pytest.mark.parametrize("written", [1, 20, -9, -1])
+@pytest.mark.parametrize("ending", COMPRESS)
+def test_stream_that_is_being_appended_is_read_whole_by_a_later_start(run, tmp_path, ending, written):
+    rows = numbered("b", range(9999))
+    name, stream = f"a.jsonl.{ending}", COMPRESS[ending](jsonl(rows))
+    first = Start(run, data := write(tmp_path / "data", {name: COMPRESS[ending](jsonl(A))}))
+    append(data / name, stream[:written])
+    second = Start(run, data, before=first)
+    assert second.read() == A and "unfinished" in second.inventory.lines[0]
+    append(data / name, stream[written:])
+    assert Start(run, data, before=second).read() == rows
+
+
 @pytest.mark.parametrize(
     ("name", "content", "options"),
     [
@@ -404,7 +425,7 @@ def test_stream_that_is_appended_to_a_compressed_file_is_trained_once(run, tmp_p
 def test_file_whose_new_bytes_cannot_be_read_is_refused_until_it_is_cut_back(run, tmp_path, name, content, options):
     size = len(content) // 4 * 2
     first = Start(run, data := write(tmp_path / "data", {name: content[:size]}), **options)
-    with pytest.raises(ConfigError, match=f"where {name} has grown, .*cut it back to {size} bytes"):
+    with pytest.raises(ConfigError, match=f"where {name} has grown, .*a copy of its first {size} bytes"):
         Start(run, write(data, {name: content}), before=first, **options)
     assert Start(run, write(data, {name: content[:size]}), before=first, **options).read(1)
 

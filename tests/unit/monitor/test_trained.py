@@ -126,7 +126,11 @@ def test_one_pass_counts_no_padding_and_says_once_that_most_ranks_idle(run, tmp_
     text = trained(run, *TEXTS, *options, "monarch.num_replicas=3", f"monarch.missed_steps={missed_steps}")
     assert "282 tokens trained, 1,878 fewer than the planned 2,160: the data has ended All data is trained" in text
     assert text.count("most ranks have had no data for 20 steps") == 1
-    assert text.count("to make up for missed steps") <= 2
+    summary = RunSummary()
+    for event in run.events(Event):
+        summary(event)
+    lines = [note.text for note in summary.notes if "to make up for missed steps" in note.text]
+    assert len(lines) <= 2 and any("without data" in line for line in lines) == (missed_steps == "make_up")
 
 
 @pytest.mark.parametrize(("lengths", "is_left"), [("[4,6]", False), ("[4,7]", True)])
