@@ -159,10 +159,12 @@ class Oracle:
         weights = reading.global_
         if weights[:, 0].any():
             self._broken("damage in the model", weights[:, 0])
-        skipped = reading.skipped if self._config.monarch.recovery.outliers == "skip" else 0
         fragments = [(numpy.flatnonzero(row[1:]) + 1).tolist() for row in weights]
-        for kind, samples in judge_samples(fragments, self.passes, counted, skipped):
+        for kind, samples in judge_samples(fragments, self.passes, counted, self._skipped(reading)):
             self._broken(kind, samples)
+
+    def _skipped(self, reading):
+        return reading.skipped if self._config.monarch.recovery.outliers == "skip" else 0
 
     # Between starts ---------------------------------------------------------------------------------------------------
 
@@ -206,7 +208,7 @@ class Oracle:
         self._check_samples(reading, lengths if lengths and not has_all_steps else reading.counted)
 
     def _check_plan(self, reading, lengths):
-        """failures.md: the final weights have the batches of ``training.steps`` steps of all planned replicas."""
+        """failures.md: the final weights have ``training.steps`` batches of each planned replica, or all the data."""
         monarch = self._config.monarch
         options = self._config.fault_tolerance
         if monarch.missed_steps == "drop" or not options.enable:
@@ -214,7 +216,7 @@ class Oracle:
         passes = [self.passes[each + 1] for each in numpy.flatnonzero(reading.global_[:, 1:].any(0))]
         batches = len({(each.shard, each.batch) for each in passes})
         steps = self._config.training.steps
-        least = min(min(self._plans) * steps, sum(lengths) if lengths else math.inf)
+        least = min(min(self._plans) * steps, sum(lengths) - self._skipped(reading) if lengths else math.inf)
         window = options.sync_steps if reading.has_windows else 1
         if not least <= batches <= max(self._plans) * (steps + window):
             self._broken("planned batches", f"{batches} in {steps} steps of {sorted(self._plans)} replicas")
