@@ -18,7 +18,7 @@ from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.rank.state_parts import StatePart, StateScope, StateTable
 from tests.support.numbers import shards
 
-ROWS = 4 * 2 * (3 * (4 + 8 + 4) + 1)
+ROWS = 4 * 2 * (3 * (4 + 8 + 3) + 1)
 """Bytes of both copies of the counts, requests, fingerprints and work of three replicas, and of the members' number."""
 
 DESCRIPTION = 3 * 4
