@@ -113,6 +113,7 @@ class Replica:
         self._spare = spare
         self._config = cluster.packed_config
         self._result = cluster.loop.create_future()
+        self._inbox = asyncio.Lock()
         self._was_late = False
         self.process.on_death.append(lambda: cluster.watcher.on_end(self, None))
         cluster.replicas[self.process] = self
@@ -240,9 +241,14 @@ class Replica:
         self.runner.assign(pickle.loads(pickle.dumps(launch)))
 
     async def tell(self, order):
+        """As in Monarch, a frozen process gets its orders later and in order, also if their sender has given up."""
+        await asyncio.shield(self._deliver(order))
+
+    async def _deliver(self, order):
         await asyncio.sleep(LATENCY)
-        while self.process.stopped_at is not None and not self._result.done():
-            await asyncio.wait([self._result], timeout=0.1)
+        async with self._inbox:
+            while self.process.stopped_at is not None and not self._result.done():
+                await asyncio.wait([self._result], timeout=0.1)
         if not self.process.is_alive:
             return
         if isinstance(order, ExitPermission):
