@@ -362,7 +362,7 @@ class DiLoCo(PeerSync):
         # We have trained batches that this outer step cannot commit, so we go back, and join the sum with a weight of
         # 0. Either a peer has taken over our shard during a long absence, and they would be trained twice. Or they fell
         # into the last delay with no trained step since, and would count as read without an update.
-        if self._batches.is_ahead and not self._can_commit_batches():
+        if self._has_void_batches():
             self._give_up_window()
             # In the second case, they are the last batches of finite data. The steps of this delay would read them
             # again without a weight, and so would those of every later window. They would never be committed.
@@ -411,16 +411,19 @@ class DiLoCo(PeerSync):
             is_exact=is_exact,
         )
 
-    def _can_commit_batches(self) -> bool:
-        """Return whether this outer step would both count this replica's batches and get their update.
+    def _has_void_batches(self) -> bool:
+        """Return whether this outer step would count batches without their update, or take an update without them.
 
         After a long absence, a replica owns no shard until its next outer step. And the batches of a delay have no
         weight if no trained step has followed them.
         """
         if self._guard.skips_batches:  # they are meant to count as read without an update
-            return True
+            return False
         has_weight = any(fragment.share for fragment in self.fragments)
-        return has_weight and self._consumed.reads(self._batches.present.shard)
+        if self._consumed.reads(self._batches.present.shard):
+            return self._batches.is_ahead and not has_weight
+        # A checkpoint within the window has the weights of such batches, but not their position.
+        return self._batches.is_ahead or has_weight
 
     def _terms(self, fragment: Fragment, edited: Collection[str], *, has_edits: bool) -> dict[str, torch.Tensor]:
         sizes = {"weight": 1, "share": 1, "float buffers": self._buffers.size}

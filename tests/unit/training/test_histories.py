@@ -78,6 +78,16 @@ FOUND = {
         faults=[Fault("cut_link", 22, of=1, seconds=60), Fault("stop", 84, of=0)],
         timing=Timing(step=0.5),
     ),
+    "a save within the window of a replica whose shard a peer reads": FaultHistory(
+        options={"training.steps": 104},
+        faults=[
+            Fault("cut_link", 22, of=1, seconds=60),
+            Fault("stop", 84, of=0),
+            Fault("kill_controller", 90, seconds=6),
+            Fault("kill_lighthouse", 91, seconds=6),
+        ],
+        timing=Timing(step=0.5),
+    ),
     "kill in the save of a stop": FaultHistory(
         options={"training.steps": 44}, faults=[Fault("stop", 23), Fault("kill", 23, "disk", of=1)]
     ),
