@@ -392,7 +392,7 @@ def _make_up(event: events.OuterStep, run: RunState) -> Lines:
         first = event.step + 1
         steps = f"steps {first} to {event.step + event.made_up} come" if event.made_up > 1 else f"step {first} comes"
         line = f"{steps} again with new data, to make up for missed steps"
-    if idle := run.trained.idle_replicas:
+    if (idle := run.trained.idle_replicas) and event.participants >= run.planned_replicas:
         line += f" of {plural(len(idle), 'replica')} without data"
     if (seconds := after.remaining_seconds(event.time)) is not None:
         line += f"; {run.remaining_qualifier} {duration(seconds)} to go"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -30,7 +31,10 @@ LAST_LINE = 2**20
 """Bytes up to which the last line of JSON Lines is tested for being unfinished."""
 
 MAGIC_BYTES = 2
-"""All streams of one compression begin with at least this many equal bytes."""
+"""The start of a stream that tells its compression, before any of its text is written."""
+
+WRITING_SECONDS = 600
+"""Time after a file's last change in which an incomplete stream counts as unfinished, and not as damaged."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -209,11 +213,11 @@ def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadO
             file = FileRange(path, size, entry.format, entry.end)
             if not _begins_anew(file, options):
                 problem = f"{entry.name} has grown, and its new bytes cannot be read by themselves"
-                remedy = f"move it away, put a copy of its first {entry.end} bytes in its place"
+                remedy = f"move it out of the source, put a copy of its first {entry.end} bytes in its place"
                 remedy += f", and the data that they lack into another file; {TO_CHANGE_DATA}"
                 raise options.error("hold the data of the checkpoint", f"a source where {problem} ({remedy})")
             # If the manifest took a stream that is still being written, no later start could read its rest.
-            if file.compressed and not _is_complete(file, options):
+            if file.compressed and _is_being_written(file, options):
                 listing.ignored[path] = IgnoreReason.UNFINISHED, size
             else:
                 files.append(file)
@@ -226,13 +230,17 @@ def _begins_anew(appended: FileRange, options: ReadOptions) -> bool:
     encoding = bom_encoding(start) or options.encoding
     if appended.format not in ("text", "jsonl") or encoding.lower().startswith(("utf-16", "utf-32")):
         return False
-    return not appended.compressed or start.startswith(read_range(appended, 0, MAGIC_BYTES))
+    if not appended.compressed or start.startswith(read_range(appended, 0, MAGIC_BYTES)):
+        return True
+    return bool(TextContent(appended, options.encoding).read(0, 1))  # zstd has two kinds of frames
 
 
-def _is_complete(streams: FileRange, options: ReadOptions) -> bool:
+def _is_being_written(streams: FileRange, options: ReadOptions) -> bool:
+    if time.time() - os.path.getmtime(streams.path) > WRITING_SECONDS:
+        return False
     content = TextContent(streams, options.encoding)
     content.read(sys.maxsize, 1)
-    return not content.damage
+    return bool(content.damage)
 
 
 def _keep_new_files(before: ListedSource, known: Mapping[str, FileRange], listing: FileListing) -> None:

@@ -13,7 +13,7 @@ import os
 import sys
 import threading
 from collections import defaultdict
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
@@ -79,27 +79,30 @@ def refuse_twins(files: Iterable[ReadFile]) -> None:
 
     The listing tells such a copy by its first row, so it misses a shuffled one, and one in another source.
     """
-    by_name: defaultdict[tuple[str, str, str], dict[str, ReadFile]] = defaultdict(dict)
+    by_name: defaultdict[tuple[str, str, str], list[ReadFile]] = defaultdict(list)
+    whole = {}
     for each in (each for each in files if each.file.format in ROW_FORMATS):
         path, size, kind, start = each.file
-        namesakes = by_name[without_format(os.path.abspath(path)), each.options.text_field, each.options.encoding]
-        namesakes[path] = namesakes.get(path, each)._replace(file=FileRange(path, start + size, kind))  # it may grow
-    in_order = (sorted(namesakes.values(), key=lambda each: each.is_new) for namesakes in by_name.values())
+        whole[path] = FileRange(path, start + size, kind)
+        if not start:
+            by_name[without_format(os.path.abspath(path)), each.options.text_field, each.options.encoding].append(each)
+    in_order = (sorted(namesakes, key=lambda each: each.is_new) for namesakes in by_name.values())
     twins = [(first, new) for each in in_order for first, new in itertools.combinations(each, 2) if new.is_new]
     with _announced([_Pair(new.file, first.file) for first, new in twins]) if twins else contextlib.nullcontext():
         for first, new in twins:
-            _refuse_twin(first, new)
+            _refuse_twin(first, new, whole)
 
 
-def _refuse_twin(first: ReadFile, new: ReadFile) -> None:
+def _refuse_twin(first: ReadFile, new: ReadFile, whole: Mapping[str, FileRange]) -> None:
+    """Look for each file's first range in the other. ``whole``: path -> the file with its appended rows."""
     options = new.options
     with readable(options.option):
         for copy, original in itertools.permutations((new.file, first.file)):
-            if repeats(copy, original, options):
+            if repeats(copy, whole[original.path], options):
                 remedy = "select only one of the two"
                 if not first.is_new:
-                    remedy = f"move {new.file.path!r} away, and put only what it adds into another file"
-                value = f"{copy.path!r}, all of whose rows are in {original.path!r}: {remedy}"
+                    remedy = f"move {new.file.path!r} out of the source, and put only what it adds into another file"
+                value = f"{copy.path!r}, whose rows are also in {original.path!r}: {remedy}"
                 raise options.error("hold no rows that are also read in another format", value)
 
 

@@ -6,6 +6,7 @@ import gzip
 import itertools
 import json
 import lzma
+import os
 import shutil
 import time
 from dataclasses import replace
@@ -296,19 +297,20 @@ def test_array_is_read_if_the_pattern_leaves_out_its_other_format(run, tmp_path)
 def test_namesake_with_the_same_rows_in_another_order_is_refused(run, tmp_path, name, rows):
     first = Start(run, data := write(tmp_path / "data", {"m.jsonl": jsonl(A)}))
     write(data, {name: FORMS[name](rows)})
-    for before, remedy in ((None, "select only one"), (first, f"move '{data / name}' away")):
+    for before, remedy in ((None, "select only one"), (first, f"move '{data / name}' out")):
         with pytest.raises(ConfigError, match=f"must hold no rows that are also read in another format.*: {remedy}"):
             Start(run, data, before=before)
     with pytest.raises(ConfigError, match="must hold no rows that are also read in another format"):
         next(iter(build(LocalTextDataLoader.Config(dataset_path=str(data)))))
 
 
-def test_namesake_of_appended_rows_is_refused(run, data):
+@pytest.mark.parametrize("rows", [C, A[::-1] + B], ids=["appended", "first"])
+def test_namesake_of_a_file_that_has_grown_is_refused(run, data, rows):
     first = Start(run, data)
     append(data / "m.jsonl", jsonl(C))
     second = Start(run, data, before=first)
-    with pytest.raises(ConfigError, match=r"m\.parquet', all of whose rows are in"):
-        Start(run, write(data, {"m.parquet": parquet(C)}), before=second)
+    with pytest.raises(ConfigError, match="whose rows are also in"):
+        Start(run, write(data, {"m.parquet": parquet(rows)}), before=second)
 
 
 def test_namesakes_with_other_rows_are_both_trained_and_compared_once(run, tmp_path, monkeypatch):
@@ -321,7 +323,7 @@ def test_namesakes_with_other_rows_are_both_trained_and_compared_once(run, tmp_p
 def test_copy_in_another_source_is_refused(tmp_path, name):
     write(tmp_path, {each: FORMS[each](A) for each in ("m.jsonl", name)})
     sources = [Source(path=f"{tmp_path}/*{each[1:]}") for each in ("m.jsonl", name)]
-    with pytest.raises(ConfigError, match=rf"{name}', all of whose rows are in .*m\.jsonl'"):
+    with pytest.raises(ConfigError, match=rf"{name}', whose rows are also in .*m\.jsonl'"):
         check_files(None, sources=sources)
 
 
@@ -411,6 +413,24 @@ def test_stream_that_is_being_appended_is_read_whole_by_a_later_start(run, tmp_p
     assert second.read() == A and "unfinished" in second.inventory.lines[0]
     append(data / name, stream[written:])
     assert Start(run, data, before=second).read() == rows
+
+
+def test_stream_whose_writer_has_died_hides_no_other(run, tmp_path):
+    rows = numbered("b", range(9999))
+    first = Start(run, data := write(tmp_path / "data", {"a.jsonl.gz": gzip.compress(jsonl(A))}))
+    append(data / "a.jsonl.gz", gzip.compress(jsonl(rows)) + gzip.compress(jsonl(B))[:20])
+    os.utime(data / "a.jsonl.gz", (0, 0))
+    second = Start(run, data, before=first)
+    assert second.read()[:7000] == (A + rows)[:7000]
+    append(data / "a.jsonl.gz", gzip.compress(jsonl(C)))
+    assert Start(run, data, before=second).read() == C
+
+
+def test_frame_of_zstd_may_be_appended_to_a_file_that_begins_with_a_skippable_one(run, tmp_path):
+    skippable = bytes.fromhex("502a4d18") + bytes(4)
+    first = Start(run, data := write(tmp_path / "data", {"a.jsonl.zst": skippable + COMPRESS["zst"](jsonl(A))}))
+    append(data / "a.jsonl.zst", COMPRESS["zst"](jsonl(C)))
+    assert Start(run, data, before=first).read() == A + C
 
 
 @pytest.mark.parametrize(
