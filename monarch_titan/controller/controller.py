@@ -331,7 +331,9 @@ class Controller:
         attempt = record.attempt
 
         def must_stop() -> bool:
-            return attempt.forced_failure is not None or attempt.dismissed or attempt.recalled
+            # Its hosts may have come just as the others finished. It would wait for their state for ever.
+            is_late = self.ending.has_finished and not record.held
+            return attempt.forced_failure is not None or attempt.dismissed or attempt.recalled or is_late
 
         stopped = asyncio.create_task(self._changes.until(must_stop))
         lost = asyncio.create_task(hosts.lost())

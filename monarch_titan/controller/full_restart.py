@@ -163,7 +163,7 @@ class FullRestart:
                 saved = RestartCheckpoint()
                 with contextlib.suppress(OSError):  # the survivors train on
                     saved = await self._checkpoints.newest_unread()
-                if self._holders_of(saved) and saved.outer_step > checked[0] and self._setback() == checked:
+                if saved.outer_step > checked[0] and self._setback() == checked:
                     self._use_disk = True  # this return gets the run further, whatever has failed
                     return
 

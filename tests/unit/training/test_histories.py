@@ -31,6 +31,7 @@ from monarch_titan.quorum.outlier_guard import OutlierGuard
 from monarch_titan.quorum.outliers.response import OutlierResponse
 from monarch_titan.rank.data_position import ShardBatches, ShardReader
 from monarch_titan.rank.missed_steps import MissedSteps
+from monarch_titan.runtime.timeouts import QUEUE_SECONDS
 from monarch_titan.rank.process_groups import QuorumPeers, member_numbers
 from monarch_titan.training.user_loop.batch_checks import UsersBatches
 from tests.simulators.histories.generate import draw
@@ -152,6 +153,19 @@ FOUND = {
             Fault("stop", 50, of=0),
             Fault("lose_host", 50, "quorum", hits=(0, 2), seconds=500),
         ]
+    ),
+    "survivor behind a checkpoint of replicas that were to leave": FaultHistory(
+        options=SHORT | {"training.steps": 24, "monarch.missed_steps": "drop"},
+        faults=[
+            Fault("lose_host", 1, of=0, seconds=3),  # this moves the lighthouse to a peer's host
+            Fault("cut_link", 13, of=0, seconds=60),
+            Fault("scale", 17, of=1, replicas=1),
+            Fault("kill", 17, "CheckpointSaved", of=1, hits=(1, 2)),
+        ],
+        timing=Timing(start=3.0),
+    ),
+    "hosts come just as the others finish without them": FaultHistory(
+        options={"training.steps": 20}, faults=[Fault("lose_host", 20, "OuterStep", of=1, seconds=QUEUE_SECONDS)]
     ),
     "majority behind a checkpoint whose last holder fails": FaultHistory(
         options={"monarch.missed_steps": "drop"}
