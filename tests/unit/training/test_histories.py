@@ -31,8 +31,8 @@ from monarch_titan.quorum.outlier_guard import OutlierGuard
 from monarch_titan.quorum.outliers.response import OutlierResponse
 from monarch_titan.rank.data_position import ShardBatches, ShardReader
 from monarch_titan.rank.missed_steps import MissedSteps
-from monarch_titan.runtime.timeouts import QUEUE_SECONDS
 from monarch_titan.rank.process_groups import QuorumPeers, member_numbers
+from monarch_titan.runtime.timeouts import QUEUE_SECONDS
 from monarch_titan.training.user_loop.batch_checks import UsersBatches
 from tests.simulators.histories.generate import draw
 from tests.simulators.histories.history import ALL, Fault, FaultHistory, Plant, Timing
