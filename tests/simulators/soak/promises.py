@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from monarch_titan.control.events import (
     OutlierFound,
     ReplicaFailed,
     ReplicasDiffer,
     ReplicaStarted,
+    Step,
 )
 from tests.simulators.soak.cluster import KILLED
 
@@ -55,9 +58,20 @@ def _only_victims_fail(story):
                     yield f"replica {event.replica} failed by itself ({event.log}): {event.cause}"
 
 
+def _has_reached_max_failures(story):
+    """Return whether a replica has failed that often without a step between. Some schedules set a low limit."""
+    in_a_row = Counter()
+    for event in _events(story, ReplicaFailed | Step):
+        in_a_row[event.replica] = in_a_row[event.replica] + 1 if isinstance(event, ReplicaFailed) else 0
+        if in_a_row[event.replica] >= story.config.monarch.recovery.max_failures:
+            return True
+    return False
+
+
 def _ends_well(story):
+    reasons = (*ENDS, "fails each time at") if _has_reached_max_failures(story) else ENDS
     for end in story.ends:
-        if end not in ("succeeded", "stopped") and not any(reason in end for reason in ENDS):
+        if end not in ("succeeded", "stopped") and not any(reason in end for reason in reasons):
             yield f"the run ended as: {end}"
     if story.ends[-1] != "succeeded":
         yield f"the run has not succeeded after {len(story.ends)} starts"
