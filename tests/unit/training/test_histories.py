@@ -392,7 +392,7 @@ def stay_at_the_start_of_the_shard(monkeypatch):
 
 
 def commit_any_batches(monkeypatch):
-    monkeypatch.setattr("monarch_titan.diloco.diloco.DiLoCo._can_commit_batches", lambda _: True)
+    monkeypatch.setattr("monarch_titan.diloco.diloco.DiLoCo._has_void_batches", lambda _: False)
 
 
 def ignore_newer_checkpoints(monkeypatch):
