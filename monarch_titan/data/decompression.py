@@ -57,12 +57,15 @@ class _Stored(io.RawIOBase):
         return len(content)
 
 
-class _Xz(io.RawIOBase):
-    """The streams of an xz file. Python's reader silently ends at the zeros that may stand between them."""
+class _Streams(io.RawIOBase):
+    """The streams of an xz or bzip2 file.
 
-    def __init__(self, file: io.BufferedReader) -> None:
+    Python's readers silently end at the zeros that may stand between them, and at a stream whose start is damaged.
+    """
+
+    def __init__(self, file: io.BufferedReader, decoder: bz2.BZ2Decompressor | lzma.LZMADecompressor) -> None:
         self._file = file
-        self._decoder = lzma.LZMADecompressor()
+        self._decoder = decoder
 
     def readable(self) -> bool:
         return True
@@ -75,14 +78,19 @@ class _Xz(io.RawIOBase):
                 stored = self._decoder.unused_data.lstrip(b"\0")
                 while not stored and (chunk := self._file.read(PART)):
                     stored = chunk.lstrip(b"\0")
-                if not stored:
+                if not stored or self._is_trailer(stored):
                     return 0
-                self._decoder = lzma.LZMADecompressor()
+                self._decoder = type(self._decoder)()
             elif self._decoder.needs_input and not (stored := self._file.read(io.DEFAULT_BUFFER_SIZE)):
                 raise EOFError("the file ends before its last stream does")
             content = self._decoder.decompress(stored, len(buffer))
         buffer[: len(content)] = content
         return len(content)
+
+    def _is_trailer(self, stored: bytes) -> bool:
+        """Return whether a file ends in a few bytes that are no stream. bzip2 accepts them, and xz does not."""
+        is_bzip2 = isinstance(self._decoder, bz2.BZ2Decompressor)
+        return is_bzip2 and not b"BZh".startswith(stored[:3]) and not self._file.peek(1)
 
 
 def _decompressed(file: io.BufferedReader, compression: str) -> Any:
@@ -90,9 +98,9 @@ def _decompressed(file: io.BufferedReader, compression: str) -> Any:
         from pyarrow import CompressedInputStream
 
         return CompressedInputStream(file, "zstd")
-    if compression == ".xz":
-        return io.BufferedReader(_Xz(file))
-    return {".bz2": bz2.open, ".gz": gzip.open}[compression](file) if compression else file
+    if decoder := {".xz": lzma.LZMADecompressor, ".bz2": bz2.BZ2Decompressor}.get(compression):
+        return io.BufferedReader(_Streams(file, decoder()))
+    return gzip.open(file) if compression else file
 
 
 class TextContent:
@@ -107,6 +115,8 @@ class TextContent:
         self._encoding = encoding
         self.damage = ""
         """The reason why the stream ended early, once a read has reached that point."""
+        self.fails_at_end = False
+        """Whether that point is among the last bytes, as in a file that is being written."""
         self.lost = 0
         """The stored bytes after that point."""
         self.used = 0
@@ -173,6 +183,7 @@ class TextContent:
             self.damage = f"cannot be decompressed to its end: {str(error).rstrip('.')}"
             if "too much memory" in str(error):
                 self.damage = "has a window above 128 MiB: recompress it with zstd -dc --long=31 FILE | zstd -o NEW"
+        self.fails_at_end = stored.offset == self._file.size
         self.lost = self._file.size - self.used
 
 

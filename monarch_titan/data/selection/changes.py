@@ -17,6 +17,7 @@ from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.formats.rows import first_row, is_chat
 from monarch_titan.data.positions import SourceDivision
 from monarch_titan.data.selection.ambiguity import refusal
+from monarch_titan.data.selection.copies import repeated_text
 from monarch_titan.data.selection.listing import (
     FileListing,
     IgnoreReason,
@@ -26,6 +27,7 @@ from monarch_titan.data.selection.listing import (
 )
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry, probe
 from monarch_titan.data.selection.search import absolute
+from monarch_titan.errors import ConfigError
 
 LAST_LINE = 2**20
 """Bytes up to which the last line of JSON Lines is tested for being unfinished."""
@@ -147,6 +149,8 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     source = replace(
         before, path=named, root=listing.found.root, entries=entries, counts=counts, first_sizes=sorted(sizes.items())
     )
+    if before.division is None:
+        _refuse_rescued_streams(new, source, options)
     return SourceAtStart(source=source, listing=listing, added=len(new), edited=len(edited))
 
 
@@ -212,16 +216,32 @@ def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadO
         if size := os.path.getsize(path) - entry.end:
             file = FileRange(path, size, entry.format, entry.end)
             if not _begins_anew(file, options):
-                problem = f"{entry.name} has grown, and its new bytes cannot be read by themselves"
-                remedy = f"move it out of the source, put a copy of its first {entry.end} bytes in its place"
-                remedy += f", and the data that they lack into another file; {TO_CHANGE_DATA}"
-                raise options.error("hold the data of the checkpoint", f"a source where {problem} ({remedy})")
+                raise _growth_error(file, listing.found.root, "cannot be read by themselves", options)
             # If the manifest took a stream that is still being written, no later start could read its rest.
             if file.compressed and _is_being_written(file, options):
                 listing.ignored[path] = IgnoreReason.UNFINISHED, size
             else:
                 files.append(file)
     return files
+
+
+def _refuse_rescued_streams(new: list[FileRange], source: ListedSource, options: ReadOptions) -> None:
+    """Raise ConfigError if the text of an appended stream has also been added as a file.
+
+    Before version 0.8.0 a run ignored what ``gzip >>`` had appended, and a new file was the way to get it trained.
+    """
+    streams = [file for file in new if file.start and file.compressed]
+    added = (file for file in source.files()[source.counts[0] :] if not file.start)
+    if streams and (found := repeated_text(streams, added, options)):
+        stream, other = found
+        raise _growth_error(stream, source.root, f"repeat {os.path.relpath(other.path, source.root)}", options)
+
+
+def _growth_error(appended: FileRange, root: str, problem: str, options: ReadOptions) -> ConfigError:
+    problem = f"{os.path.relpath(appended.path, root)} has grown, and its new bytes {problem}"
+    remedy = f"move it out of the source, put a copy of its first {appended.start} bytes in its place"
+    remedy += f", and the data that the source then lacks into another file; {TO_CHANGE_DATA}"
+    return options.error("hold the data of the checkpoint", f"a source where {problem} ({remedy})")
 
 
 def _begins_anew(appended: FileRange, options: ReadOptions) -> bool:
@@ -240,7 +260,7 @@ def _is_being_written(streams: FileRange, options: ReadOptions) -> bool:
         return False
     content = TextContent(streams, options.encoding)
     content.read(sys.maxsize, 1)
-    return bool(content.damage)
+    return content.fails_at_end
 
 
 def _keep_new_files(before: ListedSource, known: Mapping[str, FileRange], listing: FileListing) -> None:

@@ -32,6 +32,11 @@ CHUNK = 2**20
 
 SILENT_SECONDS = 3.0
 
+BEGINNING = 256
+"""Bytes of text that decide whether two files are worth a comparison."""
+
+ONLY_ADDITIONS = "put only what it adds into another file"
+
 
 class _Pair(NamedTuple):
     copy: FileRange
@@ -69,7 +74,7 @@ def compare_copies(
     if pairs and (found := _first_difference(pairs, options)):
         pair, difference = found
         name, other = (listing.found.name(file.path) for file in pair)
-        remedy = "move it away, and put only what it adds into another file" if resumes else "keep only one of the two"
+        remedy = f"move it away, and {ONLY_ADDITIONS}" if resumes else "keep only one of the two"
         raise options.error("hold no copy with data of its own", f"{name}, whose {difference} {other}: {remedy}")
     return sorted(known.union(marks.values()))
 
@@ -80,12 +85,11 @@ def refuse_twins(files: Iterable[ReadFile]) -> None:
     The listing tells such a copy by its first row, so it misses a shuffled one, and one in another source.
     """
     by_name: defaultdict[tuple[str, str, str], list[ReadFile]] = defaultdict(list)
-    whole = {}
-    for each in (each for each in files if each.file.format in ROW_FORMATS):
-        path, size, kind, start = each.file
-        whole[path] = FileRange(path, start + size, kind)
-        if not start:
-            by_name[without_format(os.path.abspath(path)), each.options.text_field, each.options.encoding].append(each)
+    with_rows = [each for each in files if each.file.format in ROW_FORMATS]
+    for each in (each for each in with_rows if not each.file.start):
+        name = without_format(os.path.abspath(each.file.path))
+        by_name[name, each.options.text_field, each.options.encoding].append(each)
+    whole = _whole(each.file for each in with_rows)
     in_order = (sorted(namesakes, key=lambda each: each.is_new) for namesakes in by_name.values())
     twins = [(first, new) for each in in_order for first, new in itertools.combinations(each, 2) if new.is_new]
     with _announced([_Pair(new.file, first.file) for first, new in twins]) if twins else contextlib.nullcontext():
@@ -94,21 +98,44 @@ def refuse_twins(files: Iterable[ReadFile]) -> None:
 
 
 def _refuse_twin(first: ReadFile, new: ReadFile, whole: Mapping[str, FileRange]) -> None:
-    """Look for each file's first range in the other. ``whole``: path -> the file with its appended rows."""
+    """Look for each file's first range in the whole of the other."""
     options = new.options
     with readable(options.option):
         for copy, original in itertools.permutations((new.file, first.file)):
-            if repeats(copy, whole[original.path], options):
+            if repeats(copy, whole[os.path.normpath(original.path)], options):
                 remedy = "select only one of the two"
                 if not first.is_new:
-                    remedy = f"move {new.file.path!r} out of the source, and put only what it adds into another file"
+                    remedy = f"move {new.file.path!r} out of the source, and {ONLY_ADDITIONS}"
                 value = f"{copy.path!r}, whose rows are also in {original.path!r}: {remedy}"
                 raise options.error("hold no rows that are also read in another format", value)
 
 
+def repeated_text(
+    files: Iterable[FileRange], others: Iterable[FileRange], options: ReadOptions
+) -> tuple[FileRange, FileRange] | None:
+    """Return one of ``files`` and one of ``others``, if the whole text of one is the start of the other's."""
+
+    def beginnings(group: Iterable[FileRange]) -> dict[FileRange, bytes]:
+        texts = (file for file in group if file.format in ("text", "jsonl"))
+        return {file: start for file in texts if (start := next(_text(file, options), b"")[:BEGINNING]).strip()}
+
+    starts = beginnings(files)
+    for other, other_start in beginnings(others if starts else ()).items():
+        for file, start in starts.items():
+            may_repeat = start.startswith(other_start) or other_start.startswith(start)
+            if may_repeat and (_is_prefix(file, other, options) or _is_prefix(other, file, options)):
+                return file, other
+    return None
+
+
+def _whole(files: Iterable[FileRange]) -> dict[str, FileRange]:
+    """Return path -> a file together with what was appended to it."""
+    return {os.path.normpath(path): FileRange(path, start + size, kind) for path, size, kind, start in files}
+
+
 def _pairs(listing: FileListing, files: Iterable[FileRange]) -> Iterator[_Pair]:
     """Yield each copy with the part of a file that is trained in its place."""
-    read = {os.path.normpath(path): FileRange(path, start + size, kind) for path, size, kind, start in files}
+    read = _whole(files)
     copies = {path for path, (reason, _) in listing.ignored.items() if reason is IgnoreReason.COPY}
     for copy in (each for each in listing.originals if each.path in copies):
         original = listing.originals[copy]
@@ -122,10 +149,14 @@ def _pairs(listing: FileListing, files: Iterable[FileRange]) -> Iterator[_Pair]:
 def _first_difference(pairs: list[_Pair], options: ReadOptions) -> tuple[_Pair, str] | None:
     """Return a pair whose copy has data of its own, and words for that data."""
     ended = threading.Event()
+
+    def is_archive(pair: _Pair) -> bool:
+        have_one_format = without_compression(pair.copy.path) == without_compression(pair.original.path)
+        return have_one_format and _is_prefix(*pair, options, ended)
+
     with _announced(pairs), ThreadPoolExecutor() as pool:  # reading and decompressing release the GIL
         try:
-            are_prefixes = pool.map(lambda pair: _is_prefix(pair, options, ended), pairs)
-            for pair, is_prefix in zip(pairs, are_prefixes, strict=True):
+            for pair, is_prefix in zip(pairs, pool.map(is_archive, pairs), strict=True):
                 if difference := _difference(pair, options, is_prefix=is_prefix):
                     return pair, difference
         finally:
@@ -137,11 +168,14 @@ def _first_difference(pairs: list[_Pair], options: ReadOptions) -> tuple[_Pair, 
 def _difference(pair: _Pair, options: ReadOptions, *, is_prefix: bool) -> str | None:
     copy, original = pair
     if is_prefix:
-        # It may have no readable text, as with zstd --long=31. Then only its size can show that it is no copy.
-        if copy.size > original.size and not original.compressed:
+        # It may have no readable text, as with zstd --long=31. Then two things still show that it is no mere copy: its
+        # size, and a plain file that ends within a line, as after an interrupted decompression.
+        is_larger = copy.size > original.size
+        if not original.compressed and (is_larger or os.path.getsize(original.path) > original.size):
             content = TextContent(copy, options.encoding)
             if not content.read(0, 1) and content.damage:
-                return "bytes cannot be decompressed, and are more than those of"
+                sign = "are more than those of" if is_larger else "may have the rest of the unfinished"
+                return f"bytes cannot be decompressed, and {sign}"
         return None
     if copy.format not in ROW_FORMATS or original.format not in ROW_FORMATS:
         return "text differs from"
@@ -162,16 +196,14 @@ def _announced(pairs: list[_Pair]) -> Generator[None]:
         timer.cancel()
 
 
-def _is_prefix(pair: _Pair, options: ReadOptions, ended: threading.Event) -> bool:
-    """Return whether a copy's text is its original's, or the start of it, as in an archive that is being written."""
-    if without_compression(pair.copy.path) != without_compression(pair.original.path):
-        return False
-    original = _text(pair.original, options)
+def _is_prefix(file: FileRange, other: FileRange, options: ReadOptions, ended: threading.Event | None = None) -> bool:
+    """Return whether a file's text is another's, or the start of it, as in an archive that is being written."""
+    others_text = _text(other, options)
     ahead = b""
-    for chunk in _text(pair.copy, options):
-        while len(ahead) < len(chunk) and (more := next(original, None)) is not None:
+    for chunk in _text(file, options):
+        while len(ahead) < len(chunk) and (more := next(others_text, None)) is not None:
             ahead += more
-        if ended.is_set() or not ahead.startswith(chunk):
+        if (ended and ended.is_set()) or not ahead.startswith(chunk):
             return False
         ahead = ahead[len(chunk) :]
     return True

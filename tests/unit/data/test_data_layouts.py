@@ -1,5 +1,6 @@
 """Folders as people have them: each trains exactly its training documents, or is refused with a path that does."""
 
+import bz2
 import gzip
 import json
 import lzma
@@ -142,6 +143,7 @@ TRAINED = {
     "array": files({"a.jsonl": HALF, "b.json": json.dumps([json.loads(row) for row in REST.splitlines()])}),
     "empty shard": files({"a.parquet": parquet(TRAIN), "b.parquet": parquet([], "other")}),
     "binary column": files({"a.parquet": parquet([text.encode() for text in TRAIN])}),
+    "padded bzip2": files({"a.jsonl.bz2": bz2.compress(HALF) + bytes(4) + bz2.compress(REST) + b"\n"}),
     "padded xz": files({"a.jsonl.xz": lzma.compress(HALF) + bytes(4) + lzma.compress(REST) + bytes(8)}),
     "Dolma's attributes": files({"documents/a.jsonl": ALL, "attributes/quality/a.jsonl": jsonl(TRAIN * 2, "id")}),
     "large script": files({"a.jsonl": ALL, "README.md": CARD, "prepare.py": "import json\n" * 999}),

@@ -7,6 +7,7 @@ import itertools
 import json
 import lzma
 import os
+import random
 import shutil
 import time
 from dataclasses import replace
@@ -17,6 +18,7 @@ import pytest
 from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN
 from monarch_titan.config.loader import load
 from monarch_titan.data.file_ranges import fingerprint
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection import copies
 from monarch_titan.data.selection.manifest import read_manifest, write_manifest
 from monarch_titan.errors import ConfigError
@@ -274,8 +276,10 @@ def test_long_comparison_says_what_the_start_waits_for(tmp_path, monkeypatch, ca
     assert f"comparing 1 file such as {tmp_path}/m.json with" in printed[-1]
 
 
-def test_archive_that_cannot_be_decompressed_is_refused_only_if_it_is_larger_than_the_plain_file(tmp_path):
+def test_archive_that_cannot_be_decompressed_is_refused_only_if_the_plain_file_is_cut_or_smaller(tmp_path):
     check_files(write(tmp_path, {"m.jsonl": jsonl(A), "m.jsonl.gz": bytes(100)}))
+    with pytest.raises(ConfigError, match=r"got m\.jsonl\.gz, whose .* the rest of the unfinished m\.jsonl"):
+        check_files(write(tmp_path, {"m.jsonl": jsonl(A)[:-5]}))
     with pytest.raises(ConfigError, match=r"got m\.jsonl\.gz, whose bytes cannot be decompressed, and are more"):
         check_files(write(tmp_path, {"m.jsonl.gz": jsonl(A + C)}))
 
@@ -389,6 +393,10 @@ COMPRESS = {
     "zst": lambda content: pyarrow.compress(content, "zstd", asbytes=True),
 }
 
+WIDE = numbered("b", range(200))
+WIDE_LINES = jsonl(WIDE).replace(b"}", b" " * 881 + b"}")
+"""More text than one read of a stream takes."""
+
 
 @pytest.mark.parametrize("rows", [C, []], ids=["rows", "empty"])
 @pytest.mark.parametrize("ending", COMPRESS)
@@ -405,25 +413,47 @@ def test_stream_that_is_appended_to_a_compressed_file_is_trained_once(run, tmp_p
 @pytest.mark.parametrize("written", [1, 20, -9, -1])
 @pytest.mark.parametrize("ending", COMPRESS)
 def test_stream_that_is_being_appended_is_read_whole_by_a_later_start(run, tmp_path, ending, written):
-    rows = numbered("b", range(9999))
-    name, stream = f"a.jsonl.{ending}", COMPRESS[ending](jsonl(rows))
+    name, stream = f"a.jsonl.{ending}", COMPRESS[ending](WIDE_LINES)
     first = Start(run, data := write(tmp_path / "data", {name: COMPRESS[ending](jsonl(A))}))
     append(data / name, stream[:written])
     second = Start(run, data, before=first)
     assert second.read() == A and "unfinished" in second.inventory.lines[0]
     append(data / name, stream[written:])
-    assert Start(run, data, before=second).read() == rows
+    assert Start(run, data, before=second).read() == WIDE
 
 
 def test_stream_whose_writer_has_died_hides_no_other(run, tmp_path):
-    rows = numbered("b", range(9999))
     first = Start(run, data := write(tmp_path / "data", {"a.jsonl.gz": gzip.compress(jsonl(A))}))
-    append(data / "a.jsonl.gz", gzip.compress(jsonl(rows)) + gzip.compress(jsonl(B))[:20])
+    append(data / "a.jsonl.gz", gzip.compress(WIDE_LINES) + gzip.compress(jsonl(B))[:20])
     os.utime(data / "a.jsonl.gz", (0, 0))
     second = Start(run, data, before=first)
-    assert second.read()[:7000] == (A + rows)[:7000]
+    assert second.read()[:140] == (A + WIDE)[:140]
     append(data / "a.jsonl.gz", gzip.compress(jsonl(C)))
     assert Start(run, data, before=second).read() == C
+
+
+@pytest.mark.parametrize("ending", COMPRESS)
+def test_torn_stream_in_a_file_that_keeps_changing_is_reported_and_holds_back_no_earlier_one(run, tmp_path, ending):
+    name, compress = f"a.jsonl.{ending}", COMPRESS[ending]
+    first = Start(run, data := write(tmp_path / "data", {name: compress(jsonl(A))}))
+    behind = compress(random.Random(0).randbytes(300_000))
+    append(data / name, compress(WIDE_LINES) + compress(jsonl(B))[:20] + behind)
+    second = Start(run, data, before=first)
+    assert second.read(20) == (A + WIDE)[:20]
+    *_, last = Corpus(str(data), listed=second.inventory.manifest[0]).documents()
+    assert "cannot be decompressed" in last.why
+
+
+@pytest.mark.parametrize("rows", [C, C[:3], C + B], ids=["all", "the first stream", "more"])
+@pytest.mark.parametrize(("name", "other"), [("m.jsonl.gz", "m.jsonl"), ("m.txt.gz", "m.txt.gz")])
+def test_run_of_0_7_0_is_refused_a_stream_that_it_has_got_as_a_file(tmp_path, name, other, rows):
+    (source,) = check_files(write(tmp_path, {name: FORMS[name](A)})).manifest
+    (source,) = check_files(write(tmp_path, {f"n{other}": FORMS[other](rows)}), before=[source]).manifest
+    before = [replace(source, division=None)]
+    with pytest.raises(ConfigError, match=f"where {name} has grown, and its new bytes repeat n{other} .move it"):
+        check_files(write(tmp_path, {name: FORMS[name](A) + FORMS[name](C)}), before=before)
+    write(tmp_path, {name: FORMS[name](A) + FORMS[name](C[:2] + B)})
+    assert len(check_files(tmp_path, before=before).manifest[0].entries) == 3
 
 
 def test_frame_of_zstd_may_be_appended_to_a_file_that_begins_with_a_skippable_one(run, tmp_path):
