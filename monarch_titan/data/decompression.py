@@ -27,6 +27,9 @@ FEW_BAD_BYTES = 2
 PART = 2**16
 """Bytes per read of a stream. A fixed size makes a damaged stream end at the same byte in every process."""
 
+EMPTY_BZIP2 = 14
+"""Bytes of a bzip2 stream without any text."""
+
 
 def bom_encoding(start: bytes) -> str | None:
     """Return the encoding that a byte order mark indicates, if any."""
@@ -66,15 +69,18 @@ class _Streams(io.RawIOBase):
     def __init__(self, file: io.BufferedReader, decoder: bz2.BZ2Decompressor | lzma.LZMADecompressor) -> None:
         self._file = file
         self._decoder = decoder
+        self._damage: OSError | None = None
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
+        if self._damage:
+            raise self._damage
         content = b""
         while not content:
             stored = b""
-            if self._decoder.eof:
+            if begins := self._decoder.eof:
                 stored = self._decoder.unused_data.lstrip(b"\0")
                 while not stored and (chunk := self._file.read(PART)):
                     stored = chunk.lstrip(b"\0")
@@ -83,14 +89,20 @@ class _Streams(io.RawIOBase):
                 self._decoder = type(self._decoder)()
             elif self._decoder.needs_input and not (stored := self._file.read(io.DEFAULT_BUFFER_SIZE)):
                 raise EOFError("the file ends before its last stream does")
-            content = self._decoder.decompress(stored, len(buffer))
+            try:
+                content = self._decoder.decompress(stored, len(buffer))
+            except OSError as error:  # of bzip2
+                if not begins:
+                    raise
+                self._damage = error  # for the next read, since a read that fails drops the earlier streams' last text
+                return 0
         buffer[: len(content)] = content
         return len(content)
 
     def _is_trailer(self, stored: bytes) -> bool:
-        """Return whether a file ends in a few bytes that are no stream. bzip2 accepts them, and xz does not."""
-        is_bzip2 = isinstance(self._decoder, bz2.BZ2Decompressor)
-        return is_bzip2 and not b"BZh".startswith(stored[:3]) and not self._file.peek(1)
+        """Return whether a file ends in bytes that are too few for a stream. bzip2 accepts them, and xz does not."""
+        is_short = isinstance(self._decoder, bz2.BZ2Decompressor) and len(stored) < EMPTY_BZIP2
+        return is_short and not b"BZh".startswith(stored[:3]) and not self._file.peek(1)
 
 
 def _decompressed(file: io.BufferedReader, compression: str) -> Any:
@@ -136,6 +148,10 @@ class TextContent:
         self._fill(offset, size)
         return bytes(self._buffer[:size])
 
+    def is_unreadable(self) -> bool:
+        """Return whether damage comes before any text."""
+        return not self.read(0, 1) and bool(self.damage)
+
     def length(self, offset: int, limit: int) -> int:
         """Return the length in bytes, up to a limit. A stream keeps what it has from ``offset`` on."""
         if self.size is not None:
@@ -172,6 +188,7 @@ class TextContent:
                 yield decoder.decode(chunk).encode() if decoder else chunk
                 self.used = stored.offset
                 chunk = stream.read(PART)
+            stream.read(1)  # ``_Streams`` may have held back an error
             if decoder:
                 yield decoder.decode(b"", final=True).encode()
             return

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 from typing import Any
 
 from monarch_titan.data.chat_messages import CALLS, REASONING
@@ -51,8 +51,7 @@ def further_row(file: FileRange, other: FileRange, options: ReadOptions) -> str 
     """Return the place of a file's first usable row that another file has nowhere. It takes 8 bytes per row of that."""
     import numpy
 
-    blocks = blocks_of(open_rows(other, options))
-    known = numpy.fromiter((each for block in blocks for each in _hashes(block).values()), numpy.int64)
+    known = numpy.fromiter(row_hashes(other, options), numpy.int64)
     known.sort()
     for block in blocks_of(open_rows(file, options)):
         hashes = _hashes(block)
@@ -66,6 +65,11 @@ def further_row(file: FileRange, other: FileRange, options: ReadOptions) -> str 
 def repeats(file: FileRange, other: FileRange, options: ReadOptions) -> bool:
     """Return whether a file has usable rows, and another file has all of them in any order."""
     return _first_content(file, options) is not None and further_row(file, other, options) is None
+
+
+def row_hashes(file: FileRange, options: ReadOptions) -> Iterator[int]:
+    """Yield a number for each usable row, which is the same in any format."""
+    return (each for block in blocks_of(open_rows(file, options)) for each in _hashes(block).values())
 
 
 def _hashes(block: DocumentBlock) -> dict[int, int]:

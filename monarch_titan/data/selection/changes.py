@@ -149,7 +149,8 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     source = replace(
         before, path=named, root=listing.found.root, entries=entries, counts=counts, first_sizes=sorted(sizes.items())
     )
-    if before.division is None:
+    # After the first stream that a run has taken, none has been ignored.
+    if before.division is None and not any(file.start and file.compressed for file in old_files):
         _refuse_rescued_streams(new, source, options)
     return SourceAtStart(source=source, listing=listing, added=len(new), edited=len(edited))
 
@@ -220,6 +221,8 @@ def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadO
             # If the manifest took a stream that is still being written, no later start could read its rest.
             if file.compressed and _is_being_written(file, options):
                 listing.ignored[path] = IgnoreReason.UNFINISHED, size
+            elif file.compressed and TextContent(file, options.encoding).is_unreadable():
+                raise _growth_error(file, listing.found.root, "are damaged", options)
             else:
                 files.append(file)
     return files
@@ -231,15 +234,16 @@ def _refuse_rescued_streams(new: list[FileRange], source: ListedSource, options:
     Before version 0.8.0 a run ignored what ``gzip >>`` had appended, and a new file was the way to get it trained.
     """
     streams = [file for file in new if file.start and file.compressed]
-    added = (file for file in source.files()[source.counts[0] :] if not file.start)
-    if streams and (found := repeated_text(streams, added, options)):
+    added = [file for file in source.files()[source.counts[0] :] if not file.start]
+    if streams and added and (found := repeated_text(streams, added, options)):
         stream, other = found
         raise _growth_error(stream, source.root, f"repeat {os.path.relpath(other.path, source.root)}", options)
 
 
 def _growth_error(appended: FileRange, root: str, problem: str, options: ReadOptions) -> ConfigError:
-    problem = f"{os.path.relpath(appended.path, root)} has grown, and its new bytes {problem}"
-    remedy = f"move it out of the source, put a copy of its first {appended.start} bytes in its place"
+    name = os.path.relpath(appended.path, root)
+    problem = f"{name} has grown, and its new bytes {problem}"
+    remedy = f"move {name} out of the source, put a copy of its first {appended.start} bytes in its place"
     remedy += f", and the data that the source then lacks into another file; {TO_CHANGE_DATA}"
     return options.error("hold the data of the checkpoint", f"a source where {problem} ({remedy})")
 

@@ -13,7 +13,7 @@ import os
 import sys
 import threading
 from collections import defaultdict
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
@@ -22,7 +22,7 @@ from rich.filesize import decimal
 from monarch_titan.data.decompression import TextContent
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange
-from monarch_titan.data.formats.rows import further_row, repeats
+from monarch_titan.data.formats.rows import further_row, repeats, row_hashes
 from monarch_titan.data.selection.listing import FileListing, IgnoreReason, without_compression, without_format
 from monarch_titan.data.selection.manifest import probe
 from monarch_titan.data.sources import readable
@@ -32,10 +32,12 @@ CHUNK = 2**20
 
 SILENT_SECONDS = 3.0
 
-BEGINNING = 256
-"""Bytes of text that decide whether two files are worth a comparison."""
+TELLING_LINE = 40
+"""Bytes from which a line of plain text is compared. Shorter ones recur by chance."""
 
 ONLY_ADDITIONS = "put only what it adds into another file"
+
+UNREADABLE = "bytes cannot be decompressed"
 
 
 class _Pair(NamedTuple):
@@ -75,6 +77,8 @@ def compare_copies(
         pair, difference = found
         name, other = (listing.found.name(file.path) for file in pair)
         remedy = f"move it away, and {ONLY_ADDITIONS}" if resumes else "keep only one of the two"
+        if difference.startswith(UNREADABLE):
+            remedy = "decompress it to its end with the tool that made it, and then move it away"
         raise options.error("hold no copy with data of its own", f"{name}, whose {difference} {other}: {remedy}")
     return sorted(known.union(marks.values()))
 
@@ -92,7 +96,7 @@ def refuse_twins(files: Iterable[ReadFile]) -> None:
     whole = _whole(each.file for each in with_rows)
     in_order = (sorted(namesakes, key=lambda each: each.is_new) for namesakes in by_name.values())
     twins = [(first, new) for each in in_order for first, new in itertools.combinations(each, 2) if new.is_new]
-    with _announced([_Pair(new.file, first.file) for first, new in twins]) if twins else contextlib.nullcontext():
+    with _announced([each.file for pair in twins for each in pair]) if twins else contextlib.nullcontext():
         for first, new in twins:
             _refuse_twin(first, new, whole)
 
@@ -111,21 +115,28 @@ def _refuse_twin(first: ReadFile, new: ReadFile, whole: Mapping[str, FileRange])
 
 
 def repeated_text(
-    files: Iterable[FileRange], others: Iterable[FileRange], options: ReadOptions
+    files: Sequence[FileRange], others: Sequence[FileRange], options: ReadOptions
 ) -> tuple[FileRange, FileRange] | None:
-    """Return one of ``files`` and one of ``others``, if the whole text of one is the start of the other's."""
-
-    def beginnings(group: Iterable[FileRange]) -> dict[FileRange, bytes]:
-        texts = (file for file in group if file.format in ("text", "jsonl"))
-        return {file: start for file in texts if (start := next(_text(file, options), b"")[:BEGINNING]).strip()}
-
-    starts = beginnings(files)
-    for other, other_start in beginnings(others if starts else ()).items():
-        for file, start in starts.items():
-            may_repeat = start.startswith(other_start) or other_start.startswith(start)
-            if may_repeat and (_is_prefix(file, other, options) or _is_prefix(other, file, options)):
-                return file, other
+    """Return one of ``files`` and one of ``others``, if all rows or lines of one of the two are in the other."""
+    with _announced([*files, *others], "to find rows that would be trained twice"):
+        known = {file: _hashes(file, options) for file in files}
+        for other in others:
+            hashes = _hashes(other, options)
+            for file, own in known.items():
+                if own and hashes and (own <= hashes or hashes <= own):
+                    return file, other
     return None
+
+
+def _hashes(file: FileRange, options: ReadOptions) -> set[int]:
+    if file.format in ROW_FORMATS:
+        return set(row_hashes(file, options))
+    hashes = set()
+    rest = b""
+    for chunk in itertools.chain(_chunks(file, options), [b"\n"]):
+        *lines, rest = (rest + chunk).split(b"\n")
+        hashes.update(hash(line) for line in map(bytes.strip, lines) if len(line) >= TELLING_LINE)
+    return hashes
 
 
 def _whole(files: Iterable[FileRange]) -> dict[str, FileRange]:
@@ -149,14 +160,11 @@ def _pairs(listing: FileListing, files: Iterable[FileRange]) -> Iterator[_Pair]:
 def _first_difference(pairs: list[_Pair], options: ReadOptions) -> tuple[_Pair, str] | None:
     """Return a pair whose copy has data of its own, and words for that data."""
     ended = threading.Event()
-
-    def is_archive(pair: _Pair) -> bool:
-        have_one_format = without_compression(pair.copy.path) == without_compression(pair.original.path)
-        return have_one_format and _is_prefix(*pair, options, ended)
-
-    with _announced(pairs), ThreadPoolExecutor() as pool:  # reading and decompressing release the GIL
+    files = [file for pair in pairs for file in pair]
+    with _announced(files), ThreadPoolExecutor() as pool:  # reading and decompressing release the GIL
         try:
-            for pair, is_prefix in zip(pairs, pool.map(is_archive, pairs), strict=True):
+            are_prefixes = pool.map(lambda pair: _is_prefix(pair, options, ended), pairs)
+            for pair, is_prefix in zip(pairs, are_prefixes, strict=True):
                 if difference := _difference(pair, options, is_prefix=is_prefix):
                     return pair, difference
         finally:
@@ -171,11 +179,11 @@ def _difference(pair: _Pair, options: ReadOptions, *, is_prefix: bool) -> str | 
         # It may have no readable text, as with zstd --long=31. Then two things still show that it is no mere copy: its
         # size, and a plain file that ends within a line, as after an interrupted decompression.
         is_larger = copy.size > original.size
-        if not original.compressed and (is_larger or os.path.getsize(original.path) > original.size):
-            content = TextContent(copy, options.encoding)
-            if not content.read(0, 1) and content.damage:
-                sign = "are more than those of" if is_larger else "may have the rest of the unfinished"
-                return f"bytes cannot be decompressed, and {sign}"
+        is_suspect = not original.compressed and (is_larger or os.path.getsize(original.path) > original.size)
+        if is_suspect and TextContent(copy, options.encoding).is_unreadable():
+            return (
+                f"{UNREADABLE}, and {'are more than those of' if is_larger else 'may have the rest of the unfinished'}"
+            )
         return None
     if copy.format not in ROW_FORMATS or original.format not in ROW_FORMATS:
         return "text differs from"
@@ -183,11 +191,12 @@ def _difference(pair: _Pair, options: ReadOptions, *, is_prefix: bool) -> str | 
 
 
 @contextlib.contextmanager
-def _announced(pairs: list[_Pair]) -> Generator[None]:
+def _announced(
+    files: Sequence[FileRange], why: str = "because they are namesakes; a path without such pairs starts sooner"
+) -> Generator[None]:
     """Enclose a comparison, and say what the start waits for if it takes long."""
-    size = decimal(sum(file.size for pair in pairs for file in pair))
-    files = f"{plural(len(pairs), 'file')} such as {pairs[0].copy.path}"
-    line = f"data: comparing {files} with namesakes ({size} in all); a path without such pairs starts sooner"
+    size = decimal(sum(file.size for file in files))
+    line = f"data: comparing {plural(len(files), 'file')} ({size}) such as {files[0].path}, {why}"
     timer = threading.Timer(SILENT_SECONDS, print, [line], {"file": sys.stderr})
     timer.start()
     try:
@@ -196,23 +205,30 @@ def _announced(pairs: list[_Pair]) -> Generator[None]:
         timer.cancel()
 
 
-def _is_prefix(file: FileRange, other: FileRange, options: ReadOptions, ended: threading.Event | None = None) -> bool:
-    """Return whether a file's text is another's, or the start of it, as in an archive that is being written."""
-    others_text = _text(other, options)
+def _is_prefix(pair: _Pair, options: ReadOptions, ended: threading.Event) -> bool:
+    """Return whether a copy's text is its original's, or the start of it, as in an archive that is being written."""
+    if without_compression(pair.copy.path) != without_compression(pair.original.path):
+        return False
+    original = _text(pair.original, options)
     ahead = b""
-    for chunk in _text(file, options):
-        while len(ahead) < len(chunk) and (more := next(others_text, None)) is not None:
+    for chunk in _text(pair.copy, options):
+        while len(ahead) < len(chunk) and (more := next(original, None)) is not None:
             ahead += more
-        if (ended and ended.is_set()) or not ahead.startswith(chunk):
+        if ended.is_set() or not ahead.startswith(chunk):
             return False
         ahead = ahead[len(chunk) :]
     return True
 
 
 def _text(file: FileRange, options: ReadOptions) -> Iterator[bytes]:
-    """Yield a file's text without that in which editors differ: the byte order mark, and white space."""
-    content = TextContent(file, options.encoding)
-    start = len(codecs.BOM_UTF8) if content.read(0, CHUNK).startswith(codecs.BOM_UTF8) else 0
-    for chunk in itertools.takewhile(bool, (content.read(each, CHUNK) for each in itertools.count(start, CHUNK))):
+    """Yield a file's text without the white space in which editors differ."""
+    for chunk in _chunks(file, options):
         # Rows that differ are parsed, so they only need what is fast.
         yield chunk.translate(None, b" \t\r\n") if file.format == "text" else chunk.replace(b"\r", b"")
+
+
+def _chunks(file: FileRange, options: ReadOptions) -> Iterator[bytes]:
+    """Yield a file's text without its byte order mark."""
+    content = TextContent(file, options.encoding)
+    start = len(codecs.BOM_UTF8) if content.read(0, CHUNK).startswith(codecs.BOM_UTF8) else 0
+    return itertools.takewhile(bool, (content.read(each, CHUNK) for each in itertools.count(start, CHUNK)))

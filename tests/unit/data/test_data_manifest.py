@@ -273,12 +273,14 @@ def test_long_comparison_says_what_the_start_waits_for(tmp_path, monkeypatch, ca
     monkeypatch.setattr(copies, "SILENT_SECONDS", 0)
     monkeypatch.setattr(copies, "further_row", wait_for_line)
     check_files(write(tmp_path, {each: FORMS[each](A) for each in ("m.jsonl", "m.json")}))
-    assert f"comparing 1 file such as {tmp_path}/m.json with" in printed[-1]
+    assert f"comparing 2 files (444 bytes) such as {tmp_path}/m.json, because" in printed[-1]
 
 
 def test_archive_that_cannot_be_decompressed_is_refused_only_if_the_plain_file_is_cut_or_smaller(tmp_path):
     check_files(write(tmp_path, {"m.jsonl": jsonl(A), "m.jsonl.gz": bytes(100)}))
-    with pytest.raises(ConfigError, match=r"got m\.jsonl\.gz, whose .* the rest of the unfinished m\.jsonl"):
+    with pytest.raises(
+        ConfigError, match=r"got m\.jsonl\.gz, whose .* the rest of the unfinished m\.jsonl: decompress"
+    ):
         check_files(write(tmp_path, {"m.jsonl": jsonl(A)[:-5]}))
     with pytest.raises(ConfigError, match=r"got m\.jsonl\.gz, whose bytes cannot be decompressed, and are more"):
         check_files(write(tmp_path, {"m.jsonl.gz": jsonl(A + C)}))
@@ -444,16 +446,43 @@ def test_torn_stream_in_a_file_that_keeps_changing_is_reported_and_holds_back_no
     assert "cannot be decompressed" in last.why
 
 
-@pytest.mark.parametrize("rows", [C, C[:3], C + B], ids=["all", "the first stream", "more"])
-@pytest.mark.parametrize(("name", "other"), [("m.jsonl.gz", "m.jsonl"), ("m.txt.gz", "m.txt.gz")])
-def test_run_of_0_7_0_is_refused_a_stream_that_it_has_got_as_a_file(tmp_path, name, other, rows):
-    (source,) = check_files(write(tmp_path, {name: FORMS[name](A)})).manifest
-    (source,) = check_files(write(tmp_path, {f"n{other}": FORMS[other](rows)}), before=[source]).manifest
+def test_damaged_stream_without_any_text_is_refused_with_a_remedy(run, tmp_path):
+    first = Start(run, data := write(tmp_path / "data", {"a.jsonl.gz": (whole := gzip.compress(jsonl(A)))}))
+    append(data / "a.jsonl.gz", gzip.compress(jsonl(B))[:20])
+    os.utime(data / "a.jsonl.gz", (0, 0))
+    with pytest.raises(ConfigError, match=f"its new bytes are damaged .*its first {len(whole)} bytes"):
+        Start(run, data, before=first)
+
+
+@pytest.mark.parametrize("size", [1000, 2**16], ids=["within a read", "at the end of a read"])
+@pytest.mark.parametrize("zeros", [0, 2**14])
+def test_bzip2_stream_whose_start_is_damaged_is_reported_after_all_earlier_text(tmp_path, zeros, size):
+    write(tmp_path, {"a.jsonl.bz2": bz2.compress(jsonl(A).rjust(size)) + bytes(zeros) + bz2.compress(jsonl(B))[1:]})
+    *rows, last = Corpus(str(tmp_path)).documents()
+    assert rows == A and "cannot be decompressed" in last.why
+
+
+def lines(rows):
+    return "".join(f"{row * 9}\n" for row in rows).encode()
+
+
+@pytest.mark.parametrize("rows", [C, C[3:6], A + C, C[::-1] + B], ids=["the same", "some", "the whole file", "more"])
+@pytest.mark.parametrize(
+    ("name", "text", "other", "form"),
+    [
+        ("m.jsonl.gz", jsonl, "n.jsonl", jsonl),
+        ("m.jsonl.gz", jsonl, "n.parquet", parquet),
+        ("m.txt.gz", lines, "n.txt", lines),
+    ],
+)
+def test_run_of_0_7_0_is_refused_a_stream_that_it_has_got_as_a_file(tmp_path, name, text, other, form, rows):
+    (source,) = check_files(write(tmp_path, {name: (first := gzip.compress(text(A)))})).manifest
+    (source,) = check_files(write(tmp_path, {other: form(rows), "o.txt": C[0]}), before=[source]).manifest
     before = [replace(source, division=None)]
-    with pytest.raises(ConfigError, match=f"where {name} has grown, and its new bytes repeat n{other} .move it"):
-        check_files(write(tmp_path, {name: FORMS[name](A) + FORMS[name](C)}), before=before)
-    write(tmp_path, {name: FORMS[name](A) + FORMS[name](C[:2] + B)})
-    assert len(check_files(tmp_path, before=before).manifest[0].entries) == 3
+    with pytest.raises(ConfigError, match=f"where {name} has grown, and its new bytes repeat {other} .move {name}"):
+        check_files(write(tmp_path, {name: first + gzip.compress(text(C))}), before=before)
+    write(tmp_path, {name: first + gzip.compress(text([C[4], "d0000"]) + C[0].encode())})
+    assert len(check_files(tmp_path, before=before).manifest[0].entries) == 4
 
 
 def test_frame_of_zstd_may_be_appended_to_a_file_that_begins_with_a_skippable_one(run, tmp_path):
