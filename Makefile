@@ -26,7 +26,7 @@ environment = $(VENV)$(if $(filter $1,$(DEFAULT)),,-$1)
 TITAN_VENV := $(call environment,$(TITAN))
 # Some tests compare two releases, or move a run between them.
 $(foreach each,$(RELEASES),$(eval export MONARCH_TITAN_PYTHON$(call minor,$(each)) := $(abspath $(call environment,$(each)))/bin/python))
-# For check-gpu. It uses the torch of PYTHON if that is a build for GPUs, as in the vendors' images.
+# For the targets that need a GPU. It uses the torch of PYTHON if that is a build for GPUs, as in the vendors' images.
 VENV_GPU ?= $(TITAN_VENV)-gpu
 # Otherwise it installs one from this package index. An AMD machine needs that of a build for ROCm.
 TORCH_INDEX ?=
@@ -34,6 +34,10 @@ TORCH_INDEX ?=
 ifneq ($(origin TITAN),file)
 GPU_TITAN := ,titan$(call minor,$(TITAN))
 endif
+# Of test-gpu and bench-gpu. With "stand-in" they need no GPU, and run at a small size.
+GPU ?= real
+$(if $(filter $(GPU),real stand-in),,$(error GPU must be real or stand-in, got $(GPU)))
+GPU_VENV := $(if $(filter real,$(GPU)),$(VENV_GPU),$(TITAN_VENV)-cuda)
 AMD_DRIVER ?= /dev/kfd
 # Of soak and soak-simulation.
 MINUTES ?= 10
@@ -78,7 +82,7 @@ DEMO_READY := $(if $(filter $(TITAN),$(DEFAULT)),$(READY:%=%-demo),$(READY))
 .PHONY: help demo test test-all test-slow test-runs test-others test-adapter test-installed test-parallelism check-gpu \
 	soak-simulation test-newest wheel lint picture test-kubernetes kubernetes-programs types bench case-study soak venv \
 	clean test-nccl soak-nccl test-skypilot test-next test-pip-lines test-kernels test-recipes environments programs \
-	constraints python soak-histories test-histories test-oldest-torch
+	constraints python soak-histories test-histories test-oldest-torch test-gpu bench-gpu
 
 demo: $(DEMO_READY)  ## train 3 small replicas, and kill one process
 	$(BIN)/monarch-titan demo
@@ -140,7 +144,9 @@ test-pip-lines: $(READY)
 
 # Torch's NCCL backend and NCCL's own library on a stand-in for CUDA; the GPU recipes on it, as on AMD's MI325X.
 test-nccl test-recipes: $(TITAN_VENV)-cuda/.ready
-	$(TITAN_VENV)-cuda/bin/python -m pytest --runs=$(RUNS) tests/gpu/$(@:test-%=%)
+	$(TITAN_VENV)-cuda/bin/python -m pytest --runs=$(RUNS) $(ON_STAND_IN)
+test-nccl: ON_STAND_IN := tests/gpu/nccl tests/gpu/one_gpu
+test-recipes: ON_STAND_IN := tests/gpu/recipes
 
 # A real cluster in namespaces. It needs root, cgroup v1, micromamba and apt-get, and says so where it lacks them.
 test-kubernetes: kubernetes-programs
@@ -157,9 +163,16 @@ kubernetes-programs: $(READY)
 test-parallelism: $(READY)
 	MONARCH_TITAN_ALL_PARALLELISM=1 $(PYTEST) tests/integration/test_parallelism.py
 
+test-gpu: $(GPU_VENV)/.ready  ## the FP8 kernels, and runs through failures, on one GPU; the logs stay in build/test-gpu
+	mkdir -p build
+	$(if $(filter real,$(GPU)),MONARCH_TITAN_TEST_GPU=1) $(GPU_VENV)/bin/python -m pytest --verbose --basetemp build/test-gpu \
+		--numprocesses auto --maxprocesses 5 --maxschedchunk 1 -m gpu tests/gpu/one_gpu $(ARGUMENTS)
+
+bench-gpu: $(GPU_VENV)/.ready
+	$(GPU_VENV)/bin/python $(if $(filter real,$(GPU)),,-m tests.simulators.cuda) -m tests.bench.gpu $(ARGUMENTS)
+
 check-gpu: $(VENV_GPU)/.ready
-	$(VENV_GPU)/bin/python -m pytest -m gpu tests/kernels; kernels=$$?; \
-		$(VENV_GPU)/bin/monarch-titan check --table && exit $$kernels
+	$(VENV_GPU)/bin/monarch-titan check --table
 
 # Random failures against the real trainers. Replay one seed with ARGUMENTS="--first SEED --count 1".
 soak: $(READY)
@@ -312,7 +325,7 @@ $(VENV_GPU)/.ready: pyproject.toml setup.py | python
 	$(PYTHON) -m venv $(VENV_GPU); \
 	if [ -n "$$packages" ]; then echo "$$packages" > $$(echo $(VENV_GPU)/lib/python*/site-packages)/machine.pth; \
 	else $(VENV_GPU)/bin/python -m pip install --quiet "torch==$(call torch,$(TITAN))" $(TORCH_INDEX:%=--index-url %); fi
-	$(VENV_GPU)/bin/python -m pip install --quiet --editable ".[float8,kernels$(GPU_TITAN)]" hypothesis pytest pytest-timeout
+	$(VENV_GPU)/bin/python -m pip install --quiet --editable ".[float8,kernels$(GPU_TITAN)]" hypothesis pytest pytest-timeout pytest-xdist
 	@touch $@
 
 clean:  ## delete the environments and caches

@@ -35,6 +35,7 @@ def _debug(module: str) -> MonarchTrainer.Config:
     config.torchtitan.config = f"{module}_debug_diloco"
     config.monarch.num_replicas = 3
     config.monarch.procs_per_host = 2
+    config.monarch.too_few_gpus = "cpu"
     extend_collective_timeouts(config, lambda _: False)
     return config
 

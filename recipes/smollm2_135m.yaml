@@ -14,6 +14,7 @@ training:
 fault_tolerance:
   sync_steps: 20
 monarch:
+  too_few_gpus: cpu
   min_replicas: 1  # one replica continues while the other restarts
   recovery:
     copy_interval: 0  # a laptop has no room for in-memory checkpoints

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import os
 import re
 import shutil
 import subprocess
@@ -11,7 +12,13 @@ import sys
 
 import pytest
 
+from tests.support import REAL_GPU
+
 pytest_plugins = ["tests.support.selection"]
+
+if REAL_GPU not in os.environ:  # the tests must not depend on this host's GPUs
+    os.environ["CUDA_VISIBLE_DEVICES"] = "-1"
+    os.environ.pop("HIP_VISIBLE_DEVICES", None)  # ROCm would prefer it
 
 
 @pytest.hookimpl(wrapper=True)

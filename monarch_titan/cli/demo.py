@@ -6,8 +6,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from monarch_titan import upstream
 from monarch_titan.cli.trial_folder import trial_folder
 from monarch_titan.config.loader import find, load
+from monarch_titan.errors import ConfigError
+from monarch_titan.installation import versions
 from monarch_titan.options.given import is_within, leaves
 from monarch_titan.titan import installed
 
@@ -28,10 +31,13 @@ FIT_ANY_SIZE = (
 tokens, and a checkpoint may be of a run that had both."""
 
 
-def demo_config(overrides: Sequence[str], *, damage: bool) -> MonarchTrainer.Config:
+def demo_config(overrides: Sequence[str], *, damage: bool, on_gpus: bool = False) -> MonarchTrainer.Config:
     """Load the job. Halfway through, one rank is killed, or with ``damage`` gets wrong weights."""
     size = SMALL if _fit_any_size(overrides) else ()
-    config = load(FILE, *size, *overrides)
+    sharing = ["monarch.too_few_gpus=share"] if on_gpus else []
+    config = load(FILE, *size, *sharing, *overrides)
+    if on_gpus and upstream.accelerator() is None:
+        raise ConfigError(f"--gpu needs a GPU that torch {versions.running('torch')} can use, and this host has none.")
     if not installed.titan_options(config).checkpoints:  # who turns them on wants to see the demo resume
         config.dump_folder = trial_folder(config, FOLDER)
     replica = min(1, config.monarch.num_replicas - 1)

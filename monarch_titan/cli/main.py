@@ -265,14 +265,14 @@ def demo(options: argparse.Namespace) -> int:
     such as one of the checkpoints, the data or the parallelism, it keeps the file's two ranks and its batches.
     """
     if not options.gpu:
-        upstream.hide_accelerators()
+        os.environ.update(upstream.NO_GPUS)
     from monarch_titan.cli.demo import FILE, demo_config
     from monarch_titan.config.loader import find
     from monarch_titan.host.forkserver_early import early_server_for
 
     with early_server_for(find(FILE, options.overrides)):
         with _loading_line(), importing_libraries():
-            config = demo_config(options.overrides, damage=options.damage)
+            config = demo_config(options.overrides, damage=options.damage, on_gpus=options.gpu)
         from monarch_titan.monitor.report import equal_models, print_report
 
         def print_end(console: Console, summary: RunSummary) -> None:
@@ -487,7 +487,7 @@ def _parser() -> argparse.ArgumentParser:
     command.add_argument("-o", "--output", **output)
     add_recipe_commands(commands)
     command = add(commands, demo)
-    command.add_argument("--gpu", action="store_true", help="train on one GPU per rank instead of the CPU")
+    command.add_argument("--gpu", action="store_true", help="train on GPUs, which the ranks share if there are too few")
     command.add_argument("--damage", action="store_true", help="give one replica wrong weights instead of killing it")
     overrides(command, "option overrides, such as training.steps=100")
     command = add(commands, chaos)

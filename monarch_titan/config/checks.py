@@ -26,7 +26,7 @@ from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from monarch_titan.diloco.outer_optimizer import custom_outer_optimizer, is_custom, stable_alpha
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.installation.stock import is_stock
-from monarch_titan.launch.local import local_devices
+from monarch_titan.launch.local import shortage_of_gpus
 from monarch_titan.launch.network.interfaces import is_network
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import pod_template
@@ -44,6 +44,7 @@ from monarch_titan.titan.hf.published_weights import check_published
 from monarch_titan.titan.model.lora import check_lora
 from monarch_titan.titan.model.matrices import block_matrices
 from monarch_titan.titan.rules.common_rules import check_ids, check_test_data
+from monarch_titan.titan.rules.cuda_graphs import check_cuda_graphs
 from monarch_titan.titan.user_code.inspection import InspectionFailed, inspecting
 from monarch_titan.training import callbacks
 
@@ -79,6 +80,7 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
     check_lora(installed.titan_options(config))
     check_attention(config)
     _check_fault_tolerance(config)
+    check_cuda_graphs(installed.titan_options(config))
     _check_skip_data(config)
     installed.parallelism().check_parallelism(config)
     if config.torchtitan.optimizer == "muon":
@@ -217,20 +219,17 @@ def _check_devices(config: MonarchTrainer.Config) -> None:
     """Check that there is a GPU for each rank, or that the configuration can run without GPUs."""
     if upstream.accelerator() is None:
         installed.parallelism().check_without_accelerator(config)
-    if (visible := local_devices()) is None:
         return
     monarch = config.monarch
-    devices = len(visible.names)
-    procs = monarch.procs_per_host
-    spares = f" and monarch.spares {monarch.spares}" if monarch.spares else ""
-    rule = f"be at most {devices}, the GPUs of this host"
-    require(procs <= devices, "monarch.procs_per_host", rule, procs)
-    max_replicas = devices // procs - monarch.spares
-    fit = f"{devices // procs} replica{'s' if devices // procs > 1 else ''} of {procs}"
-    rule = f"be 0: {devices} GPUs are enough for {fit}, spares included"
-    require(max_replicas >= 1, "monarch.spares", rule, monarch.spares)
-    rule = f"be at most {max_replicas} on {devices} GPUs, with monarch.procs_per_host {procs}{spares}"
-    require(monarch.num_replicas <= max_replicas, "monarch.num_replicas", rule, monarch.num_replicas)
+    if monarch.too_few_gpus != "share" and (shortage := shortage_of_gpus(monarch)):
+        spares = f" and monarch.spares {monarch.spares}" if monarch.spares else ""
+        raise ConfigError(
+            f"each rank needs a GPU, but {shortage} (monarch.num_replicas {monarch.num_replicas}{spares}, "
+            f"monarch.procs_per_host {monarch.procs_per_host}). Use fewer ranks, let them share GPUs with "
+            "monarch.too_few_gpus=share, or train on the CPU with monarch.too_few_gpus=cpu.",
+            option="monarch.num_replicas",
+            related=["monarch.procs_per_host", "monarch.spares"],
+        )
     check_kernels(config)
 
 

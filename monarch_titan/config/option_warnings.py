@@ -230,7 +230,7 @@ def oversubscription_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if a CPU run has many more ranks than this host has cores."""
     monarch = config.monarch
     cores = len(os.sched_getaffinity(0))
-    ranks = (monarch.num_replicas + monarch.spares) * monarch.ranks_per_replica
+    ranks = monarch.ranks_in_use
     if monarch.scheduler != "local" or ranks <= RANKS_PER_CORE * cores or upstream.accelerator() is not None:
         return []
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30

@@ -23,6 +23,7 @@ ASSETS = "hf_assets_path"
 CHECKPOINTS = "checkpoint.enable"
 ENABLE = "fault_tolerance.enable"
 EXCHANGE_TIMEOUT = "fault_tolerance.process_group_timeout_ms"
+GRAPHS = "training.disable_cuda_graphs"
 MOMENTUM = "fault_tolerance.outer_optimizer.momentum"
 NESTEROV = "fault_tolerance.outer_optimizer.nesterov"
 RANKS = "monarch.procs_per_host"
@@ -38,6 +39,7 @@ CALLBACKS = ("callbacks", "callback_options")
 TITAN_OPTIONS = COLLECTIVE_TIMEOUTS | {
     ASSETS: "tokenizer_folder",
     CHECKPOINTS: "checkpoints",
+    GRAPHS: "cuda_graphs",
     VALIDATION: "validation_interval",
 }
 """TorchTitan's option -> its name in ``installed.titan_options``."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -104,9 +105,11 @@ def _follow_run(base: Base, given: SourcedValue) -> None:
 def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.Config]) -> list[OptionStatus]:
     """Return the settings that ``given`` lacks. ``build`` makes a new configuration from options."""
     from monarch_titan.config.fit_data import DataFit  # imports torch
+    from monarch_titan.launch.local import on_chosen_devices
 
     config = build(given)
-    cpu = config.monarch.scheduler == "local" and not config.monarch.target_gpu and upstream.accelerator() is None
+    with on_chosen_devices(config.monarch):
+        cpu = config.monarch.scheduler == "local" and not config.monarch.target_gpu and upstream.accelerator() is None
     stored = _stored(config, given)
     saving = with_settings(given, [_row(("checkpoint.enable", True, ""))])  # 0.4 has no checkpoint options before that
     data = DataFit(build(saving) if stored else config, stored)
@@ -307,7 +310,9 @@ def _rank_memory(monarch: Monarch, *, cpu: bool) -> int | None:
 
     if monarch.target_gpu:
         return capacity(monarch.target_gpu)
+    if cpu:
+        return psutil.virtual_memory().total // max(1, monarch.ranks_in_use)
     if monarch.scheduler == "local" and upstream.accelerator() == "cuda":
-        return torch.cuda.get_device_properties(0).total_memory
-    ranks = (monarch.num_replicas + monarch.spares) * monarch.ranks_per_replica
-    return psutil.virtual_memory().total // max(1, ranks) if cpu else None
+        sharing = math.ceil(monarch.ranks_in_use / torch.cuda.device_count()) if monarch.too_few_gpus == "share" else 1
+        return torch.cuda.get_device_properties(0).total_memory // max(1, sharing)
+    return None

@@ -16,6 +16,7 @@ from monarch_titan.config.origins import (
     CALLBACKS,
     ENABLE,
     EXCHANGE_TIMEOUT,
+    GRAPHS,
     PYTHON,
     RANKS,
     REPLICA_SECTIONS,
@@ -29,6 +30,7 @@ from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
 from monarch_titan.config.writer import replaced_in
 from monarch_titan.runtime.import_path import imported
 from monarch_titan.titan import installed
+from monarch_titan.titan.configuration.names import current_name
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -53,7 +55,8 @@ def complete(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN) -> 
                 set_value(config, option, value)
     # A run that has trained on bytes although its program named a tokenizer's folder keeps the byte tokenizer.
     leaves_bytes = bool(loaded) and not loaded[ASSETS] and "tokenizer" not in replaced_in(previous)
-    installed.options().complete_components(config, tokenizer=leaves_bytes, replicas=gains_replicas)
+    without_graphs = config.fault_tolerance.enable and current_name(GRAPHS) not in map(current_name, sources)
+    installed.options().complete_components(config, tokenizer=leaves_bytes, without_graphs=without_graphs)
     derive_defaults(config, sources)
     config.monarch.callbacks = [_by_value(each) for each in config.monarch.callbacks]
     record_all_set(config)

@@ -74,7 +74,15 @@ from monarch_titan.rank.global_request import MAX_STEPS_CUT, GlobalRequest
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.rank.state_parts import StatePart, StateScope
 from monarch_titan.rank.step_clock import StepClock
-from monarch_titan.rank.tensors import digest, from_all_ranks, local, on_device, on_side_stream, quick_checksum
+from monarch_titan.rank.tensors import (
+    digest,
+    from_all_ranks,
+    local,
+    on_device,
+    on_side_stream,
+    quick_checksum,
+    wait_for_stream,
+)
 from monarch_titan.rank.weight_edits import WeightEdits
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.serialization import identity
@@ -115,7 +123,7 @@ class DiLoCo(PeerSync):
         compares_exactly: whether the members compare every bit of the outer state, and not only quick checksums.
         saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
         writer: provides the host memory for the outer state.
-        saving_bytes: see ``OuterStatePlacement``.
+        saving_bytes, cuda_graphs: see ``OuterStatePlacement``.
         awaits_state: see ``OuterState``.
     """
 
@@ -138,6 +146,7 @@ class DiLoCo(PeerSync):
         guard: BaseGuard | None = None,
         writer: SnapshotWriter | None = None,
         saving_bytes: int = 0,
+        cuda_graphs: bool = False,
         awaits_state: bool = False,
     ) -> None:
         frozen = () if config.sync_frozen_parameters else frozen
@@ -165,7 +174,9 @@ class DiLoCo(PeerSync):
         self._parameters = [parameter for group in groups for _, parameter in group]
         numels = [[local(parameter).numel() for _, parameter in group] for group in groups]
         self._sizes = sizes_of(config, float8, numels)
-        self._placement = OuterStatePlacement(config, writer, self._device, sum(self._sizes.tensors), saving_bytes)
+        self._placement = OuterStatePlacement(
+            config, writer, self._device, sum(self._sizes.tensors), saving_bytes, cuda_graphs=cuda_graphs
+        )
         self._states = [
             OuterState(
                 group,
@@ -333,6 +344,7 @@ class DiLoCo(PeerSync):
         # GPU would hold them and the buffer of a failed attempt together. So they stay there until the last attempt.
         with contextlib.ExitStack() as until_the_end:
             while self.window_is_over or (self._pending is not None and self._must_commit):
+                wait_for_stream()  # a kernel of the step that hangs would otherwise pass for a wait for peers
                 with self._manager.waiting():
                     if self._pending is None:
                         self._check_parameters()

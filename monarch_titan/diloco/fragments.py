@@ -61,7 +61,10 @@ class Fragment:
 
     def count_tokens(self, counted: torch.Tensor | int, full: int) -> None:
         """Note that a trained step had ``counted`` tokens in its loss, where a full step has ``full``."""
-        self._tokens.append((torch.as_tensor(counted), full))
+        if isinstance(counted, torch.Tensor):
+            self._tokens.append((counted, full))
+        else:  # as a tensor it would be on the CPU, and could not be stacked with those of a GPU
+            self._masked += 1 - counted / full
 
     @property
     def masked(self) -> float:

@@ -31,6 +31,7 @@ class OuterStatePlacement:
         writer: without one, the state is on the parameters' device.
         state_bytes: the size of the state, once the outer optimizer has its part.
         saving_bytes: the memory that a checkpoint takes on the device, which the first steps have not shown.
+        cuda_graphs: whether the passes are captured, so that their memory is never free.
     """
 
     def __init__(
@@ -40,11 +41,14 @@ class OuterStatePlacement:
         device: torch.device,
         state_bytes: int,
         saving_bytes: int,
+        *,
+        cuda_graphs: bool = False,
     ) -> None:
         self._device = device
         self._state_bytes = state_bytes
         self._saving_bytes = saving_bytes
-        self._has_delay = config.applied_delay > 0
+        self._keeps_gradients = cuda_graphs or config.applied_delay > 0
+        """Whether the memory of the gradients is in use during an exchange."""
         self._headroom = MemoryHeadroom(device)
         self._unmeasured_bytes = state_bytes
         """The most that the next steps may need beyond the measured ones: a first momentum, or a state that moves."""
@@ -72,7 +76,7 @@ class OuterStatePlacement:
             return
         self._may_move = False
         # The exchange usually takes the memory of the gradients, but not while the steps or a user's code need them.
-        keeps_gradients = self._has_delay or any(each.grad is not None for each in parameters)
+        keeps_gradients = self._keeps_gradients or any(each.grad is not None for each in parameters)
         exchange_bytes = FLOAT32_BYTES * max(each.numel for each in states) if keeps_gradients else 0
         size = f"{self._state_bytes / 2**30:,.1f} GiB"
         if not self._headroom.is_ample_for(self._state_bytes + exchange_bytes, self._saving_bytes):
@@ -102,7 +106,7 @@ class OuterStatePlacement:
     def room_for_exchange(self, parameters: Sequence[torch.Tensor]) -> Generator[None]:
         """While the state is on the host, keep the gradients there too that a user's code may read after the step."""
         owners = [each for each in parameters if _has_movable_gradient(each)]
-        if self._writer is None or self._device.type == "cpu" or self._has_delay or not owners:
+        if self._writer is None or self._device.type == "cpu" or self._keeps_gradients or not owners:
             yield
             return
         memory = HostTensors(self._writer, self._device)

@@ -202,7 +202,8 @@ def _memory(config: MonarchTrainer.Config, rank_model: RankModel, *, overlaps: b
         host = sharded | {EXCHANGE: exchange}
         return replace(lasting, state=kept, training=training, host=host)
     exchanged = {EXCHANGE: exchange}
-    if config.fault_tolerance.applied_delay:  # the exchange overlaps with training
+    # The exchange overlaps with training, or a graph keeps the memory of the passes.
+    if config.fault_tolerance.applied_delay or options.cuda_graphs:
         at_its_start = exchanged | lasting.exchange if whole_matrices else {}
         return replace(lasting, state=sharded | kept, training=training | exchanged, exchange=at_its_start)
     return replace(lasting, state=sharded | kept, training=training, exchange=exchanged | lasting.exchange)

@@ -154,6 +154,6 @@ def _findings(
     if upstream.accelerator() == "cuda":  # only CUDA and ROCm compile
         yield from trainings.compiled_gradients()
     yield from trainings.table() if table else [guarded("training", trainings.short)]
-    yield from trainings.synchronous()
+    yield guarded("synchronous", trainings.synchronous)
     for subject, reason in runner.fallbacks.items():
         yield CheckFinding(subject=subject, note=True, message=reason)

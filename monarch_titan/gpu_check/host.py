@@ -68,7 +68,7 @@ class HostCheck:
         return ProbeProcess(self._folder / f"{'_'.join(map(str, indices))}.log", self._environment(indices))
 
     def _environment(self, indices: Sequence[int]) -> dict[str, str]:
-        return self._gpus.environment(tuple(self._gpus.names[index] for index in indices), "check")
+        return self._gpus.environment(tuple(self._gpus.names[index] for index in indices))
 
     def each_gpu(self, expected: int) -> Iterator[CheckFinding]:
         measurements, errors = devices.measure_all(len(self._probers), self._measure, devices.SLOW)

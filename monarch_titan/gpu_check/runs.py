@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import re
 import statistics
 import subprocess
@@ -38,6 +39,7 @@ HERE = (
     *("cluster=local", "data=local_text", "hf_assets_path=byte_tokenizer", "monarch.target_gpu=null", "debug.seed=0"),
     f"dataloader.dataset_path='{sysconfig.get_path('stdlib')}/*.py'",
     *("checkpoint.enable=false", "metrics.log_freq=1", "metrics.enable_tensorboard=false"),
+    "monarch.too_few_gpus=share",
 )
 """The options with which any recipe runs on this host, without downloads."""
 
@@ -64,8 +66,11 @@ class LocalJob:
     def name(self) -> str:
         return f"{installed.titan_options(self.config()).model_name} with {self.layers} layers"
 
-    def fits(self, memory: int) -> bool:
-        return measure(self.config()).worst.memory.total < USABLE_MEMORY * memory
+    def fits(self, gpus: int, memory: int) -> bool:
+        """Return whether the ranks fit on so many GPUs, with ``memory`` bytes each."""
+        config = self.config()
+        sharing = math.ceil(config.monarch.ranks_in_use / gpus)
+        return sharing * measure(config).worst.memory.total < USABLE_MEMORY * memory
 
 
 def local_job(layers: int, recipe: str, replicas: int, ranks: int, *options: str) -> LocalJob:
@@ -77,9 +82,9 @@ def local_job(layers: int, recipe: str, replicas: int, ranks: int, *options: str
 
 def llama(gpus: int, memory: int) -> LocalJob:
     """Return Llama 3 8B on two replicas with as many layers as fit, or else the debug model."""
-    replicas = min(2, gpus)
-    large = (local_job(layers, "llama3_8b_diloco", replicas, gpus // replicas) for layers in (32, 16, 8, 4, 2))
-    return next((job for job in large if job.fits(memory)), local_job(2, "llama3_debug", replicas, gpus // replicas))
+    ranks = max(1, gpus // 2)
+    large = (local_job(layers, "llama3_8b_diloco", 2, ranks) for layers in (32, 16, 8, 4, 2))
+    return next((job for job in large if job.fits(gpus, memory)), local_job(2, "llama3_debug", 2, ranks))
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,29 +115,24 @@ class TrialTrainings:
         return gradients.compare(job.name, compiled, uncompiled, limit)
 
     def short(self) -> CheckFinding:
-        """Train for ten steps and measure memory. With two replicas, also kill a rank and time the recovery."""
+        """Train for ten steps and measure memory. Kill a rank, and time the recovery."""
         job = self._job
-        kill = ["monarch.faults.schedule=['SIGKILL replica 1 at step 7']"] if self._count > 1 else []
-        run = self._runner.run("run", job, "training.steps=10", "fault_tolerance.sync_steps=5", *kill)
+        kill = "monarch.faults.schedule=['SIGKILL replica 1 at step 7']"
+        run = self._runner.run("run", job, "training.steps=10", "fault_tolerance.sync_steps=5", kill)
         steps = run.of(Step)
         expected = measure(job.config()).worst.memory.total / GIB
         figures = {"memory": max(step.memory for step in steps), "expected": expected}
         figures["tokens"] = steps[0].tokens / run.step_seconds()
         message = "{}: {memory:.2f} GiB per rank, {expected:.2f} by validate; {tokens:,.0f} tokens/s per replica"
         message = message.format(job.name, **figures)
-        if kill:
-            failure = RunSummary.read(RunFolder(run.folder).events).replicas[1].failures[0]
-            # A replica that returns after its peer's last step only heals, and trains no step.
-            figures["recovery"] = failure.recovery_seconds or run.of(ReplicaFinished, 1)[-1].time - failure.since
-            message += f"; a rank was killed, and its replica was back after {figures['recovery']:.1f} s"
+        failure = RunSummary.read(RunFolder(run.folder).events).replicas[1].failures[0]
+        # A replica that returns after its peer's last step only heals, and trains no step.
+        figures["recovery"] = failure.recovery_seconds or run.of(ReplicaFinished, 1)[-1].time - failure.since
+        message += f"; a rank was killed, and its replica was back after {figures['recovery']:.1f} s"
         return CheckFinding(subject="training", message=message, figures=figures)
 
-    def synchronous(self) -> Iterator[CheckFinding]:
-        """With two replicas, yield the finding of the synchronous mode. Its run fails if they differ in any bit."""
-        if self._count > 1:
-            yield guarded("synchronous", self._synchronous)
-
-    def _synchronous(self) -> CheckFinding:
+    def synchronous(self) -> CheckFinding:
+        """Train in the synchronous mode. The run fails if the replicas differ in any bit."""
         options = "training.steps=10", "fault_tolerance.semi_sync_method=none"
         run = self._runner.run("synchronous", self._job, *options)
         if failed := [each.error for each in run.of(OuterStep) if not each.committed]:
@@ -149,10 +144,9 @@ class TrialTrainings:
     def table(self) -> Iterator[CheckFinding]:
         """Yield the findings of ``--table``."""
         yield guarded("one replica", self._against_torchrun)
-        if self._count > 1:
-            yield guarded("two replicas", self._two_replicas)
-            for subject, options in SOURCES.items():
-                yield guarded(subject, functools.partial(self._kill, subject, options))
+        yield guarded("two replicas", self._two_replicas)
+        for subject, options in SOURCES.items():
+            yield guarded(subject, functools.partial(self._kill, subject, options))
         yield guarded("DeepSeek", self._deepseek)
 
     def _against_torchrun(self) -> CheckFinding:
@@ -208,7 +202,7 @@ class TrialTrainings:
             ),
         ]
         copies = f"in-memory checkpoints were off: {off[0].reason}" if off else "with in-memory checkpoints"
-        message = f"60 steps in windows of 20; {copies}"
+        message = f"60 steps in windows of 20{', taking turns on one GPU' if self._count == 1 else ''}; {copies}"
         return CheckFinding(subject="two replicas", message=message, rows=rows)
 
     def _kill(self, subject: str, options: tuple[str, ...]) -> CheckFinding:
@@ -249,11 +243,9 @@ class TrialTrainings:
     def _deepseek_job(self, layers: int, *options: str, has_room: bool = True) -> LocalJob:
         """Return the 671B recipe with the first layers of the 16B model, or of the debug model if those do not fit."""
         options += (f"parallelism.expert_parallel_degree={math.gcd(8, self._ranks)}",)
-        make = functools.partial(
-            local_job, layers, "deepseek_v3_671b_float8", min(2, self._count), self._ranks, *options
-        )
+        make = functools.partial(local_job, layers, "deepseek_v3_671b_float8", 2, self._ranks, *options)
         job = make("model=deepseek_v3_16b")
-        if has_room and job.fits(self._gpu.memory):
+        if has_room and job.fits(self._count, self._gpu.memory):
             return job
         return make("model=deepseek_v3_debug", "training.seq_len=128", "training.local_batch_size=1")
 

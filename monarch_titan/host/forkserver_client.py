@@ -22,6 +22,8 @@ FOLDER_VARIABLE = "MONARCH_TITAN_WORKING_FOLDER"
 NUMBER_BYTES = 4
 
 CLEANUP_SECONDS = 2.0
+EXIT_SECONDS = 30.0
+"""The longest wait for killed processes. One that is stuck in I/O may never end."""
 POLL_SECONDS = 0.02
 
 
@@ -72,26 +74,25 @@ class SessionCleaner:
 
     def __init__(self, leader: int) -> None:
         self._session = leader
-        self._deadline = time.monotonic() + CLEANUP_SECONDS
-        self._spared = self._kill(spares=True)
+        self._began = time.monotonic()
+        self._members: set[int] = set()
+        self._kill(spares=True)
 
     def poll(self) -> bool:
-        """Return whether all have ended or been killed."""
-        if not any(map(self._is_running, self._spared)):  # the session's id may belong to another by now
+        """Return whether all have ended, and so have freed their GPU, or have had ``EXIT_SECONDS`` for that."""
+        if not any(map(self._is_running, self._members)):  # the session's id may belong to another by now
             return True
-        if time.monotonic() < self._deadline:
-            return False
-        self._kill(spares=False)
-        return True
+        waited = time.monotonic() - self._began
+        if waited >= CLEANUP_SECONDS:
+            self._kill(spares=False)
+        return waited >= EXIT_SECONDS
 
     def wait(self) -> None:
         while not self.poll():
             time.sleep(POLL_SECONDS)
 
-    def _kill(self, *, spares: bool) -> set[int]:
-        """Return the processes that were spared."""
+    def _kill(self, *, spares: bool) -> None:
         seen: set[int] = set()
-        spared = set()
         has_killed = True
         while has_killed:  # a process may have forked just before
             has_killed = False
@@ -99,19 +100,20 @@ class SessionCleaner:
             for pid in filter(self._is_running, pids - seen):
                 seen.add(pid)
                 with contextlib.suppress(OSError):
-                    if spares and _ignores_sigterm(pid):
-                        spared.add(pid)
-                    else:
+                    if not (spares and _ignores_sigterm(pid)):
                         os.kill(pid, signal.SIGKILL)
                         has_killed = True
-        return spared
+        self._members |= seen
 
     def _is_running(self, pid: int) -> bool:
-        """Return whether a process is a living member of the session."""
+        """Return whether a process is a living member of the session. Its first thread may end before the others."""
         try:
-            return os.getsid(pid) == self._session and "zombie" not in _status(pid)["State"]
+            if os.getsid(pid) != self._session:
+                return False
+            status = _status(pid)
         except OSError:
             return False
+        return "zombie" not in status["State"] or int(status["Threads"]) > 1
 
 
 def _ignores_sigterm(pid: int) -> bool:

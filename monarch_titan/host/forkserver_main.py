@@ -197,6 +197,8 @@ def become_proc(request: ForkRequest, server: ForkListener) -> NoReturn:
         end_with_parent()
         if os.getppid() == server.pid:  # otherwise the server died before the call above
             server.close_in_fork()
+            for each in server.leftovers:  # the dataloader workers of a dead rank keep its GPU's memory
+                each.wait()
             code = run_proc(request)
             logging.shutdown()
             sys.stdout.flush()

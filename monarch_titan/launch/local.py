@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -12,13 +13,15 @@ from monarch_titan import upstream
 from monarch_titan.control.contracts import HostAllocation
 from monarch_titan.control.fault_injection import send_here
 from monarch_titan.control.host_strikes import HostStrikes
-from monarch_titan.launch.contracts import ADDRESS
+from monarch_titan.launch.contracts import ADDRESS, SHARES_GPU
 from monarch_titan.launch.gpu_variables import CUDA, HIP
+from monarch_titan.runtime.plurals import plural
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
     from monarch_titan.checkpoints.bucket.transfers import TransferHost
+    from monarch_titan.options.sections import Monarch
 
 MIG_PREFIX = "MIG-"
 """Prefix of the names of MIG instances. A process sees only the first instance that it is given."""
@@ -46,13 +49,10 @@ class VisibleDevices:
             return cls(variable, tuple(named))
         return cls(variable, tuple(named or map(str, range(count)))[:count])
 
-    def environment(self, names: tuple[str, ...], owner: str) -> dict[str, str]:
-        """Return the environment variables that restrict a process to these GPUs.
-
-        NCCL treats the MIG instances of a GPU as one device, and connects them only if their host ids differ.
-        """
-        host_id = {"NCCL_HOSTID": owner} if names[0].startswith(MIG_PREFIX) else {}
-        return {self.variable: ",".join(names), **host_id}
+    def environment(self, names: tuple[str, ...], *, shared: bool = False) -> dict[str, str]:
+        """Return the environment variables that restrict a process to these GPUs."""
+        is_one_to_nccl = shared or names[0].startswith(MIG_PREFIX)  # it does not tell the instances of a GPU apart
+        return {self.variable: ",".join(names), **({SHARES_GPU: "1"} if is_one_to_nccl else {})}
 
 
 def local_devices() -> VisibleDevices | None:
@@ -65,33 +65,57 @@ def local_devices() -> VisibleDevices | None:
     return VisibleDevices.visible(os.environ, count, rocm=torch.version.hip is not None)
 
 
+def shortage_of_gpus(monarch: Monarch) -> str:
+    """Say that this host has GPUs, but fewer than a local run has ranks. Returns "" otherwise."""
+    devices = local_devices() if monarch.scheduler == "local" else None
+    if devices is None or len(devices.names) >= monarch.ranks_in_use:
+        return ""
+    return f"this host has {plural(len(devices.names), 'GPU')} for {monarch.ranks_in_use} ranks"
+
+
+@contextlib.contextmanager
+def on_chosen_devices(monarch: Monarch) -> Generator[list[str]]:
+    """Hide the GPUs from this process and its children if ``too_few_gpus`` says so. Yields the notes for the user."""
+    if monarch.too_few_gpus == "refuse" or not (shortage := shortage_of_gpus(monarch)):
+        yield []
+    elif monarch.too_few_gpus == "share":
+        yield [f"{shortage}, so the ranks take turns on a GPU"]
+    else:
+        with upstream.variables_set(upstream.NO_GPUS):
+            yield [f"{shortage}, so the run trains on the CPU; for the GPU, set monarch.too_few_gpus=share"]
+
+
 class LocalLauncher:
     """Allocates this host to all replicas, and each GPU to one replica at a time.
 
     Args:
         devices: GPUs to divide; None for a run on the CPU.
-        per_replica: GPUs that a replica needs.
+        per_replica: ranks of a replica.
+        shares: give out the least used GPUs without waiting. If a replica has more ranks than the host has GPUs, all
+            its ranks get the same one: TorchTitan takes either one visible GPU, or one for each rank.
     """
 
     address = upstream.LOOPBACK
     signal = staticmethod(send_here)
 
-    def __init__(self, devices: VisibleDevices | None = None, per_replica: int = 0) -> None:
+    def __init__(self, devices: VisibleDevices | None = None, per_replica: int = 0, *, shares: bool = False) -> None:
         self._devices = devices
-        self._per_replica = per_replica
-        self._free = list(devices.names) if devices is not None else []
+        self._shares = shares
+        self._replicas_on = dict.fromkeys(devices.names if devices is not None else (), 0)
+        self._per_replica = 1 if shares and per_replica > len(self._replicas_on) else per_replica
         self._released = asyncio.Event()
 
     async def allocate(self, name: str) -> LocalHost:
         """Return an allocation as soon as enough GPUs are free."""
         if self._devices is None:
             return LocalHost(self, {})
-        while len(self._free) < self._per_replica:
+        while not self._shares and [*self._replicas_on.values()].count(0) < self._per_replica:
             self._released.clear()
             await self._released.wait()
-        taken = tuple(self._free[: self._per_replica])
-        self._free = self._free[self._per_replica :]
-        return LocalHost(self, self._devices.environment(taken, name), taken)
+        taken = tuple(sorted(self._replicas_on, key=self._replicas_on.__getitem__)[: self._per_replica])
+        for device in taken:
+            self._replicas_on[device] += 1
+        return LocalHost(self, self._devices.environment(taken, shared=self._shares), taken)
 
     def be_patient_if(self, condition: Callable[[], bool]) -> None:
         """Do nothing: there are no jobs."""
@@ -112,7 +136,8 @@ class LocalLauncher:
 
     def release(self, devices: tuple[str, ...]) -> None:
         """Make GPUs available to other replicas."""
-        self._free += devices
+        for device in devices:
+            self._replicas_on[device] -= 1
         self._released.set()
 
 

@@ -38,6 +38,7 @@ from monarch_titan.installation import versions
 from monarch_titan.launch.agents.leases import SessionLease, end_previous_run, keeping_hosts
 from monarch_titan.launch.agents.session import monarch_timeouts
 from monarch_titan.launch.gpu_variables import set_gpu_environment
+from monarch_titan.launch.local import on_chosen_devices
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.monitor.observers import build_observers
 from monarch_titan.monitor.terminal import messages
@@ -137,6 +138,7 @@ def prepare(
             (held or stack).enter_context(_lock_folder(unresolved, folder, tell))
         stack.enter_context(contextlib.closing(saved))
         stack.enter_context(keeping_run_folder(folder.path))
+        device_notes = stack.enter_context(on_chosen_devices(original.monarch))
         with keeping_hosts(folder.path):
             last_failure = LastFailure.read(folder.last_failure)
             _require_no_retry(last_failure, folder)
@@ -145,7 +147,7 @@ def prepare(
             remove_borrowed(folder)  # of a start that was killed
             stack.callback(remove_borrowed, folder)
             saved.open(tell)
-            start = StartCheck(original, saved, choose(unresolved, saved), changes.size, changes.sizes)
+            start = StartCheck(original, saved, choose(unresolved, saved), changes.size, changes.sizes, device_notes)
             is_local = _adapt_host(start.config)
             start.check_job(on_this_device=is_local)
             start.check_host(allocates=True, downloads=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING
 
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
@@ -15,6 +15,7 @@ from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import require_same_code, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job_fit import check_disk, check_memory
+from monarch_titan.launch.local import on_chosen_devices
 from monarch_titan.plugin.finished import require_present_phase, require_whole_phase, require_work
 from monarch_titan.plugin.sizes import ReplicaSizes, allowed_sizes, take_size
 from monarch_titan.resume.checks import (
@@ -52,6 +53,7 @@ class StartCheck:
     Args:
         size: the hosts per replica; by default the checkpoint's if the run may take those, and else the configured.
         sizes: those that it may take, if an earlier start has found them.
+        device_notes: from ``on_chosen_devices``, within which the checks must run.
     """
 
     def __init__(
@@ -61,7 +63,9 @@ class StartCheck:
         checkpoint: ResumePoint,
         size: int | None = None,
         sizes: ReplicaSizes | None = None,
+        device_notes: Sequence[str] = (),
     ) -> None:
+        self._device_notes = device_notes
         self._size = size
         self.sizes = sizes
         self._original = original
@@ -77,7 +81,7 @@ class StartCheck:
         phase_notes = fit_to_phase(self.config, checkpoint, self._of_model)
         self.text = with_version(to_toml(self.config))
         """The start's ``config.toml``. It has the options as they were given, so that it works on other hosts."""
-        self.notes = list(resolved.notes)
+        self.notes = [*self._device_notes, *resolved.notes]
         self.resume_notes = resolved.kept + phase_notes + upgrade_notes(checkpoint, self.text)
         self.data = RunData(inventories=[], lines=[], warnings=[])
         self.changed: list[str] = []
@@ -181,5 +185,5 @@ def _naming_what_has_acted(notes: tuple[str, ...]) -> Generator[None]:
 @contextlib.contextmanager
 def without_starting(original: MonarchTrainer.Config) -> Generator[StartCheck]:
     """Yield the check for a command that takes no lock, and starts no run."""
-    with looking_at(with_checkpoints(original)) as (saved, checkpoint):
-        yield StartCheck(original, saved, checkpoint)
+    with looking_at(with_checkpoints(original)) as (saved, checkpoint), on_chosen_devices(original.monarch) as notes:
+        yield StartCheck(original, saved, checkpoint, device_notes=notes)

@@ -11,7 +11,7 @@ from monarch_titan.rank.tensors import on_all_ranks
 logger = logging.getLogger(__name__)
 
 USABLE_SHARE = 0.9
-"""The rest of a GPU's memory is left to fragmentation and to the libraries."""
+"""The rest is left to fragmentation, and to what the libraries allocate later."""
 
 AMPLE_SHARE = 0.85
 """The same for memory that stays for the whole run, in which later steps may need more than the measured ones."""
@@ -74,5 +74,7 @@ class MemoryHeadroom:
         return bool(self._may_overlap)
 
     def _total(self) -> int:
+        """Return the bytes that torch has or can get. NCCL, other libraries and other processes have the rest."""
         assert self._gpu is not None
-        return self._gpu.get_device_properties(self._device).total_memory
+        free, _ = self._gpu.mem_get_info(self._device)
+        return free + self._gpu.memory_reserved(self._device)

@@ -196,14 +196,20 @@ class NcclCommunicator:
 
 
 class _Span:
-    """The work that is queued on the current stream from now until ``close``."""
+    """The work that is queued on the current stream from now until ``close``.
+
+    The query of a ``torch.Event`` would keep the GIL while it waits for the driver, and so stop the heartbeats.
+    """
 
     def __init__(self) -> None:
-        self._begin = torch.accelerator.current_stream().record_event()
-        self._end: torch.Event | None = None
+        self._begin = torch.cuda.Event()
+        self._begin.record()
+        self._end: torch.cuda.Event | None = None
 
     def close(self) -> None:
-        self._end = torch.accelerator.current_stream().record_event()
+        end = torch.cuda.Event()
+        end.record()
+        self._end = end
 
     def has_begun(self) -> bool:
         return self._begin.query()

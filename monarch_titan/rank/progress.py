@@ -6,15 +6,18 @@ The replica actor imports this module when it unpickles a heartbeat. Loading tor
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TypeVar
 
 from monarch_titan.control.restart_policy import RecoveryPolicy
+from monarch_titan.runtime import tasks
 
 T = TypeVar("T")
 
@@ -24,6 +27,9 @@ RECENT_STEPS = 100
 # Heartbeat timeout without a measured step time, in multiples of hang_timeout_seconds. A process that has loaded its
 # libraries answers however long its current work takes.
 SILENCE_FACTOR = 3
+
+# Number of steps that take_durations returns at most.
+COMPARED_STEPS = 10
 
 # A sum counts as unfinished for this many seconds after it was last seen to be.
 SUM_SECONDS = 1.0
@@ -80,6 +86,14 @@ class Heartbeat:
         return self.phase in (TrainingPhase.PAUSE, TrainingPhase.DATA)
 
 
+@dataclass(slots=True)
+class _PendingKernels:
+    """The time for which a GPU still works on a step after the host has left it."""
+
+    since: float
+    until: float = math.inf
+
+
 class ProgressTracker:
     """Tracks the phase of the training thread and its time limit. That thread writes, another one reads.
 
@@ -87,6 +101,8 @@ class ProgressTracker:
     ``hang_timeout_seconds``. ``stall_limit`` applies until the second step has ended, while loading data and between
     steps, but a rank without a heartbeat counts as hung sooner. The first step is not measured, because it sets up
     allocators, kernels and connections. A later step that compiles is treated in the same way.
+
+    A step lasts until its last kernel has run, whatever the host does meanwhile.
 
     Args:
         init_timeout_seconds: ``comm.init_timeout_seconds``, the time that the job allows for that first step.
@@ -106,11 +122,22 @@ class ProgressTracker:
         self._send_heartbeat: Callable[[], None] | None = None
         self._category = (self._phase[0], TimeCategory.USER_CODE)
         self._seconds = dict.fromkeys(TimeCategory, 0.0)
+        self._kernels = _PendingKernels(-math.inf, -math.inf)
+        self._measured: list[Future[None]] = []
+        """Done once the GPU has finished the last step. Empty on a CPU."""
+        self._durations: list[float | None] = []
 
     def seconds_by_category(self) -> dict[TimeCategory, float]:
         """Return the total seconds of each time category up to now."""
+        return self._seconds_until(time.monotonic())
+
+    def _seconds_until(self, now: float) -> dict[TimeCategory, float]:
         since, category = self._category
-        return self._seconds | {category: self._seconds[category] + time.monotonic() - since}
+        of_kernels = max(0.0, min(now, self._kernels.until) - max(since, self._kernels.since))
+        seconds = dict(self._seconds)
+        seconds[category] += now - since - of_kernels
+        seconds[TimeCategory.TRAINING] += of_kernels
+        return seconds
 
     @property
     def trained(self) -> float:
@@ -127,9 +154,9 @@ class ProgressTracker:
             self._switch(before)
 
     def _switch(self, category: TimeCategory) -> TimeCategory:
-        since, before = self._category
+        _, before = self._category
         now = time.monotonic()
-        self._seconds[before] += now - since
+        self._seconds = self._seconds_until(now)
         self._category = (now, category)
         return before
 
@@ -140,8 +167,12 @@ class ProgressTracker:
         return stall if self._recent else max(stall, self._init_timeout_seconds)
 
     @contextlib.contextmanager
-    def step(self) -> Generator[None]:
-        """Mark an inner step, including its waits for peers. A step that raises is not measured."""
+    def step(self, mark_end: Callable[[], Callable[[], None]] | None = None) -> Generator[None]:
+        """Mark an inner step, including its waits for peers. A step that raises is not measured.
+
+        Args:
+            mark_end: on a GPU, returns a function that waits for the kernels that are queued by then.
+        """
         self._waited = 0.0
         self._compiled_at = -math.inf
         begin = self._begin(TrainingPhase.STEP)
@@ -149,13 +180,41 @@ class ProgressTracker:
             with self.spending(TimeCategory.TRAINING):
                 yield
         finally:
-            duration = self._begin(TrainingPhase.PAUSE) - begin - self._waited
-        limit = self._step_limit()
+            end = self._begin(TrainingPhase.PAUSE)
         is_usual = self._warm and self._compiled_at < begin
-        if is_usual and (limit is None or duration <= limit):  # a stalled step must not raise the limit
-            self._recent.append(duration)
         self._compiled_at = -math.inf
         self._warm = True
+        begin += self._waited
+        if mark_end is None:
+            self._measure(end - begin, is_usual=is_usual)
+            return
+        await_kernels = mark_end()
+        earlier = self._kernels
+        kernels = self._kernels = _PendingKernels(end)
+
+        def measure(before: list[Future[None]]) -> None:
+            wait(before)
+            try:
+                await_kernels()
+            finally:  # the training thread gets a kernel's error too
+                kernels.until = time.monotonic()
+            self._measure(kernels.until - max(begin, earlier.until), is_usual=is_usual)
+
+        self._measured = [tasks.start(functools.partial(measure, self._measured), "step end")]
+
+    def _measure(self, duration: float, *, is_usual: bool) -> None:
+        limit = self._step_limit()
+        if is_usual and (limit is None or duration <= limit):  # a stalled step must not raise the limit
+            self._recent.append(duration)
+        if len(self._durations) < COMPARED_STEPS:
+            self._durations.append(duration if is_usual else None)
+
+    def take_durations(self) -> list[float | None]:
+        """Wait for the GPU, and return the seconds of the first steps since the last call. None for a warm-up."""
+        wait(self._measured)
+        durations = self._durations
+        self._durations = []
+        return durations
 
     @contextlib.contextmanager
     def waiting(
@@ -238,6 +297,9 @@ class ProgressTracker:
     def heartbeat(self) -> Heartbeat:
         """Return a heartbeat with the current phase and limits."""
         since, phase = self._phase
+        if (kernels := self._kernels).until == math.inf and phase is not TrainingPhase.STEP:
+            since = kernels.since
+            phase = TrainingPhase.STEP
         if phase is TrainingPhase.STEP and self._sum_waited_at > since:  # the timeout of the exchange limits that wait
             since = self._sum_waited_at
             if time.monotonic() < since + SUM_SECONDS:

@@ -16,14 +16,12 @@ import os
 import secrets
 import threading
 import time
-from collections import deque
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 
 import torch
 
 from monarch_titan import upstream
 from monarch_titan.control.events import FallbackUsed, TransportLimited
-from monarch_titan.control.in_memory_checkpoint_rules import SLOTS
 from monarch_titan.options.sections import Monarch
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.progress import TrainingPhase
@@ -79,8 +77,6 @@ class SnapshotWriter:
         """For each snapshot that training has not waited for: the event after which its tensors may change."""
         self._overlaps = False
         self._delay = 0.0
-        self._waits: deque[tuple[torch.Event, torch.Event]] = deque(maxlen=SLOTS)
-        """The start and the end of the training stream's last waits."""
 
     def start(
         self, snapshot: Snapshot, label: SnapshotLabel | None = None, *, hold: bool = False
@@ -135,19 +131,10 @@ class SnapshotWriter:
         if not reads:
             return
         with self._progress.waiting(TrainingPhase.PAUSE):
-            if upstream.accelerator() is None:
-                began = time.monotonic()
-                wait(reads)
-                self._delay += time.monotonic() - began
-                return
-            stream = torch.accelerator.current_stream()
-            began_at = torch.Event(enable_timing=True)
-            ended_at = torch.Event(enable_timing=True)
-            began_at.record(stream)
-            for event in filter(None, (read.result() for read in reads)):
-                stream.wait_event(event)
-            ended_at.record(stream)
-        self._waits.append((began_at, ended_at))
+            began = time.monotonic()
+            for event in filter(None, [read.result() for read in reads]):
+                torch.accelerator.current_stream().wait_event(event)
+            self._delay += time.monotonic() - began
 
     def has_room(self, size: int) -> bool:
         """Return whether each rank of this host can have ``size`` bytes of its memory."""
@@ -191,11 +178,7 @@ class SnapshotWriter:
         self._idle.wait()
 
     def take_delay(self) -> float:
-        """Return the seconds by which snapshots have delayed training since the last call."""
+        """Return the seconds by which snapshots have delayed the host since the last call."""
         seconds = self._delay
         self._delay = 0.0
-        while self._waits:
-            began_at, ended_at = self._waits.pop()
-            ended_at.synchronize()
-            seconds += began_at.elapsed_time(ended_at) / 1000
         return seconds

@@ -115,6 +115,19 @@ def fetch(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
     return result
 
 
+def mark_stream() -> Callable[[], None]:
+    """Return a function with which another thread sleeps until the GPU has done the work that is queued by now."""
+    event = torch.get_device_module().Event(blocking=True)  # any other wait would keep a core busy
+    event.record()
+    return on_this_device(event.synchronize)
+
+
+def wait_for_stream() -> None:
+    """Wait until the GPU, if there is one, has done the work that is queued on the current stream."""
+    if upstream.accelerator() is not None:
+        torch.accelerator.current_stream().synchronize()
+
+
 def live(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard for a state dict without copying it. A tensor subclass is pickled, so it is copied."""
     shard = local(tensor)

@@ -30,7 +30,7 @@ from monarch_titan.host.orphan_checkpoint import AGENT_SOCKET, follow_agent
 from monarch_titan.host.processes import pid_namespace
 from monarch_titan.host.rank_forks import allow_forks
 from monarch_titan.host.stacks import enable_dumps
-from monarch_titan.launch.contracts import ADDRESS
+from monarch_titan.launch.contracts import ADDRESS, SHARES_GPU
 from monarch_titan.launch.network.probe import ProbeAddress
 from monarch_titan.replica.hangs import save_flight_record
 from monarch_titan.replica.rank_runner import DEBUG_ADVICE, RankFailure, RankRunner
@@ -149,6 +149,8 @@ class TrainerActor(Actor):
         elif self.setup.manager_port:
             upstream.hide_manager_server(self.setup.manager_port)
             upstream.reach_managers(through_guard)
+        if SHARES_GPU in os.environ:  # NCCL and RCCL refuse two ranks on one GPU, unless they seem to be on two hosts
+            os.environ["NCCL_HOSTID"] = str(os.getpid())
         allow_forks()
         os.environ.update(ELASTIC, TORCHELASTIC_RUN_ID=self.setup.dump_folder.name)
         launch = self.runner.launch

@@ -25,6 +25,8 @@ ALIGNMENT = 64
 """Alignment of blocks in bytes."""
 SEGMENT_BYTES = 2**28
 """Size of a segment, unless one tensor is larger. Pinning a segment blocks other calls to the GPU's driver."""
+PIECE_BYTES = 2**25
+"""Size of one transfer from a GPU, which takes about a millisecond."""
 UNMAP_BYTES = 2**24
 """Size of the pieces in which memory is unmapped."""
 
@@ -236,9 +238,20 @@ class WriterMemory:
         return max((segment.mapping.pin_error for segment in self._segments), default="")
 
     def write(self, offset: int, tensor: torch.Tensor) -> None:
-        """Copy a tensor to a block. From a device, the transfer is only queued on the current stream."""
+        """Copy a tensor to a block. From a device, the transfer is only queued on the current stream.
+
+        A GPU's copy engine serves one stream until that has other work. Without the kernel after each piece, an
+        ``item()`` of the next step would wait for the whole snapshot.
+        """
         self.pin(offset, tensor.device)
-        self.tensor((offset, tensor.nbytes)).copy_(as_bytes(tensor), non_blocking=True)
+        block = self.tensor((offset, tensor.nbytes))
+        if tensor.is_cpu:
+            block.copy_(as_bytes(tensor))
+            return
+        scratch = torch.empty(1, dtype=torch.uint8, device=tensor.device)
+        for target, piece in zip(block.split(PIECE_BYTES), as_bytes(tensor).split(PIECE_BYTES), strict=True):
+            target.copy_(piece, non_blocking=True)
+            scratch.fill_(1)
 
 
 def _extent(tensor: torch.Tensor) -> tuple[int, int]:

@@ -147,14 +147,14 @@ class OptionOverlay(Protocol):
         """Return the keys, by section, that select the configuration's classes in a file but are not fields."""
 
     def complete_components(
-        self, config: Any, *, checkpoints: bool = False, tokenizer: bool = False, replicas: bool = False
+        self, config: Any, *, checkpoints: bool = False, tokenizer: bool = False, without_graphs: bool = False
     ) -> None:
         """Switch in place to the classes that options set in Python select, such as ``dataset = "local_text"``.
 
         Args:
             checkpoints: also turn checkpoints on.
             tokenizer: also replace the byte tokenizer, if ``hf_assets_path`` names another.
-            replicas: also turn CUDA graphs off, as loading does for replicas.
+            without_graphs: also turn CUDA graphs off, which are TorchTitan's default.
         """
 
     def match_components(self, base: Any, config: Any) -> None:

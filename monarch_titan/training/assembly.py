@@ -210,6 +210,7 @@ def _peer_sync(
         guard=guard,
         writer=manager.server.writer,
         saving_bytes=_saving_bytes(config, built),
+        cuda_graphs=installed.titan_options(config).cuda_graphs,
         awaits_state=manager.must_heal,
     )
 

@@ -36,7 +36,7 @@ from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.rank.step_clock import StepClock
-from monarch_titan.rank.tensors import digest, significant
+from monarch_titan.rank.tensors import digest, mark_stream, significant, wait_for_stream
 from monarch_titan.snapshots.host_memory import return_free_memory
 from monarch_titan.synchronous.gradients import NoGradients, StepSuperseded
 from monarch_titan.titan import bases
@@ -122,7 +122,8 @@ class TrainLoop:
         clock = self.clock
         sync = self.sync
         upstream.on_compilation(self.context.progress.note_compilation)
-        with self.context.progress.step(), self._until_peers_leave():
+        mark_end = None if upstream.accelerator() is None else mark_stream
+        with self.context.progress.step(mark_end), self._until_peers_leave():
             clock.begin_step()
             with clock.until_data_ends(bases.Trainer.DataExhausted):
                 self._train(train_step, batches)
@@ -133,6 +134,7 @@ class TrainLoop:
                 if must_save_now():
                     self._end_window_now()
             if sync.window_is_over:
+                wait_for_stream()  # the rest of the step belongs to this window
                 self.pace.end_window()
             self._outer_steps()
         self.data.loaders.report_skipped_rows()

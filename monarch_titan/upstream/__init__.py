@@ -15,9 +15,9 @@ from monarch_titan.upstream.dataloading import (
     install_loaded_positions,
 )
 from monarch_titan.upstream.devices import (
+    NO_GPUS,
     accelerator,
     copy_all,
-    hide_accelerators,
     pin_memory,
     unpin_memory,
     use_huge_pages,
@@ -96,6 +96,7 @@ __all__ = [
     "MONARCH_ENVIRONMENT",
     "MONARCH_POLL",
     "MOST_GATHERED",
+    "NO_GPUS",
     "ORPHAN_TIMEOUT",
     "ROCM_FAULTS",
     "RUN_POLL_SECONDS",
@@ -135,7 +136,6 @@ __all__ = [
     "gpus_counted_in_a_fork",
     "guard_client",
     "guard_worker",
-    "hide_accelerators",
     "hide_manager_server",
     "in_backward",
     "install_loaded_positions",

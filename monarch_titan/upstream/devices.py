@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import torch
 
+NO_GPUS = {"CUDA_VISIBLE_DEVICES": "-1", "HIP_VISIBLE_DEVICES": "-1"}
+"""The variables with which a process and its children train on the CPU."""
+
 
 def accelerator() -> str | None:
     """Return torch's device type for the GPU (``cuda`` also for ROCm), or None on a host without one."""
     import torch
 
+    if all(os.environ.get(name) == value for name, value in NO_GPUS.items()):  # torch may have counted them before
+        return None
     device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
     return device.type if device is not None else None
-
-
-def hide_accelerators() -> None:
-    """Make this process and its children train on the CPU. Call it before torch is imported."""
-    os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["HIP_VISIBLE_DEVICES"] = "-1"
 
 
 def pin_memory(device: torch.device, address: int, size: int) -> str:

@@ -7,7 +7,7 @@ AVX2 variant. Rates count the bytes read and written. The kernels write to preal
 The speedup with cached data shows the bottleneck: a memory-bound operation gains as much as a copy, and a compute-bound
 one gains nothing.
 
-On a GPU, events on the stream take the place of a clock. It has not been run on one.
+On a GPU, events on the stream take the place of a clock.
 """
 
 from __future__ import annotations

@@ -70,12 +70,14 @@ from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.host.services import HostServer
 from monarch_titan.snapshots.store import SnapshotLabel, SnapshotStore
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
+from monarch_titan.rank.tensors import mark_stream
 from tests.support.stores import context_of
 
 with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
     HostServer(os.environ["XDG_RUNTIME_DIR"], SnapshotStore(shared=False))
-    writer = SnapshotWriter(context_of(), Monarch())
-    memory_file.SEGMENT_BYTES, write, delays = 2**14, memory_file.WriterMemory.write, []
+    writer = SnapshotWriter(context := context_of(), Monarch())
+    memory_file.SEGMENT_BYTES, memory_file.PIECE_BYTES = 2**14, 3000
+    write, delays = memory_file.WriterMemory.write, []
     state = {"weights": [torch.full((2**11,), float(n), device="sim") for n in range(4)]}
 
     def slow_write(file, offset, tensor):
@@ -84,16 +86,18 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
         torch.sim.busy(2.0 * (tensor.data_ptr() == state["weights"][-1].data_ptr()))
 
     memory_file.WriterMemory.write = slow_write
-    writer.before_update()
+    with context.progress.step():  # the first is not measured
+        writer.before_update()
     for step, forward in enumerate([3.0, 0.0, 0.0]):
         written = writer.start(Snapshot(state), SnapshotLabel(step, 0, "", "writer", step % 2))
-        torch.sim.busy(forward)
-        writer.before_update()
+        with context.progress.step(mark_stream):
+            torch.sim.busy(forward)
+            writer.before_update()
         assert not written.done(), "the host stays ahead, and only the stream waits"
-        delays.append(writer.take_delay())
+        delays.append(context.progress.take_durations()[-1] - forward)
         written = written.result(60)
-    assert delays[0] < 0.01 and 1.0 < delays[1] < 3.0, delays
-    assert [written.memory.tensor(block).view(torch.float32)[-1] for block in written.blocks] == [0, 1, 2, 3]
+    assert delays[0] < 0.5 and 1.0 < delays[1] < 3.0, delays
+    assert [written.memory.tensor(block).view(torch.float32).unique() for block in written.blocks] == [0, 1, 2, 3]
     assert len(torch.sim.pinned) == 4, "two slots of two segments, each pinned once"
     for block in written.blocks:
         start = written.memory.tensor(block).data_ptr()

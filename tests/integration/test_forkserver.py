@@ -143,6 +143,17 @@ def test_programs_of_a_proc_end_with_it_unless_they_have_detached(server, end):
             os.kill(detached, signal.SIGKILL)
 
 
+def test_next_proc_starts_only_when_the_children_of_a_killed_one_have_ended(server):
+    """They may hold its GPU. This one is spared for a while, because it ignores SIGTERM."""
+    fork = "signal.signal(signal.SIGTERM, signal.SIG_IGN); child = os.fork(); child and print(child, flush=True)"
+    with client(server, f"{fork}; time.sleep(60)") as killed:
+        child = int(killed.stdout.readline())
+        killed.send_signal(signal.SIGUSR2)
+        assert killed.wait(30) == -signal.SIGUSR2
+    with client(server, "print(flush=True)") as successor:
+        assert successor.stdout.readline() and not is_alive(child)
+
+
 def test_client_forwards_signals(server):
     handler = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7)); " + SLEEP
     waiting = client(server, handler)

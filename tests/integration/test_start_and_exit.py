@@ -82,7 +82,7 @@ def test_cpu_trainers_use_huge_pages_unless_the_user_declines(monkeypatch, varia
     """Torch then aligns large tensors to a page, even if the kernel has no huge pages."""
     monkeypatch.delenv("THP_MEM_ALLOC_ENABLE", raising=False)
     code = (
-        "import os, torch; from monarch_titan import upstream; upstream.hide_accelerators();"
+        "import os, torch; from monarch_titan import upstream; os.environ.update(upstream.NO_GPUS);"
         "from monarch_titan.titan.compat import install_cpu_device;"
         "install_cpu_device(); os.environ.clear(); tensors = [torch.empty(2**20) for _ in range(9)];"
         "print(all(tensor.data_ptr() % 4096 == 0 for tensor in tensors))"

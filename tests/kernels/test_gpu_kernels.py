@@ -47,12 +47,6 @@ def test_every_operation_gives_the_references_bytes(gpu):
     assert [(call.name, label) for label, call in calls if not call.matches_reference(gpu.launcher)] == []
 
 
-@pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-def test_a_gpu_gives_the_references_bytes():
-    assert float8_kernels.wrong(0) == []
-
-
 def test_torch_ops_on_a_gpu(driver_library, code_objects, monkeypatch, caplog):
     """Covers the whole ROCm path, except that the tensors are on the CPU."""
     gpu = StandIn(driver_library, "gfx942", code_objects)

@@ -12,6 +12,9 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 """The repository."""
 
+REAL_GPU = "MONARCH_TITAN_TEST_GPU"
+"""Variable with which ``make test-gpu`` lets the tests see this host's GPUs."""
+
 RELEASED_RUNS = {version: ROOT / "tests/support/released" / f"titan{version}" for version in (3, 4, 5)}
 """Version of TorchTitan -> the folder with archives of runs that released commits have written."""
 

@@ -52,7 +52,7 @@ OPTIONS = {
         expert_dispatch""",
     sections.Monarch: """description scheduler num_replicas min_replicas global_batch spares max_replicas
         hosts_per_replica procs_per_host host_check fork_server log_megabytes callbacks callback_options
-        controller_address network controller_timeout_seconds target_gpu shard_validation require_gpus
+        controller_address network controller_timeout_seconds target_gpu shard_validation require_gpus too_few_gpus
         compare_replicas max_quorum_wait_seconds state_transport save_inner_optimizer skip_data extra_hosts
         slurm.partition slurm.account slurm.qos slurm.time slurm.constraint slurm.gres slurm.exclusive
         slurm.arguments slurm.setup slurm.srun_arguments slurm.prefix slurm.python

@@ -44,7 +44,7 @@ def _bytes_of(dtype_option: str) -> Any:
 
 
 def _cuda_graphs(config: Any) -> bool:
-    return not (moved_names.read(config, "training.disable_cuda_graphs") or config.fault_tolerance.enable)
+    return not moved_names.read(config, "training.disable_cuda_graphs")
 
 
 def _reshards(config: Any) -> bool:

@@ -31,8 +31,6 @@ FLOAT8_BLOCK = 128
 TEST_DATA = "tests/assets/c4_test"
 """The default folder of the dataset ``c4_test``, relative to the working folder."""
 
-NO_GRAPHS = "CUDA graphs are off unless fault_tolerance.enable is false, because they are untested with replicas"
-
 
 def check_intervals(options: TitanOptions) -> None:
     """Check the logging interval, the learning-rate schedule and the timeouts."""

@@ -137,7 +137,7 @@ def adapt_to_device(config: Trainer.Config) -> None:
     if compat.spmd_backend_needs_dtensor():
         config.parallelism.spmd_backend = "partial_dtensor"
     device = upstream.accelerator()
-    if device != "cuda" or (hasattr(config, "fault_tolerance") and config.fault_tolerance.enable):
+    if device != "cuda":
         config.training.disable_cuda_graphs = True
     if device == "cuda":  # includes ROCm
         return

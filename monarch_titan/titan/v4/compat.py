@@ -6,6 +6,7 @@ The tests in ``tests/unit/titan/v4`` fail when one of them changes. Importing th
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import functools
 import importlib
@@ -75,8 +76,15 @@ def before_checkpointer(engine: Any, prepare: Callable[[], dict[str, Any]]) -> N
 
 
 def prepare_passes(engine: Any) -> None:
-    """Let an engine run forward and backward passes before it has a checkpointer. It does this again afterwards."""
+    """Let an engine run forward and backward passes before it has a checkpointer. It does this again afterwards.
+
+    A CUDA graph from this call would never finish its warm-up, for which TorchTitan's later graphs may wait.
+    """
+    training = engine.config.training
+    engine.config.training = copy.copy(training)
+    moved_names.write(engine.config, "training.disable_cuda_graphs", True)
     engine._initialize_forward_backward()
+    engine.config.training = training
 
 
 def without_device_assertions() -> contextlib.AbstractContextManager[None]:

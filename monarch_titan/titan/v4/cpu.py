@@ -129,7 +129,7 @@ def grouped_product(
 def adapt_to_device(config: TrainerConfig) -> None:
     """Adapt a configuration in place to the device. A second call changes nothing."""
     device = upstream.accelerator()
-    if device != "cuda" or (hasattr(config, "fault_tolerance") and config.fault_tolerance.enable):
+    if device != "cuda":
         disable_cuda_graphs(config)
     if device is None:
         titan_options(config).param_dtype = "float32"

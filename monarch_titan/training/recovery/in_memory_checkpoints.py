@@ -38,7 +38,7 @@ from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.progress import TimeCategory, TrainingPhase
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
 from monarch_titan.rank.step_clock import StepClock
-from monarch_titan.rank.tensors import from_all_ranks
+from monarch_titan.rank.tensors import from_all_ranks, wait_for_stream
 from monarch_titan.runtime import tasks
 from monarch_titan.snapshots.serialization import Snapshot
 from monarch_titan.snapshots.store import SnapshotLabel
@@ -97,7 +97,12 @@ class InMemoryCheckpoints:
         """The slot that was complete before the last copy began."""
         self._failures = 0
         self._steps = 0
-        self._automatic = 1
+        self._on_gpu = upstream.accelerator() is not None
+        self._trial_interval = 2 if self._on_gpu else 1
+        """The automatic interval until the cost of a copy is known. On a GPU, that takes a step without one."""
+        self._automatic = self._trial_interval
+        self._usual_step: float | None = None
+        """Seconds of a step that follows no copy."""
         self._began = time.monotonic()
         self._cost = 0.0
         self._estimates: deque[int] = deque(maxlen=SAMPLES)
@@ -135,7 +140,7 @@ class InMemoryCheckpoints:
             if not reserved and self._writer.lack_of_room(sum(tensor.nbytes for tensor in snapshot.tensors)):
                 return None
             # New memory is touched and pinned at about 1 GB/s, for which training would wait each time.
-            self._slots.keeps_memory = upstream.accelerator() is not None
+            self._slots.keeps_memory = self._on_gpu
             staged = snapshot, self._writer.start(snapshot)
         if changes:
             self._writer.wait()
@@ -160,8 +165,7 @@ class InMemoryCheckpoints:
 
     def _take(self, *, hold: bool) -> tuple[Snapshot, Future[WrittenSnapshot]] | None:
         self._writer.wait()
-        if upstream.accelerator() is not None:
-            torch.accelerator.current_stream().synchronize()  # the rest of the step is not a cost of the copy
+        wait_for_stream()  # the rest of the step is not a cost of the copy
         self._writer.finish()
         began = time.monotonic()
         healthy = self._contents.is_healthy()
@@ -205,7 +209,8 @@ class InMemoryCheckpoints:
             self._failures = 0
             if estimate:
                 self._estimates.append(int(estimate))
-        self._automatic = statistics.median_low(self._estimates) if len(self._estimates) == SAMPLES else 1
+        is_known = len(self._estimates) == SAMPLES
+        self._automatic = statistics.median_low(self._estimates) if is_known else self._trial_interval
         if any_wrong or all(read) or not self._slots.keeps_copies:
             return None
         return self._slots.spare_slot([slot for slot, is_read in enumerate(read) if is_read])
@@ -217,12 +222,26 @@ class InMemoryCheckpoints:
             return 0
         if written.result().label.step == self._clock.step:  # a checkpoint's copy of this step: no step has been timed
             return 0
+        if self._on_gpu:
+            if (slowdown := self._slowdown()) is None:
+                return 0
+            self._cost += slowdown
         self._cost += self._writer.take_delay()
         cost = self._cost
         step = (time.monotonic() - self._began) / self._steps
         if self._sync.interval == 1:
             cost *= self._sync.rank_and_size[1]  # each step also waits for the peers' copies
         return automatic_interval(cost, step)
+
+    def _slowdown(self) -> float | None:
+        """Return the seconds that the last copy has added to the step after it, or None if they are not known.
+
+        The optimizer waits for the copy, and so may any other transfer to the host, which the host's clock misses.
+        """
+        first, *later = self._context.progress.take_durations() or [None]
+        if usual := [*filter(None, later)]:
+            self._usual_step = statistics.median(usual)
+        return None if first is None or self._usual_step is None else max(0.0, first - self._usual_step)
 
     def _prepare(self, snapshot: Snapshot) -> bool:
         """Free this host's outdated copies, and learn the stores of the other hosts. Returns whether copies fit."""
@@ -246,6 +265,7 @@ class InMemoryCheckpoints:
         self._complete_slot = (slot + 1) % SLOTS
         self._slots.protect(slot)
         self._writer.take_delay()
+        self._context.progress.take_durations()
         written = self._written = self._writer.start(snapshot, label, hold=hold)
         sends = (functools.partial(self._send, written, each) for each in self._location.holders(self._host)[1:])
         self._sends = [tasks.start(send, "copy") for send in sends]

@@ -17,8 +17,15 @@ with pytest.raises(RuntimeError, match="at a launch"):
 assert "the driver's error" in upstream.pin_memory(gpu.device, host.data_ptr(), 2**14)
 assert gpu.sum() == 4, "our own refusal leaves no error behind"
 
-with pytest.raises(RuntimeError, match="tensors on cuda:1 and cpu"):
-    gpu + host[:4]
+assert (gpu + host[0]).is_cuda and gpu[torch.arange(2)].is_cuda, "numbers and indices may come from the host"
+for mixed in (
+    lambda: gpu + host[:4],
+    lambda: torch.stack([gpu[0], host[0]]),
+    lambda: host[0].add_(gpu[0]),
+    lambda: gpu.index_select(0, torch.arange(2)),
+):
+    with pytest.raises(RuntimeError, match="tensors on (cuda:1 and cpu|cpu and cuda:1)"):
+        mixed()
 assert upstream.pin_memory(gpu.device, host.data_ptr(), 2**13) == ""
 with pytest.raises(RuntimeError):
     host.cuda()  # it is pinned in part

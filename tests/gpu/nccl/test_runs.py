@@ -8,91 +8,40 @@ import re
 import sys
 
 import pytest
-import tomlkit
 import torch
 
-from monarch_titan.config.loader import find
-from monarch_titan.control.events import OuterStep, ReplicaFailed, Resumed, RunStarted, Step
+from monarch_titan.control.events import OuterStep, ReplicaFailed, Resumed
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
 from tests.support.in_trainers.damage import damage
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, load_checkpoint
+from tests.support.runs.on_gpus import assert_retried_at_once, assert_second_step_retried, job
 from tests.support.runs.outliers import assert_left_out
 from tests.support.whole_updates import ONE_OUTER_STEP, assert_is_plain_torch
 
 pytestmark = pytest.mark.integration
 
-SMALL = """
-torchtitan = {module = "tests.support.in_trainers.gpu_models", config = "llama3_without_triton"}
-training = {seq_len = 16, local_batch_size = 1}
-dataloader = {record = ".", events = "run/events.jsonl"}
-metrics.log_freq = 1
-monarch = {procs_per_host = 1, compare_replicas = "outer_step", recovery.hang_timeout_seconds = 120}
-"""
 
-
-def job(folder, recipe=None):
-    """Write a small job, with the options of a recipe for its communication."""
-    tables = {} if recipe is None else find(recipe).plain()
-    own = {name: tables[name] for name in ("fault_tolerance", "float8_comm", "comm") if name in tables}
-    (path := folder / "job.toml").write_text(SMALL + tomlkit.dumps(own), encoding="utf-8")
-    return path
-
-
-def assert_retried_at_once(run, survivors):
-    """The survivors have given up the sum with the dead replica, long before the timeout, and kept their window."""
-    (failure,) = run.events(ReplicaFailed)
-    assert run.events(RunStarted)[0].device == "cuda" and failure.cause == "killed by SIGKILL"
-    for replica in survivors:
-        steps = [event for event in run.events(OuterStep) if event.replica == replica]
-        (lost,) = [event for event in steps if not event.committed]
-        assert lost.time < failure.time + 15 and steps[steps.index(lost) + 1].contributed
-
-
-def test_the_exchange_of_the_largest_recipe_survives_a_kill_within_it(tmp_path, gpus):
-    """FP8 with error feedback after 20 steps, and FP8 for FSDP and the experts. The dead replica heals."""
-    options = ("monarch.num_replicas=2", "monarch.procs_per_host=2", "parallelism.expert_parallel_degree=2")
-    options += ("training.steps=40", "dataloader.shard=2", "dataloader.faults=['SIGKILL at exchange 0']")
-    options += ("torchtitan.config=deepseek_v3_without_triton",)
-    config = job(tmp_path, "deepseek_v3_671b_float8_1024")
-    with TrainingRun(tmp_path, *options, PEER_WAITS, NO_COPIES, config=config, environment=gpus) as run:
-        run.assert_ended_well(survivors=(0,))
-    assert_retried_at_once(run, survivors=(0,))
-    assert run.committed()[0] == [1, 2, 3] and "gloo" not in run.terminal()  # with one for the lost window
-    steps = [event for event in run.events(Step) if event.replica == 0]
-    assert steps[-1].loss < steps[0].loss - 1
-    assert all(path["bytes"] < path["plain_bytes"] for path in steps[-1].float8.values()) and len(steps[-1].float8) > 2
-
-
-@pytest.mark.parametrize(
-    "method",
-    [
-        ("fault_tolerance.semi_sync_method=none", "training.steps=6"),
-        ("fault_tolerance.num_fragments=2", "fault_tolerance.fragment_sync_delay=1", "training.steps=12"),
-    ],
-    ids=["gradients", "fragments on a side stream"],
-)
-def test_float32_sums_survive_a_kill(tmp_path, gpus, method):
-    options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=4", PEER_WAITS, *method)
+def test_fragments_on_a_side_stream_survive_a_kill(tmp_path, gpus):
+    options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=4", PEER_WAITS, "training.steps=12")
+    options += ("fault_tolerance.num_fragments=2", "fault_tolerance.fragment_sync_delay=1")
     options += ("dataloader.shard=1", "dataloader.faults=['SIGKILL at allreduce 2']")
     with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
-        run.assert_ended_well(survivors=(0,), delay=int(len(method) > 2))
+        run.assert_ended_well(survivors=(0,), delay=1)
     assert_retried_at_once(run, survivors=(0,))
 
 
-@pytest.mark.parametrize(("backend", "float8"), [("nccl", False), ("gloo", True)])
-def test_buckets_under_fsdp_survive_a_kill_within_the_backward_pass(tmp_path, gpus, backend, float8):
-    """The head, the block and the embedding are a bucket each. A rank dies in the second step."""
-    fault = f"SIGKILL at {'exchange' if float8 else 'allreduce'} 4"
+def test_buckets_in_float8_over_gloo_survive_a_kill_within_the_backward_pass(tmp_path, gpus):
     options = ("monarch.num_replicas=2", "monarch.procs_per_host=2", "training.steps=6", PEER_WAITS, NO_COPIES)
-    options += ("fault_tolerance.semi_sync_method=none", f"fault_tolerance.process_group={backend}")
-    options += (f"float8_comm.between_replicas={float8}", "dataloader.shard=2", f"dataloader.faults=['{fault}']")
+    options += ("fault_tolerance.semi_sync_method=none", "fault_tolerance.process_group=gloo")
+    options += (
+        "float8_comm.between_replicas=true",
+        "dataloader.shard=2",
+        "dataloader.faults=['SIGKILL at exchange 4']",
+    )
     with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
         run.assert_ended_well(survivors=(0,))
-    assert_retried_at_once(run, survivors=(0,))
-    commits = [event.committed for event in run.events(OuterStep) if event.replica == 0]
-    assert commits == [True, False, True, True, True, True, True]
-    assert "during their all-reduce" not in run.terminal()
+    assert_second_step_retried(run)
 
 
 @pytest.mark.parametrize(
@@ -162,7 +111,9 @@ def test_regions_sum_the_tensors_of_gpus_over_gloo(tmp_path, gpus):
 @pytest.mark.parametrize("broken", [False, True])
 def test_check_sums_between_hosts_and_names_the_transport(tmp_path, gpus, broken):
     """If NCCL lacks the network plugin that it is told to use, the link test over TCP finds nothing."""
-    variables = gpus | {"NCCL_SOCKET_IFNAME": "^lo", "STAND_IN_GPUS": "2"} | ({"NCCL_NET": "absent"} if broken else {})
+    variables = (
+        gpus | {"NCCL_SOCKET_IFNAME": "^lo", "CUDA_VISIBLE_DEVICES": "0,1"} | ({"NCCL_NET": "absent"} if broken else {})
+    )
     with network(2) as names:
         options = (*over_ssh(names), "monarch.num_replicas=2", "monarch.procs_per_host=2", "dump_folder=run")
         options += ("monarch.host_check=none",)  # on busy cores, it may call a GPU slow

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(1200)]
 
 def check(folder, variables, *, warm=True):
     command = (sys.executable, "-m", "monarch_titan", "check", "-o", "report.json")
-    small = {"STAND_IN_GPUS": "2", "STAND_IN_MEBIBYTES": "512"}
+    small = {"CUDA_VISIBLE_DEVICES": "0,1", "STAND_IN_MEBIBYTES": "512"}
     return TrainingRun(folder, command=command, warm=warm, environment=variables | small)
 
 

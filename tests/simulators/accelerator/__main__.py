@@ -12,7 +12,7 @@ def environment(devices: int) -> dict[str, str]:
     """Build the device for this torch, and return the variables with which a process has this many."""
     source = Path(__file__).with_name("device.cpp")
     folder = built("accelerator", lambda folder: compile_library(folder / LIBRARY, "-O1", source, *WITH_TORCH))
-    return {"PYTHONPATH": python_path(folder), "SIM_DEVICES": str(devices)}
+    return {"PYTHONPATH": python_path(folder), "SIM_DEVICES": str(devices), "CUDA_VISIBLE_DEVICES": ""}
 
 
 if __name__ == "__main__":

@@ -109,6 +109,13 @@ def memory_allocated(device: Any = None) -> int:
     return torch.ops.sim.used_memory()
 
 
+memory_reserved = memory_allocated
+
+
+def mem_get_info(device: Any = None) -> tuple[int, int]:
+    return MEMORY - memory_allocated(), MEMORY
+
+
 earlier_peaks: list[int] = []
 """The peaks that a rehearsal has taken for its own counts, and that the trainer must still see."""
 

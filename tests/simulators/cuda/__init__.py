@@ -16,7 +16,8 @@ gives the bytes of each, and ``STAND_IN_LARGEST_PIN`` the bytes beyond which the
 Torch's checks are part of its kernels' callers, so they are replaced too:
 
     restored     the thread's last error after a launch; all tensors on one GPU; the driver's refusal of memory beyond
-                 the GPU's, of a page that is pinned twice, and of a copy that is pinned in part
+                 the GPU's, of a page that is pinned twice, and of a copy that is pinned in part; the wait for all
+                 streams when one of the package's modules is loaded
     the CPU's    shapes, dtypes and indices. A wrong index raises at once, and not at a later wait
     missing      dtypes, alignments and sizes that only a GPU's kernel refuses; the warnings about kernels that are not
                  deterministic; the limits of a grid. They exist only within the code that launches the real kernel

@@ -42,6 +42,7 @@ def environment(gpus: int) -> dict[str, str]:
         "PYTHONPATH": python_path(folder),
         compiled.CACHE: str(folder),
         "STAND_IN_GPUS": str(gpus),
+        "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(gpus))),
         "STAND_IN_KERNELS": str(compiled.PACKAGE / kernels.LIBRARY),
         "STAND_IN_OPERATORS": str(folder / "operators.so"),
         "OMP_NUM_THREADS": "1",

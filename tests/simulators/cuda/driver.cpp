@@ -11,6 +11,7 @@
 #include "streams.h"
 
 EXPORT int cudaGetDeviceCount(int* count);
+EXPORT int cudaDeviceSynchronize();
 EXPORT int cudaDeviceGetAttribute(int* value, int attribute, int device);
 
 #pragma GCC visibility push(default)
@@ -48,7 +49,9 @@ EXPORT int cudaGetDriverEntryPointByVersion(const char* name, void** out, unsign
     static void* const library = dlopen("libcuda.so.1", RTLD_NOW | RTLD_NOLOAD);
     *out = dlsym(library, (std::string(name) + "_v2").c_str());
     if (*out == nullptr) *out = dlsym(library, name);
-    if (status) *status = *out ? CU_GET_PROC_ADDRESS_SUCCESS : CU_GET_PROC_ADDRESS_SYMBOL_NOT_FOUND;
+    // Torch looks up dozens of functions before it reports a lack of memory, and calls none of them.
+    if (*out == nullptr) *out = reinterpret_cast<void*>(+[] { return CUDA_ERROR_NOT_SUPPORTED; });
+    if (status) *status = CU_GET_PROC_ADDRESS_SUCCESS;
     return CUDA_SUCCESS;
 }
 
@@ -58,7 +61,10 @@ CUresult cuMemGetAllocationGranularity(size_t* out, const CUmemAllocationProp*, 
 
 // The package's kernels -----------------------------------------------------------------------------------------------
 
+// As on a GPU, it waits for all streams, and no event can be queried meanwhile.
 CUresult cuModuleLoadData(CUmodule* out, const void*) {
+    const std::lock_guard lock(context_lock());
+    cudaDeviceSynchronize();
     *out = static_cast<CUmodule>(dlopen(std::getenv("STAND_IN_KERNELS"), RTLD_NOW));
     return *out ? CUDA_SUCCESS : CUDA_ERROR_FILE_NOT_FOUND;
 }
@@ -96,14 +102,23 @@ EXPORT int nvmlDeviceGetIndex(uintptr_t device, unsigned* index) { return *index
 EXPORT int nvmlDeviceGetCudaComputeCapability(uintptr_t, int* major, int* minor) { return *major = 9, *minor = 0, 0; }
 EXPORT int nvmlDeviceGetP2PStatus(uintptr_t, uintptr_t, int, int* status) { return *status = 5, 0; }  // unsupported
 
-EXPORT int nvmlDeviceGetHandleByPciBusId(const char* name, uintptr_t* out) {
+EXPORT int nvmlDeviceGetHandleByPciBusId_v2(const char* name, uintptr_t* out) {
     return nvmlDeviceGetHandleByIndex(std::strtoul(std::strchr(name, ':') + 1, nullptr, 16) - 0xe0, out);
 }
 
-// NCCL calls these without testing whether they exist, and does without their answers.
+EXPORT int nvmlDeviceGetHandleByPciBusId(const char* name, uintptr_t* out) {
+    return nvmlDeviceGetHandleByPciBusId_v2(name, out);
+}
+
+EXPORT int nvmlDeviceGetComputeRunningProcesses(uintptr_t, unsigned* count) { return *count = 0, 0; }
+
+// NCCL and torch need these to exist, and do without their answers.
 constexpr int kNotSupported = 3;
 EXPORT int nvmlDeviceGetPciInfo_v3() { return kNotSupported; }
 EXPORT int nvmlDeviceGetPciInfoExt() { return kNotSupported; }
 EXPORT int nvmlDeviceGetPcieLinkMaxSpeed() { return kNotSupported; }
 EXPORT int nvmlDeviceGetCurrPcieLinkGeneration() { return kNotSupported; }
 EXPORT int nvmlDeviceGetCurrPcieLinkWidth() { return kNotSupported; }
+EXPORT int nvmlDeviceGetNvLinkRemoteDeviceType() { return kNotSupported; }
+EXPORT int nvmlDeviceGetNvLinkRemotePciInfo_v2() { return kNotSupported; }
+EXPORT int nvmlSystemGetCudaDriverVersion_v2() { return kNotSupported; }

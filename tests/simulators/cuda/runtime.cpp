@@ -44,7 +44,7 @@ struct Allocation {
 
 // Never destroyed: threads still use it while the process exits.
 struct State {
-    std::mutex mutex;
+    std::mutex mutex, context;
     CUstream_st defaults[kMaxDevices];
     std::vector<CUstream_st*> streams;
     std::map<const char*, Allocation> memory;
@@ -109,6 +109,8 @@ bool is_pinned_in_part(const void* address, size_t size) {
 CUstream_st& stream_of(cudaStream_t handle) {
     return uintptr_t(handle) <= uintptr_t(cudaStreamPerThread) ? state().defaults[current] : *handle;
 }
+
+std::mutex& context_lock() { return state().context; }
 
 void fail(const char* message) {
     std::fprintf(stderr, "CUDA stand-in: %s\n", message);
@@ -228,6 +230,7 @@ EXPORT int cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
 EXPORT int cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream) { return cudaEventRecord(event, stream); }
 
 EXPORT int cudaEventQuery(cudaEvent_t event) {
+    const std::lock_guard lock(context_lock());
     const auto mark = event->last();
     return !mark || mark->reached() ? cudaSuccess : cudaErrorNotReady;
 }

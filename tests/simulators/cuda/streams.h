@@ -79,5 +79,7 @@ struct CUstream_st {
 // Returns the stream of a handle, which may be one of the constants for the current device's default stream.
 CUstream_st& stream_of(CUstream_st* handle);
 
+std::mutex& context_lock();
+
 // Ends the process with a message on a mistake that would corrupt memory on a real GPU, or that is not modelled.
 [[noreturn]] void fail(const char* message);

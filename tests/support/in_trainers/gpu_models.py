@@ -48,25 +48,28 @@ def deepseek_v3():
     return _config(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3", _replace_gpu_kernels)
 
 
-def _attend_as_on_cpus():
+def attend_as_on_cpus():
+    """The GPUs of ``tests/simulators/cuda`` cannot run FlexAttention."""
+    if "STAND_IN_GPUS" not in os.environ:
+        return
     cpu = importlib.import_module(f"monarch_titan.titan.{installed.version()}.cpu")
     _patches.enter_context(mock.patch.object(cpu, "upstream", SimpleNamespace(accelerator=lambda: "stand-in")))
 
 
-def deepseek_v3_without_triton():
-    """The same layers for the GPUs of ``tests/simulators/cuda``, which cannot run FlexAttention."""
-    return _without_triton(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3_without_triton", layers=2)
+def small_deepseek_v3():
+    """The same layers for a GPU or its stand-in."""
+    return _small(config_registry.deepseek_v3_debug_diloco(), "small_deepseek_v3", layers=2)
 
 
-def llama3_without_triton():
-    return _without_triton(config_registry.llama3_debug_diloco(), "llama3_without_triton", layers=1)
+def small_llama3():
+    return _small(config_registry.llama3_debug_diloco(), "small_llama3", layers=1)
 
 
-def _without_triton(config, name, layers):
+def _small(config, name, layers):
     from tests.support.in_trainers.faulty import FaultyDataLoader
 
     config.dataloader = FaultyDataLoader.Config()
-    return _config(config, name, _attend_as_on_cpus, layers)
+    return _config(config, name, attend_as_on_cpus, layers)
 
 
 def _compile_on_cue():
@@ -134,7 +137,7 @@ def _fill_one_gpu():
 def one_replica_is_full():
     """The file ``full`` has the number of the replica whose GPUs have no room."""
     _fill_one_gpu()
-    return _without_triton(config_registry.llama3_debug_diloco(), "one_replica_is_full", layers=1)
+    return _small(config_registry.llama3_debug_diloco(), "one_replica_is_full", layers=1)
 
 
 class ReadsGradients(Callback):

@@ -28,6 +28,7 @@ from monarch_titan import upstream
 from monarch_titan.control.events import WRONG_SUM
 from monarch_titan.float8 import collectives
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
+from monarch_titan.quorum.kernel_warm_up import load_sum_kernels
 from monarch_titan.rank.process_groups import QuorumPeers, process_group
 from monarch_titan.synchronous import buckets
 from tests.simulators.cuda.build import environment
@@ -138,6 +139,7 @@ def _serve(pipe, timeout: float, gpu: int, faults: Sequence[str]) -> None:
     gc.disable()  # as in TorchTitan
     upstream.limit_nccl_connecting(timeout)
     start_default_group()
+    load_sum_kernels(Float8Comm(between_replicas=True))
     steps = Steps()
     model_bytes = torch.cuda.memory_allocated()
     os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"  # some users set it

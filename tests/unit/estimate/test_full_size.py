@@ -198,14 +198,14 @@ def test_float8_experts_have_plain_parameters(recipe):
 
 
 @pytest.mark.parametrize("replicas", [True, False])
-def test_cuda_graphs_are_off_only_with_replicas(monkeypatch, replicas):
+def test_cuda_graphs_are_off_with_replicas_unless_they_are_asked_for(monkeypatch, replicas):
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
     options = ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}"]
     installed.cpu().adapt_to_device(by_default := load(LLAMA, *options))
     assert option(by_default, GRAPHS_OFF) == by_release(replicas, True), "since 0.4, they are off by default"
     loaded = load_given(find(LLAMA, [*options, f"{GRAPHS_OFF}=false"]))
     installed.cpu().adapt_to_device(loaded.config)
-    assert option(loaded.config, GRAPHS_OFF) == replicas
+    assert not option(loaded.config, GRAPHS_OFF)
 
 
 # plan

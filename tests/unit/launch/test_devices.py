@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import os
 
 import pytest
+import torch
 
+from monarch_titan import upstream
 from monarch_titan.config import checks
-from monarch_titan.config.loader import load
+from monarch_titan.config.loader import find, load
 from monarch_titan.errors import ConfigError
 from monarch_titan.float8 import compiled
-from monarch_titan.launch.contracts import ADDRESS
+from monarch_titan.launch.contracts import ADDRESS, SHARES_GPU
 from monarch_titan.launch.local import LocalLauncher, VisibleDevices
+from monarch_titan.options.sections import Monarch
+from monarch_titan.plugin.start_check import without_starting
+from tests.support import ROOT
 
 FOUR = VisibleDevices("CUDA_VISIBLE_DEVICES", ("0", "1", "2", "3"))
 
@@ -60,7 +66,22 @@ def test_replicas_and_spares_have_devices_of_their_own():
 
 def test_parts_of_one_gpu_are_on_different_hosts_to_nccl():
     parts = VisibleDevices("CUDA_VISIBLE_DEVICES", ("MIG-a", "MIG-b"))
-    assert parts.environment(("MIG-b",), "replica1") == {"CUDA_VISIBLE_DEVICES": "MIG-b", "NCCL_HOSTID": "replica1"}
+    assert parts.environment(("MIG-b",)) == {"CUDA_VISIBLE_DEVICES": "MIG-b", SHARES_GPU: "1"}
+
+
+@pytest.mark.parametrize(
+    ("ranks", "expected"), [(3, ["0,1,2", "3,0,1", "2,3,0", "0,1,2"]), (5, ["0", "1", "2", "0"])], ids=str
+)
+def test_shared_devices_are_the_least_used_and_one_for_a_replica_with_more_ranks_than_there_are(ranks, expected):
+    async def lend():
+        launcher = LocalLauncher(FOUR, per_replica=ranks, shares=True)
+        hosts = [await launcher.allocate("replica") for _ in range(3)]
+        await hosts[0].release()
+        return [*hosts, await launcher.allocate("replica")]
+
+    found = [given(each) for each in asyncio.run(asyncio.wait_for(lend(), 5))]
+    assert [sorted(each["CUDA_VISIBLE_DEVICES"]) for each in found] == [*map(sorted, expected)]
+    assert all(SHARES_GPU in each for each in found)
 
 
 def test_without_accelerators_there_is_room_for_all():
@@ -70,40 +91,63 @@ def test_without_accelerators_there_is_room_for_all():
     assert asyncio.run(lend()) == [{}, {}, {}]
 
 
+@pytest.fixture
+def gpus(monkeypatch):
+    """Return a function that makes torch find so many GPUs."""
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda *_: torch.device("cuda"))
+    monkeypatch.setattr(torch, "get_device_module", lambda *_: torch.cuda)
+    return lambda count: monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
+
+
 @pytest.mark.parametrize(
     ("options", "told"),
     [
         (["monarch.num_replicas=4"], None),
         (["monarch.num_replicas=2", "monarch.procs_per_host=2"], None),
-        (
-            ["monarch.num_replicas=4", "monarch.procs_per_host=2"],
-            "monarch.num_replicas must be at most 2 on 4 GPUs, with monarch.procs_per_host 2, got 4.",
-        ),
-        (
-            ["monarch.num_replicas=4", "monarch.procs_per_host=1", "monarch.spares=1"],
-            "monarch.num_replicas must be at most 3 on 4 GPUs, with monarch.procs_per_host 1 and "
-            "monarch.spares 1, got 4.",
-        ),
-        (
-            ["monarch.num_replicas=1", "monarch.procs_per_host=8"],
-            "monarch.procs_per_host must be at most 4, the GPUs of this host, got 8.",
-        ),
-        (
-            ["monarch.num_replicas=2", "monarch.procs_per_host=4", "monarch.spares=1"],
-            "monarch.spares must be 0: 4 GPUs are enough for 1 replica of 4, spares included, got 1.",
-        ),
+        (["monarch.num_replicas=4", "monarch.procs_per_host=2", "monarch.too_few_gpus=share"], None),
+        (["monarch.num_replicas=4", "monarch.procs_per_host=2"], "8 ranks (monarch.num_replicas 4, monarch.procs"),
+        (["monarch.num_replicas=4", "monarch.spares=1"], "5 ranks (monarch.num_replicas 4 and monarch.spares 1,"),
     ],
 )
-def test_more_ranks_than_devices_are_told_before_the_run(monkeypatch, tmp_path, options, told):
-    monkeypatch.setattr(checks.upstream, "accelerator", lambda: "cuda")
-    monkeypatch.setattr(checks, "local_devices", lambda: FOUR)
-    config = load("configs/local.toml", "monarch.procs_per_host=1", f"dump_folder={tmp_path}", *options)
+def test_more_ranks_than_devices_are_refused_with_the_ways_out(gpus, tmp_path, options, told):
+    gpus(4)
+    layout = "monarch.procs_per_host=1", "monarch.too_few_gpus=refuse"
+    config = load("configs/local.toml", *layout, f"dump_folder={tmp_path}", *options)
     if told is None:
         checks.check_here(config)
-    else:
-        with pytest.raises(ConfigError) as error:
-            checks.check_here(config)
-        assert str(error.value) == told
+        return
+    with pytest.raises(ConfigError, match=r"too_few_gpus=share, or train on the CPU with .*=cpu") as error:
+        checks.check_here(config)
+    assert f"this host has 4 GPUs for {told}" in str(error.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("job", "count", "is_on_cpu"),
+    [
+        ("configs/local.toml", 5, True),
+        ("llama3_debug", 1, True),
+        ("deepseek_v3_debug_float8", 3, True),
+        ("llama3_debug", 6, False),
+    ],
+)
+def test_job_for_a_cpu_trains_there_if_gpus_are_lacking_and_says_so(gpus, tmp_path, job, count, is_on_cpu):
+    gpus(count)
+    with without_starting(load(job, f"dump_folder={tmp_path}")) as start:
+        start.check_job()
+        start.check_host()
+        assert (upstream.accelerator() is None) == is_on_cpu
+    assert any("so the run trains on the CPU" in note for note in start.notes) == is_on_cpu
+    assert upstream.accelerator() == "cuda" and "CUDA_VISIBLE_DEVICES" not in os.environ, "for a program's next run"
+
+
+def test_only_the_recipes_for_a_cpu_may_move_there():
+    recipes = {path.stem: find(path.stem).plain()["monarch"] for path in (ROOT / "recipes").glob("*.yaml")}
+    moving = {name for name, monarch in recipes.items() if monarch.get("too_few_gpus") == "cpu"}
+    assert moving == {name for name, monarch in recipes.items() if monarch["scheduler"] == "local"}
+    assert Monarch().too_few_gpus == "refuse"
 
 
 def test_the_gpu_is_known_without_touching_it(monkeypatch, tmp_path):
@@ -123,9 +167,8 @@ def test_the_gpu_is_known_without_touching_it(monkeypatch, tmp_path):
     assert compiled.architecture() is None
 
 
-def test_fp8_without_code_for_the_gpu_is_refused_before_the_run(monkeypatch, tmp_path):
-    monkeypatch.setattr(checks.upstream, "accelerator", lambda: "cuda")
-    monkeypatch.setattr(checks, "local_devices", lambda: FOUR)
+def test_fp8_without_code_for_the_gpu_is_refused_before_the_run(monkeypatch, tmp_path, gpus):
+    gpus(4)
     monkeypatch.setattr(compiled, "architecture", lambda: "gfx90a")
     monkeypatch.setattr(compiled, "PACKAGE", tmp_path)
     monkeypatch.setenv(compiled.CACHE, str(tmp_path))

@@ -6,13 +6,21 @@ import asyncio
 import pickle
 import subprocess
 import sys
+import threading
 import time
 from types import SimpleNamespace
 
 import pytest
 
 from monarch_titan.control.restart_policy import RecoveryPolicy
-from monarch_titan.rank.progress import RECENT_STEPS, SILENCE_FACTOR, Heartbeat, ProgressTracker, TrainingPhase
+from monarch_titan.rank.progress import (
+    RECENT_STEPS,
+    SILENCE_FACTOR,
+    Heartbeat,
+    ProgressTracker,
+    TimeCategory,
+    TrainingPhase,
+)
 from monarch_titan.replica import hangs
 from monarch_titan.replica.hangs import hung_rank
 
@@ -61,6 +69,24 @@ def test_sum_that_waits_for_a_peer_holds_back_the_limit_of_the_step(clock):
         assert not made.heartbeat().late and not made.heartbeat().may_take_long
         clock.now += 2
         assert made.heartbeat().late
+
+
+@pytest.mark.parametrize("phase", [TrainingPhase.PAUSE, TrainingPhase.PEERS])
+def test_pending_kernels_are_timed_as_the_step_whichever_phase_waits_for_them(clock, phase):
+    made = warm(clock)
+    trained = made.trained
+    for seconds, is_late in ((3.0, False), (61.0, True)):  # the host is done at once, so only the GPU gives the limit
+        done = threading.Event()
+        with made.step(lambda done=done: done.wait):
+            pass
+        with made.waiting(phase, TimeCategory.SAVING):
+            clock.now += seconds
+            assert (made.heartbeat().phase, made.heartbeat().late) == (TrainingPhase.STEP, is_late)
+            done.set()
+            assert made.take_durations()[-1] == seconds
+            clock.now += 100
+            assert (made.heartbeat().phase, made.heartbeat().late) == (phase, False), "the save keeps its limit"
+    assert (made.trained - trained, made.seconds_by_category()[TimeCategory.SAVING]) == (64, 200)
 
 
 def test_nothing_is_usual_before_a_step_after_the_first_has_ended(clock):

@@ -1,6 +1,5 @@
 """Gradients that are summed during the backward pass give the result of those that are summed after it."""
 
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -164,7 +163,8 @@ def test_gpu_needs_room_for_the_buckets_beside_the_optimizer_and_the_passes(monk
     allocated = iter([20, 40, 40])  # the first step has added the optimizer's state
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda: next(allocated))
     monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda: 60)
-    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(total_memory=100))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 70)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (30, 150))  # 50 are not torch's
     monkeypatch.setattr(memory_headroom, "on_all_ranks", lambda holds, device: holds)
     room = memory_headroom.MemoryHeadroom(torch.device("cuda"))
     assert not room.allows_overlap(0)

@@ -17,9 +17,12 @@ def test_build_for_gpus_has_an_accelerator_only_where_one_is_available(monkeypat
     assert upstream.accelerator() == expected
 
 
-def test_gpus_of_both_vendors_are_hidden(environment):
-    upstream.hide_accelerators()
-    assert environment == {"CUDA_VISIBLE_DEVICES": "-1", "HIP_VISIBLE_DEVICES": "-1"}
+def test_gpus_are_hidden_although_torch_has_counted_them(monkeypatch):
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device("cuda"))
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
+    with upstream.variables_set(upstream.NO_GPUS):
+        assert upstream.accelerator() is None
+    assert upstream.accelerator() == "cuda"
 
 
 def test_torch_pins_existing_memory_only_through_the_runtime(monkeypatch):

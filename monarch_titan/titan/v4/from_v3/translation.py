@@ -21,8 +21,7 @@ from monarch_titan.titan.configuration.names import (
     OPTIMIZERS,
     STEP_BATCH,
 )
-from monarch_titan.titan.configuration.registry import LOCAL_TEXT, has_replicas
-from monarch_titan.titan.rules.common_rules import NO_GRAPHS
+from monarch_titan.titan.configuration.registry import LOCAL_TEXT
 from monarch_titan.titan.v4 import datasets, models, profilers
 from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.presets import defaults_of_0_3, preset_of
@@ -38,12 +37,6 @@ OPTIONAL = ("checkpointer", "validator", *profilers.SECTIONS)
 
 MODEL_OPTIONS = [path for path in (CONTEXT, REGIONS) if is_within(path, "model")]
 """The only fields of a model that a file can set."""
-
-GRAPHS_OFF = {
-    moved_names.path("training.disable_cuda_graphs"): True,
-    moved_names.path("training.cuda_graph_per_microbatch_group"): False,
-    moved_names.path("optim.enable_cuda_graph"): False,
-}
 
 
 def translate(base: Any, given: SourcedValue) -> Settings:
@@ -61,9 +54,6 @@ def translate(base: Any, given: SourcedValue) -> Settings:
     profilers.translate(base, settings)
     _loader(base.dataloader, settings, "dataloader")
     _loader(getattr(base.validator, "dataloader", None), settings, "validator.dataloader")
-    for path, off in GRAPHS_OFF.items():
-        if settings.value(path, off, bool) != off and has_replicas(base, given):
-            settings.drop(path, NO_GRAPHS)
     return settings
 
 

@@ -263,7 +263,6 @@ def test_objects_replaced_in_python_are_named(file):
 
 def test_each_key_has_an_outcome(file):
     text = "[optimizer]\nlr = 0.1\n[training]\nseq_len = 64\nlocal_batch_size = 2\nmax_norm = 2\n"
-    text += "disable_cuda_graphs = false"
     loaded = load_given(find(file(text), ["optim.max_norm=3", "fault_tolerance.enable=true"]))
     assert {row.old: (row.new, row.value) for row in loaded.rows if row.status == "applied"} == {
         "optimizer.lr": (f"{OPTIMIZERS}.0.lr", 0.1),
@@ -273,14 +272,7 @@ def test_each_key_has_an_outcome(file):
         "fault_tolerance.enable": ("fault_tolerance.enable", True),
     }
     dropped = {row.old for row in loaded.rows if row.status == "not applied"}
-    assert dropped == {"training.max_norm", "training.disable_cuda_graphs"}
-
-
-@pytest.mark.parametrize("replicas", [True, False])
-def test_cuda_graphs_are_off_with_replicas(file, replicas):
-    options = ["training.disable_cuda_graphs=false", f"fault_tolerance.enable={replicas}"]
-    loaded = load_given(find(file(NEW), [*options, "monarch.scheduler=slurm"]))
-    assert moved_names.read(loaded.config, "training.disable_cuda_graphs") == replicas
+    assert dropped == {"training.max_norm"}
 
 
 def test_loading_logs_no_warning_about_a_default(file, caplog):

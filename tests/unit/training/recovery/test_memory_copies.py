@@ -170,6 +170,17 @@ def test_automatic_interval_follows_the_cost_of_copies(host, monkeypatch):
     assert taken[-1] - taken[-2] == automatic_interval(0.1, 1) == 15
 
 
+def test_on_a_gpu_the_interval_follows_the_whole_step_after_a_copy(host, monkeypatch):
+    """The host is never delayed, but the step after a copy takes 1.1 s instead of 1."""
+    rank = Rank(interval=None)
+    rank.copies._on_gpu, rank.copies._trial_interval, rank.copies._automatic = True, 2, 2
+    rank.writer.take_delay = lambda: 0.0
+    rank.copies._context.progress.take_durations = lambda: [1.1, *[1.0] * (rank.copies._steps - 1)]
+    monkeypatch.setattr(in_memory_checkpoints, "time", SimpleNamespace(monotonic=lambda: rank.step))
+    *_, before, last = rank.train(100).copied()
+    assert last - before == automatic_interval(0.1, 1) == 15
+
+
 def test_first_outer_step_gets_a_copy_even_if_the_interval_is_longer_than_a_window(host, monkeypatch):
     monkeypatch.setattr(ReplicaSync, "window", 10)
     monkeypatch.setattr(in_memory_checkpoints, "automatic_interval", lambda *_: 25)
