@@ -264,8 +264,11 @@ def demo(options: argparse.Namespace) -> int:
     This is configs/local.toml with one rank per replica and short batches. With an option that may depend on the size,
     such as one of the checkpoints, the data or the parallelism, it keeps the file's two ranks and its batches.
     """
-    if not options.gpu:
-        os.environ.update(upstream.NO_GPUS)
+    with upstream.variables_set({} if options.gpu else upstream.NO_GPUS):
+        return _demo(options)
+
+
+def _demo(options: argparse.Namespace) -> int:
     from monarch_titan.cli.demo import FILE, demo_config
     from monarch_titan.config.loader import find
     from monarch_titan.host.forkserver_early import early_server_for

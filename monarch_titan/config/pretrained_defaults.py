@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -307,12 +306,13 @@ def _rank_memory(monarch: Monarch, *, cpu: bool) -> int | None:
     import torch
 
     from monarch_titan.estimate.throughput import capacity
+    from monarch_titan.launch.local import ranks_per_gpu
 
     if monarch.target_gpu:
         return capacity(monarch.target_gpu)
     if cpu:
         return psutil.virtual_memory().total // max(1, monarch.ranks_in_use)
     if monarch.scheduler == "local" and upstream.accelerator() == "cuda":
-        sharing = math.ceil(monarch.ranks_in_use / torch.cuda.device_count()) if monarch.too_few_gpus == "share" else 1
+        sharing = ranks_per_gpu(monarch, torch.cuda.device_count()) if monarch.too_few_gpus == "share" else 1
         return torch.cuda.get_device_properties(0).total_memory // max(1, sharing)
     return None

@@ -15,6 +15,9 @@ from monarch_titan.control.restart_policy import Action
 from monarch_titan.errors import message_of, one_line
 from monarch_titan.runtime.tasks import cancel
 
+RANKS_PER_GPU = "MONARCH_TITAN_RANKS_PER_GPU"
+"""Environment variable with the most ranks that use this rank's GPU memory. Only set if NCCL sees others on its GPU."""
+
 
 class LaunchError(Exception):
     """No hosts can be allocated. The message is one line."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import re
 import statistics
 import subprocess
@@ -23,6 +22,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, FallbackUsed, Step, from_json
 from monarch_titan.estimate.job_fit import measure
 from monarch_titan.gpu_check.probe_process import NotFinished, ProbeFailed
+from monarch_titan.launch.local import ranks_per_gpu
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
@@ -69,8 +69,7 @@ class LocalJob:
     def fits(self, gpus: int, memory: int) -> bool:
         """Return whether the ranks fit on so many GPUs, with ``memory`` bytes each."""
         config = self.config()
-        sharing = math.ceil(config.monarch.ranks_in_use / gpus)
-        return sharing * measure(config).worst.memory.total < USABLE_MEMORY * memory
+        return ranks_per_gpu(config.monarch, gpus) * measure(config).worst.memory.total < USABLE_MEMORY * memory
 
 
 def local_job(layers: int, recipe: str, replicas: int, ranks: int, *options: str) -> LocalJob:

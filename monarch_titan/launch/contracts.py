@@ -28,9 +28,6 @@ if TYPE_CHECKING:
 ADDRESS = "MONARCH_TITAN_ADDRESS"
 """Environment variable with the address at which other hosts reach this host."""
 
-SHARES_GPU = "MONARCH_TITAN_SHARES_GPU"
-"""Environment variable that is set for ranks whose GPU other ranks may use too."""
-
 HOST_NAME = "MONARCH_TITAN_HOST_NAME"
 """Environment variable with the scheduler's name for this host, if that differs from the hostname."""
 

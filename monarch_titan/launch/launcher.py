@@ -18,7 +18,7 @@ from monarch_titan.launch.agents.host_table import MachineHealth
 from monarch_titan.launch.agents.job_queue import agent_command
 from monarch_titan.launch.agents.lending import EXTRA
 from monarch_titan.launch.contracts import MeshLauncher, Scheduler
-from monarch_titan.launch.local import LocalLauncher, local_devices, shortage_of_gpus
+from monarch_titan.launch.local import LocalLauncher, local_devices, ranks_per_gpu
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.kubernetes import KubernetesScheduler, label
 from monarch_titan.launch.schedulers.monarch_job import MonarchJobs
@@ -93,7 +93,9 @@ async def launcher(
     """
     if monarch.scheduler == "local":
         upstream.listen_privately()
-        yield LocalLauncher(local_devices(), monarch.procs_per_host, shares=bool(shortage_of_gpus(monarch)))
+        devices = local_devices()
+        sharing = 1 if devices is None else ranks_per_gpu(monarch, len(devices.names))
+        yield LocalLauncher(devices, monarch.procs_per_host, sharing)
         return
     tls = tls_environment(monarch)
     start = {

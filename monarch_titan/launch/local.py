@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
-from monarch_titan.control.contracts import HostAllocation
+from monarch_titan.control.contracts import RANKS_PER_GPU, HostAllocation
 from monarch_titan.control.fault_injection import send_here
 from monarch_titan.control.host_strikes import HostStrikes
-from monarch_titan.launch.contracts import ADDRESS, SHARES_GPU
+from monarch_titan.launch.contracts import ADDRESS
 from monarch_titan.launch.gpu_variables import CUDA, HIP
 from monarch_titan.runtime.plurals import plural
 
@@ -49,10 +50,10 @@ class VisibleDevices:
             return cls(variable, tuple(named))
         return cls(variable, tuple(named or map(str, range(count)))[:count])
 
-    def environment(self, names: tuple[str, ...], *, shared: bool = False) -> dict[str, str]:
+    def environment(self, names: tuple[str, ...], ranks_per_gpu: int = 1) -> dict[str, str]:
         """Return the environment variables that restrict a process to these GPUs."""
-        is_one_to_nccl = shared or names[0].startswith(MIG_PREFIX)  # it does not tell the instances of a GPU apart
-        return {self.variable: ",".join(names), **({SHARES_GPU: "1"} if is_one_to_nccl else {})}
+        is_shared = ranks_per_gpu > 1 or names[0].startswith(MIG_PREFIX)  # NCCL takes all instances for one GPU
+        return {self.variable: ",".join(names), **({RANKS_PER_GPU: str(ranks_per_gpu)} if is_shared else {})}
 
 
 def local_devices() -> VisibleDevices | None:
@@ -63,6 +64,13 @@ def local_devices() -> VisibleDevices | None:
 
     count = torch.get_device_module(kind).device_count()
     return VisibleDevices.visible(os.environ, count, rocm=torch.version.hip is not None)
+
+
+def ranks_per_gpu(monarch: Monarch, gpus: int) -> int:
+    """Return the ranks on the fullest GPU, if ``LocalLauncher`` divides so many."""
+    if monarch.procs_per_host > gpus:
+        return math.ceil(monarch.hosts_in_use / gpus) * monarch.procs_per_host
+    return math.ceil(monarch.ranks_in_use / gpus)
 
 
 def shortage_of_gpus(monarch: Monarch) -> str:
@@ -91,31 +99,31 @@ class LocalLauncher:
     Args:
         devices: GPUs to divide; None for a run on the CPU.
         per_replica: ranks of a replica.
-        shares: give out the least used GPUs without waiting. If a replica has more ranks than the host has GPUs, all
-            its ranks get the same one: TorchTitan takes either one visible GPU, or one for each rank.
+        ranks_per_gpu: above 1, the least used GPUs are given out without a wait. If a replica has more ranks than the
+            host has GPUs, all its ranks get the same one: TorchTitan takes one visible GPU, or one for each rank.
     """
 
     address = upstream.LOOPBACK
     signal = staticmethod(send_here)
 
-    def __init__(self, devices: VisibleDevices | None = None, per_replica: int = 0, *, shares: bool = False) -> None:
+    def __init__(self, devices: VisibleDevices | None = None, per_replica: int = 0, ranks_per_gpu: int = 1) -> None:
         self._devices = devices
-        self._shares = shares
+        self._ranks_per_gpu = ranks_per_gpu
         self._replicas_on = dict.fromkeys(devices.names if devices is not None else (), 0)
-        self._per_replica = 1 if shares and per_replica > len(self._replicas_on) else per_replica
+        self._per_replica = 1 if per_replica > len(self._replicas_on) else per_replica
         self._released = asyncio.Event()
 
     async def allocate(self, name: str) -> LocalHost:
         """Return an allocation as soon as enough GPUs are free."""
         if self._devices is None:
             return LocalHost(self, {})
-        while not self._shares and [*self._replicas_on.values()].count(0) < self._per_replica:
+        while self._ranks_per_gpu == 1 and [*self._replicas_on.values()].count(0) < self._per_replica:
             self._released.clear()
             await self._released.wait()
         taken = tuple(sorted(self._replicas_on, key=self._replicas_on.__getitem__)[: self._per_replica])
         for device in taken:
             self._replicas_on[device] += 1
-        return LocalHost(self, self._devices.environment(taken, shared=self._shares), taken)
+        return LocalHost(self, self._devices.environment(taken, self._ranks_per_gpu), taken)
 
     def be_patient_if(self, condition: Callable[[], bool]) -> None:
         """Do nothing: there are no jobs."""

@@ -139,6 +139,8 @@ def prepare(
         stack.enter_context(contextlib.closing(saved))
         stack.enter_context(keeping_run_folder(folder.path))
         device_notes = stack.enter_context(on_chosen_devices(original.monarch))
+        if device_notes and upstream.accelerator() is None:
+            discard_server()  # it has imported TorchTitan for GPUs
         with keeping_hosts(folder.path):
             last_failure = LastFailure.read(folder.last_failure)
             _require_no_retry(last_failure, folder)

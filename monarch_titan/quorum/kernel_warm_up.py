@@ -37,14 +37,14 @@ class _NoPeers:
         run(self)
 
     def confirm(self, is_right: Callable[[], torch.Tensor], _: str) -> None:
-        is_right()
+        is_right().bitwise_not().float()  # the objection of ``AbortableNCCL.confirm``
 
 
-def load_sum_kernels(float8: Float8Comm | None) -> None:
+def load_sum_kernels(float8: Float8Comm) -> None:
     """Launch each kernel of a sum once: for whole blocks and a part of one, for a bucket, and with a residual."""
     manager = cast("ReplicaManager", _NoPeers())
     device = torch.device("cuda", torch.cuda.current_device())
-    blocks = 2 + (float8.min_numel if float8 is not None and float8.between_replicas else 0) // sum_check.BLOCK
+    blocks = 2 + (float8.min_numel if float8.between_replicas else 0) // sum_check.BLOCK
     zeros = torch.zeros(blocks * sum_check.BLOCK + 1, dtype=torch.float32, device=device)
     for exchange in (QuorumAllReduce(manager, None), QuorumAllReduce(manager, float8)):
         for values in (zeros, zeros[:-1]):

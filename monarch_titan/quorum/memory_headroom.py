@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+import os
 
 import torch
 
+from monarch_titan.control.contracts import RANKS_PER_GPU
 from monarch_titan.rank.tensors import on_all_ranks
 
 logger = logging.getLogger(__name__)
@@ -76,5 +78,5 @@ class MemoryHeadroom:
     def _total(self) -> int:
         """Return the bytes that torch has or can get. NCCL, other libraries and other processes have the rest."""
         assert self._gpu is not None
-        free, _ = self._gpu.mem_get_info(self._device)
-        return free + self._gpu.memory_reserved(self._device)
+        free, _ = self._gpu.mem_get_info(self._device)  # ranks that share the GPU decide at the same time
+        return free // int(os.environ.get(RANKS_PER_GPU, "1")) + self._gpu.memory_reserved(self._device)

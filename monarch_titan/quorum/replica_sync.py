@@ -14,7 +14,6 @@ from monarch_titan.options.sections import Float8Comm
 from monarch_titan.quorum.all_reduce import QuorumAllReduce
 from monarch_titan.quorum.attempt import AttemptOutcome, SumAttempt
 from monarch_titan.quorum.frozen_parameters import HAVE_CHANGED, FrozenParameters
-from monarch_titan.quorum.kernel_warm_up import load_sum_kernels
 from monarch_titan.quorum.manager import PeersFinished, ReplicaManager
 from monarch_titan.quorum.outliers.base import BaseGuard
 from monarch_titan.quorum.outliers.meter import StepLoss, WeightDrift
@@ -303,8 +302,6 @@ class PeerSync(ReplicaSync):
         self._batches = batches
         self._consumed = consumed
         self._exchange = QuorumAllReduce(manager, float8)
-        if manager.queues_collectives:
-            load_sum_kernels(float8)
         self._in_quorum = False
         """Whether it has joined a quorum whose exchange has not started."""
         self._waited = 0.0

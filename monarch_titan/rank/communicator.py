@@ -33,7 +33,12 @@ from monarch_titan.errors import one_line
 from monarch_titan.float8.collectives import PendingTransfer
 from monarch_titan.rank.tensors import on_this_device
 from monarch_titan.runtime import tasks
-from monarch_titan.runtime.timeouts import NCCL_CALL_SECONDS, NCCL_POLL_SECONDS, NCCL_REVOKE_SECONDS
+from monarch_titan.runtime.timeouts import (
+    NCCL_CALL_SECONDS,
+    NCCL_POLL_SECONDS,
+    NCCL_REVOKE_SECONDS,
+    NCCL_WATCHER_SECONDS,
+)
 
 T = TypeVar("T")
 
@@ -57,7 +62,7 @@ class NcclCommunicator:
         self._timeout = timeout
         self._handle = upstream.NcclHandle(group)
         self.lost = threading.Event()
-        """Set it when a member of the quorum has failed. An exchange that is over by then still counts."""
+        """Whether a member of the quorum has failed. An exchange that is over by then still counts."""
         self._calling = threading.Lock()
         self._aborting = threading.Lock()
         self.failure = ""
@@ -98,6 +103,18 @@ class NcclCommunicator:
             span.close()
         except Exception as error:  # noqa: BLE001 (as in TorchFT: an aborted group can raise anything)
             self.abort(one_line(error))
+
+    def note_loss(self) -> None:
+        """Abort because a member has failed, unless all exchanges are over. Any thread may call it."""
+        if not self.lost.is_set():
+            self.lost.set()
+            tasks.start(self._abort_for_watcher, "NCCL abort")
+
+    def _abort_for_watcher(self) -> None:
+        """The watcher's query of an event may wait for a call of the driver that itself waits for the collective."""
+        time.sleep(NCCL_WATCHER_SECONDS)
+        if self._watched:
+            self.abort("a member has failed")
 
     def is_busy(self) -> bool:
         """Return whether kernels of an exchange may still run. After a failure, that is no longer known."""

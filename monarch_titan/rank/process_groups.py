@@ -253,7 +253,7 @@ class AbortableNCCL(ProcessGroup):
 
         with upstream.nonfatal_nccl_errors():  # not on the thread, which may be abandoned
             new = _connect_unless_lost(self._members, timeout, connect, lambda late: late.abort("abandoned"))
-        self._members.watch(new.lost.set)
+        self._members.watch(new.note_loss)
         _connect_unless_lost(self._members, timeout, new.open_connections, lambda _: new.abort("abandoned"))
         self._communicator = new
 
@@ -266,7 +266,7 @@ class AbortableNCCL(ProcessGroup):
         """Queue a multi-message collective. Raises MemberLost if the quorum was never connected."""
         if self._communicator is None:
             raise MemberLost
-        self._members.watch(self._communicator.lost.set)
+        self._members.watch(self._communicator.note_loss)
         self._communicator.run(exchange)
 
     def confirm(self, is_right: torch.Tensor) -> bool:

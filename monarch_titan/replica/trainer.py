@@ -21,7 +21,7 @@ from setproctitle import setproctitle
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.control.contracts import LaunchSettings, Order
+from monarch_titan.control.contracts import RANKS_PER_GPU, LaunchSettings, Order
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.events import CodeWarning, Event
 from monarch_titan.control.folder.event_backlog import EventBacklog
@@ -30,7 +30,7 @@ from monarch_titan.host.orphan_checkpoint import AGENT_SOCKET, follow_agent
 from monarch_titan.host.processes import pid_namespace
 from monarch_titan.host.rank_forks import allow_forks
 from monarch_titan.host.stacks import enable_dumps
-from monarch_titan.launch.contracts import ADDRESS, SHARES_GPU
+from monarch_titan.launch.contracts import ADDRESS
 from monarch_titan.launch.network.probe import ProbeAddress
 from monarch_titan.replica.hangs import save_flight_record
 from monarch_titan.replica.rank_runner import DEBUG_ADVICE, RankFailure, RankRunner
@@ -149,7 +149,9 @@ class TrainerActor(Actor):
         elif self.setup.manager_port:
             upstream.hide_manager_server(self.setup.manager_port)
             upstream.reach_managers(through_guard)
-        if SHARES_GPU in os.environ:  # NCCL and RCCL refuse two ranks on one GPU, unless they seem to be on two hosts
+        if (
+            RANKS_PER_GPU in os.environ
+        ):  # NCCL and RCCL refuse two ranks on one GPU, unless they seem to be on two hosts
             os.environ["NCCL_HOSTID"] = str(os.getpid())
         allow_forks()
         os.environ.update(ELASTIC, TORCHELASTIC_RUN_ID=self.setup.dump_folder.name)

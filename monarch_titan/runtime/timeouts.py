@@ -273,6 +273,9 @@ NCCL_POLL_SECONDS = 0.05
 NCCL_CALL_SECONDS = 0.5
 """Wait of an abort for another thread's call of NCCL. Queueing a collective takes microseconds."""
 
+NCCL_WATCHER_SECONDS = 2.0
+"""Time for the thread that watches an exchange to abort it after a member's failure. Then another thread does."""
+
 NCCL_REVOKE_SECONDS = 10.0
 """Time for NCCL to revoke a communicator whose call takes longer. Then it is aborted all the same."""
 

@@ -123,6 +123,8 @@ class WriterMemory:
         self._segments: list[_Segment] = []
         self._blocks: dict[int, list[int]] = {}
         """Size -> the offsets of the blocks of that size, in ascending order."""
+        self._queued_bytes = 0
+        """Of the transfers since the last kernel."""
         self._add_segments(layout)
 
     def allocate(self, sizes: Sequence[int], taken: Collection[int]) -> list[int]:
@@ -240,7 +242,7 @@ class WriterMemory:
     def write(self, offset: int, tensor: torch.Tensor) -> None:
         """Copy a tensor to a block. From a device, the transfer is only queued on the current stream.
 
-        A GPU's copy engine serves one stream until that has other work. Without the kernel after each piece, an
+        A GPU's copy engine serves one stream until that has other work. Without a kernel after each piece, an
         ``item()`` of the next step would wait for the whole snapshot.
         """
         self.pin(offset, tensor.device)
@@ -248,10 +250,12 @@ class WriterMemory:
         if tensor.is_cpu:
             block.copy_(as_bytes(tensor))
             return
-        scratch = torch.empty(1, dtype=torch.uint8, device=tensor.device)
         for target, piece in zip(block.split(PIECE_BYTES), as_bytes(tensor).split(PIECE_BYTES), strict=True):
             target.copy_(piece, non_blocking=True)
-            scratch.fill_(1)
+            self._queued_bytes += len(piece)
+            if self._queued_bytes >= PIECE_BYTES:
+                self._queued_bytes = 0
+                piece.new_ones(1)
 
 
 def _extent(tensor: torch.Tensor) -> tuple[int, int]:

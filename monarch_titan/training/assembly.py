@@ -12,6 +12,7 @@ import torch
 from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.diloco.diloco import DiLoCo
 from monarch_titan.installation.stock import is_stock
+from monarch_titan.quorum.kernel_warm_up import load_sum_kernels
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.quorum.outlier_guard import OutlierGuard
 from monarch_titan.quorum.outliers.base import BaseGuard
@@ -178,6 +179,8 @@ def _peer_sync(
     has_user_code = built.has_user_code or not all(map(is_stock, layers))
     compares_exactly = config.monarch.compare_replicas == "outer_step"
     seed = installed.titan_options(config).seed or 0
+    if manager.queues_collectives:
+        load_sum_kernels(config.float8_comm)
     if config.fault_tolerance.semi_sync_method == "none":
         return GradientSync(
             manager,

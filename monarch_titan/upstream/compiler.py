@@ -36,15 +36,16 @@ def key_compile_caches_by(variable: str) -> None:
 
 
 def on_compilation(listener: Callable[[], None]) -> None:
-    """Call ``listener``, on any thread, when torch or Triton begins to compile or to tune. It replaces an earlier one.
+    """Call ``listener``, on any thread, when torch or Triton begins to compile, to tune or to capture a CUDA graph.
 
-    Call this before each step, because ``torch.compiler.reset`` removes torch's callbacks.
+    It replaces an earlier one. Call this before each step, because ``torch.compiler.reset`` removes torch's callbacks.
     """
     from torch._dynamo.callback import callback_handler
 
     _listeners[:] = [listener]
     if _notify not in callback_handler.start_callbacks:
         callback_handler.register_start_callback(_notify)
+    _watch_captures()
     if "triton" in sys.modules:
         _watch_triton()
 
@@ -52,6 +53,15 @@ def on_compilation(listener: Callable[[], None]) -> None:
 def _notify(*_: object) -> None:
     for listener in _listeners:
         listener()
+
+
+@functools.cache
+def _watch_captures() -> None:
+    """Torch 2.13 has no such hook, but there replicas have no graphs."""
+    import torch
+
+    if register := getattr(torch.cuda.graphs, "register_graph_capture_start_hook", None):
+        register(_notify)
 
 
 @functools.cache

@@ -18,7 +18,12 @@ FURTHER_GRAPHS = ("training.cuda_graph_per_microbatch_group", "optim.enable_cuda
 def check_cuda_graphs(options: TitanOptions) -> None:
     """Raise ConfigError if a job asks for CUDA graphs that cannot work with its replicas."""
     config = options.config
-    if not (config.fault_tolerance.enable and options.cuda_graphs and options.may_use_gpus):
+    if not (config.fault_tolerance.enable and options.may_use_gpus):
+        return
+    for option in map(moved_names.path, FURTHER_GRAPHS):
+        rule = "be false with replicas, whose gradients and optimizer state change their addresses"
+        require(not lookup(config, option), option, rule, True)
+    if not options.cuda_graphs:
         return
     obstacles = {
         "with replicas on TorchTitan 0.3": not moved_names.since(4),
@@ -31,6 +36,9 @@ def check_cuda_graphs(options: TitanOptions) -> None:
         "with monarch.shard_validation, because a restarted replica would validate at other steps": (
             config.monarch.shard_validation and options.validates
         ),
+        "with float8_comm.all_gather or reduce_scatter, which run within the passes": (
+            config.float8_comm.all_gather or config.float8_comm.reduce_scatter
+        ),
         "with expert parallelism, which reads its token counts on the host": options.ep > 1,
         "with varlen attention, unless dataloader.max_num_documents is set": (
             uses_varlen(options) and lookup(config, "dataloader.max_num_documents") is None
@@ -38,6 +46,3 @@ def check_cuda_graphs(options: TitanOptions) -> None:
     }
     for reason, holds in obstacles.items():
         require(not holds, moved_names.path("training.disable_cuda_graphs"), f"be true {reason}", False)
-    for option in map(moved_names.path, FURTHER_GRAPHS):
-        rule = "be false with replicas, whose gradients and optimizer state change their addresses"
-        require(not lookup(config, option), option, rule, True)

@@ -10,7 +10,7 @@ import traceback
 import torch
 
 from monarch_titan.config.loader import load
-from monarch_titan.control.events import SourceUsed, Step
+from monarch_titan.control.events import CopiesOff, SourceUsed, Step
 from monarch_titan.estimate.job_fit import GIB
 from monarch_titan.estimate.plan import PlanAssumptions, plan
 from monarch_titan.estimate.throughput import gpu_model
@@ -86,6 +86,8 @@ class Bench:
         """Time a whole window after the first outer step, which may move the outer state."""
         with self._ours(name, "checkpoint.enable=false", *options) as run:
             speed = self._tokens / run.seconds_per_step(WINDOW + 5, 2 * WINDOW + 5)
+            if off := run.events(CopiesOff):
+                raise NotMeasured(f"in-memory checkpoints are off: {off[0].reason}")
             self._row("tokens/s", f"ours{''.join(f', {each}' for each in options)}", speed)
             return speed, max(each.memory for each in run.events(Step))
 
@@ -135,7 +137,7 @@ class Bench:
             self._tables.row(kind, name, f"{measured:,.1f}", f"{estimated:,.1f}", f"{estimated / measured:.2f}")
 
 
-PARTS = ("torchrun", "defaults", "speed", "host", "peer", "kernels", "estimates")
+PARTS = ("kernels", "torchrun", "speed", "defaults", "peer", "host", "estimates")
 
 
 def main():

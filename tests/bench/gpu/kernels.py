@@ -45,18 +45,35 @@ def torchao_quantize(values):
     return functools.partial(triton_fp8_blockwise_act_quant_lhs, values.view(-1, COLUMNS))
 
 
-def libraries(x):
-    """Return the name of each of our kernels that a library has too -> that library and its call."""
+def torchft(operation, x):
     from torchft import quantization
 
     matrices = [x.clone().view(-1, COLUMNS)]
     wire = quantization.fused_quantize_into_fp8(matrices, RANKS)
     return {
-        "quantize_pack, f32": ("TorchFT", lambda: quantization.fused_quantize_into_fp8(matrices, RANKS)),
-        "unpack, f32": ("TorchFT", lambda: quantization.fused_dequantize_from_fp8(matrices, wire, RANKS)),
-        f"reduce_requant, {RANKS} ranks": ("TorchFT", lambda: quantization.fused_reduce_fp8(matrices, wire, RANKS, 0)),
-        "quantize_rows, bf16": ("torchao", torchao_quantize(x.bfloat16())),
-    }
+        "quantize": lambda: quantization.fused_quantize_into_fp8(matrices, RANKS),
+        "dequantize": lambda: quantization.fused_dequantize_from_fp8(matrices, wire, RANKS),
+        "reduce": lambda: quantization.fused_reduce_fp8(matrices, wire, RANKS, 0),
+    }[operation]
+
+
+LIBRARIES = {
+    "quantize_pack, f32": ("TorchFT", functools.partial(torchft, "quantize")),
+    "unpack, f32": ("TorchFT", functools.partial(torchft, "dequantize")),
+    f"reduce_requant, {RANKS} ranks": ("TorchFT", functools.partial(torchft, "reduce")),
+    "quantize_rows, bf16": ("torchao", lambda x: torchao_quantize(x.bfloat16())),
+}
+"""Our kernel -> a library that has it too, and the function that returns its call for a tensor."""
+
+
+def of_library(kernel, x, ours):
+    if IS_STAND_IN or kernel not in LIBRARIES:
+        return ""
+    name, prepare = LIBRARIES[kernel]
+    try:
+        return f"{name} {seconds(prepare(x)) / ours:.2f}"
+    except Exception as error:  # noqa: BLE001 (Triton has errors of its own, and the other rows still count)
+        return f"{name} fails: {type(error).__name__}"
 
 
 def measure(tables):
@@ -66,17 +83,15 @@ def measure(tables):
     title = f"{NUMEL:,} elements; a copy moves {copy / 1e9:,.0f} GB/s. The last columns are their time / ours."
     tables.begin("operation", "microseconds", "% of a copy's bandwidth", "torch.compile", "library", title=title)
 
-    def row(name, call, moved, compiled=None, library=None):
+    def row(name, call, moved, compiled=None):
         ours = seconds(call)
         of_compiler = "" if compiled is None else f"{seconds(compiled) / ours:.2f}"
-        of_library = "" if library is None else f"{library[0]} {seconds(library[1]) / ours:.2f}"
-        tables.row(name, round(1e6 * ours), round(100 * moved / ours / copy), of_compiler, of_library)
+        tables.row(name, round(1e6 * ours), round(100 * moved / ours / copy), of_compiler, of_library(name, x, ours))
 
-    others = {} if IS_STAND_IN else libraries(x)
     for case in (*one_tensor(x), *one_tensor(x.bfloat16()), *all_ranks(x[: NUMEL // RANKS])):
         torch.compiler.reset()
         compiled = None if IS_STAND_IN else torch.compile(case.eager, dynamic=False)
-        row(case.kernel.name, case.kernel.run, case.kernel.moved, compiled, others.get(case.kernel.name))
+        row(case.kernel.name, case.kernel.run, case.kernel.moved, compiled)
     for segments in (3, 7):
         wire = ops.quantize_pack(x, segments)
         moved = x.nbytes + wire.nbytes

@@ -26,4 +26,5 @@ def gpu(tmp_path_factory):
     assert devices is not None, "torch finds no GPU; without one, use make test-gpu GPU=stand-in"
     # The tests' workers share what they compile. NCCL must see the real cores, and not those of machine.py.
     cache = tmp_path_factory.getbasetemp().parent / "compiled"
-    yield devices.environment(devices.names[:1]) | {"TORCHINDUCTOR_CACHE_DIR": str(cache), "LD_PRELOAD": ""}
+    variables = {"TORCHINDUCTOR_CACHE_DIR": str(cache), "TORCHINDUCTOR_COMPILE_THREADS": "4", "LD_PRELOAD": ""}
+    yield devices.environment(devices.names[:1]) | variables

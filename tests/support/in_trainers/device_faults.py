@@ -17,6 +17,7 @@ def _assertion():
 
 
 def _allocation():
+    torch.cuda.set_per_process_memory_fraction(0.05)  # or an expandable segment first takes what other tests need
     torch.empty(2**42, dtype=torch.uint8, device="cuda")
 
 

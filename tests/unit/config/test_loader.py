@@ -91,7 +91,7 @@ def test_base_may_be_shared_and_is_not_changed(write, package):
     shared = sys.modules["shared_conf"].SHARED
     assert not option(shared, "training.disable_cuda_graphs")  # replicas switch them off in a copy
     assert shared.comm == debug_config().comm
-    again = load(file, "fault_tolerance.enable=true", "training.disable_cuda_graphs=false")
+    again = load(file, "fault_tolerance.enable=true", f"training.disable_cuda_graphs={by_release(False, True)}")
     again.comm = shared.comm  # its timeouts are derived
     named = {"torchtitan": Base(module="shared_conf", config="mine").to_dict()}
     assert again.to_dict() == as_monarch(shared).to_dict() | named

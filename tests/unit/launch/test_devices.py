@@ -12,10 +12,11 @@ import torch
 from monarch_titan import upstream
 from monarch_titan.config import checks
 from monarch_titan.config.loader import find, load
+from monarch_titan.control.contracts import RANKS_PER_GPU
 from monarch_titan.errors import ConfigError
 from monarch_titan.float8 import compiled
-from monarch_titan.launch.contracts import ADDRESS, SHARES_GPU
-from monarch_titan.launch.local import LocalLauncher, VisibleDevices
+from monarch_titan.launch.contracts import ADDRESS
+from monarch_titan.launch.local import LocalLauncher, VisibleDevices, ranks_per_gpu
 from monarch_titan.options.sections import Monarch
 from monarch_titan.plugin.start_check import without_starting
 from tests.support import ROOT
@@ -66,7 +67,7 @@ def test_replicas_and_spares_have_devices_of_their_own():
 
 def test_parts_of_one_gpu_are_on_different_hosts_to_nccl():
     parts = VisibleDevices("CUDA_VISIBLE_DEVICES", ("MIG-a", "MIG-b"))
-    assert parts.environment(("MIG-b",)) == {"CUDA_VISIBLE_DEVICES": "MIG-b", SHARES_GPU: "1"}
+    assert parts.environment(("MIG-b",)) == {"CUDA_VISIBLE_DEVICES": "MIG-b", RANKS_PER_GPU: "1"}
 
 
 @pytest.mark.parametrize(
@@ -74,14 +75,14 @@ def test_parts_of_one_gpu_are_on_different_hosts_to_nccl():
 )
 def test_shared_devices_are_the_least_used_and_one_for_a_replica_with_more_ranks_than_there_are(ranks, expected):
     async def lend():
-        launcher = LocalLauncher(FOUR, per_replica=ranks, shares=True)
+        launcher = LocalLauncher(FOUR, ranks, ranks_per_gpu(Monarch(num_replicas=3, procs_per_host=ranks), 4))
         hosts = [await launcher.allocate("replica") for _ in range(3)]
         await hosts[0].release()
         return [*hosts, await launcher.allocate("replica")]
 
     found = [given(each) for each in asyncio.run(asyncio.wait_for(lend(), 5))]
     assert [sorted(each["CUDA_VISIBLE_DEVICES"]) for each in found] == [*map(sorted, expected)]
-    assert all(SHARES_GPU in each for each in found)
+    assert [each[RANKS_PER_GPU] for each in found] == [str(ranks)] * 4, "the fullest GPU has 3 replicas, or one"
 
 
 def test_without_accelerators_there_is_room_for_all():

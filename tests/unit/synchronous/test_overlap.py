@@ -1,9 +1,9 @@
 """Gradients that are summed during the backward pass give the result of those that are summed after it."""
 
-
 import pytest
 import torch
 
+from monarch_titan.control.contracts import RANKS_PER_GPU
 from monarch_titan.control.events import OuterStep
 from monarch_titan.quorum import memory_headroom
 from monarch_titan.quorum.replica_sync import StepTokens
@@ -164,7 +164,8 @@ def test_gpu_needs_room_for_the_buckets_beside_the_optimizer_and_the_passes(monk
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda: next(allocated))
     monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda: 60)
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 70)
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (30, 150))  # 50 are not torch's
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (60, 200))  # 70 are not this torch's
+    monkeypatch.setenv(RANKS_PER_GPU, "2")
     monkeypatch.setattr(memory_headroom, "on_all_ranks", lambda holds, device: holds)
     room = memory_headroom.MemoryHeadroom(torch.device("cuda"))
     assert not room.allows_overlap(0)

@@ -25,6 +25,7 @@ def job(*options, recipe="llama3_debug"):
         (["fault_tolerance.semi_sync_method=none"], "whose all-reduce is part of the backward pass"),
         (["monarch.global_batch=fixed"], "changes the number of micro-batches"),
         (["monarch.shard_validation=true", "validator.enable=true"], "would validate at other steps"),
+        (["float8_comm.all_gather=true"], "which run within the passes"),
         (["torchtitan.attn_backend=varlen"], "unless dataloader.max_num_documents is set"),
         (["optim.enable_cuda_graph=true"], "graph must be false with replicas"),
         (["training.cuda_graph_per_microbatch_group=true"], "group must be false with replicas"),
@@ -33,6 +34,12 @@ def job(*options, recipe="llama3_debug"):
 def test_graphs_are_refused_where_they_cannot_work(options, reason):
     with pytest.raises(ConfigError, match=reason):
         check(job(GRAPHS, *options), files=False)
+
+
+@LATER
+def test_graph_of_the_optimizer_is_not_dropped_silently():
+    with pytest.raises(ConfigError, match="graph must be false with replicas"):
+        check(resolve(job("optim.enable_cuda_graph=true")).config, files=False)
 
 
 @LATER
