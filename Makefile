@@ -35,7 +35,7 @@ ifneq ($(origin TITAN),file)
 GPU_TITAN := ,titan$(call minor,$(TITAN))
 endif
 # Of test-gpu and bench-gpu. With "stand-in" they need no GPU, and run at a small size.
-GPU ?= real
+GPU := real
 $(if $(filter $(GPU),real stand-in),,$(error GPU must be real or stand-in, got $(GPU)))
 GPU_VENV := $(if $(filter real,$(GPU)),$(VENV_GPU),$(TITAN_VENV)-cuda)
 AMD_DRIVER ?= /dev/kfd

@@ -6,8 +6,10 @@ import ctypes
 import os
 import tempfile
 import threading
+import time
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -37,10 +39,22 @@ def a_sum_that_is_over_is_not_undone_by_a_later_loss():
     assert group.errored() is None
     members.gone(PEER)
     for thread in threading.enumerate():
-        if thread.name == "NCCL watch":
+        if thread.name in ("NCCL watch", "NCCL abort"):
             thread.join(10)
     assert group.errored() is None
     group.allreduce([torch.ones(4, device="cuda")], dist.AllreduceOptions()).wait()
+    assert isinstance(group.errored(), MemberLost)
+
+
+def a_loss_aborts_although_the_watcher_waits_for_the_driver():
+    group, members, _ = _connected()
+    with mock.patch.object(torch.cuda.Event, "query", lambda _: threading.Event().wait(60)):
+        group.allreduce([torch.ones(4, device="cuda")], dist.AllreduceOptions()).wait()
+        members.gone(PEER)
+        deadline = time.monotonic() + 30
+        while not group._communicator.failure:
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
     assert isinstance(group.errored(), MemberLost)
 
 
@@ -96,6 +110,7 @@ def check_times_sums_and_loses_a_peer():
 
 CASES = [
     a_sum_that_is_over_is_not_undone_by_a_later_loss,
+    a_loss_aborts_although_the_watcher_waits_for_the_driver,
     any_thread_may_abort_and_nothing_is_called_afterwards,
     an_error_of_the_exchange_itself_is_kept_and_aborts,
     the_replicas_own_groups_keep_their_settings,

@@ -9,7 +9,7 @@ from monarch_titan.config.loader import find, load
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup
 from monarch_titan.options.sections import SECTIONS
-from monarch_titan.stored.config import HEADING, REMOVED, RENAMED, read_config
+from monarch_titan.stored.config import HEADING, LISTED_BY_ALL, REMOVED, RENAMED, read_config, upgraded_if_stored
 from tests.support import RELEASED_RUNS
 from tests.support.runs.released import unpack
 
@@ -47,6 +47,12 @@ def test_values_of_the_first_release_are_replaced(stored):
         "dataloader": {"dataset": "local_text"},
         "validator": {"dataloader": {"dataset": "mine", "indexed": True}},
     }
+
+
+@pytest.mark.parametrize(("heading", "kept"), [("", {}), (f"{HEADING}0.9.0\n", {"disable_cuda_graphs": False})])
+def test_first_releases_did_not_ask_for_the_graphs_that_they_list(heading, kept):
+    text = heading + "".join(f"{option} = 1\n" for option in LISTED_BY_ALL) + "training.disable_cuda_graphs = false"
+    assert upgraded_if_stored(text, tomli.loads(text))["training"] == kept
 
 
 def test_callback_of_an_earlier_demo_still_imports(stored):

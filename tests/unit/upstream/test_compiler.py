@@ -23,6 +23,15 @@ def test_torch_writes_its_default_cache_into_the_environment(environment, monkey
     assert chosen["TORCHINDUCTOR_CACHE_DIR"] == "/mine"
 
 
+@pytest.mark.since(4, "torch 2.13 has no hook")
+def test_capture_of_a_graph_counts_as_a_compilation():
+    upstream.on_compilation(listener := mock.Mock())
+    for hook in torch.cuda.graphs._global_capture_start_hooks.values():
+        hook(None)
+    upstream.on_compilation(lambda: None)
+    assert listener.call_count == 1
+
+
 def test_each_compilation_is_noticed_also_after_a_reset():
     for _ in range(2):
         torch.compiler.reset()
