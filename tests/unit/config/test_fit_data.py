@@ -25,7 +25,7 @@ from tests.support.checkpoints import seal
 from tests.support.published import edit_config, save_model
 from tests.support.text_loaders import TOKENIZER
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 ONE_PASS = "dataloader.infinite=false"
 

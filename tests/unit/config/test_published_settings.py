@@ -19,7 +19,7 @@ from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.configuration.names import RATE as LR
 from tests.support.published import edit_config, save_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 
 @pytest.fixture

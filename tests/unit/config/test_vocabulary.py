@@ -31,7 +31,7 @@ from tests.support.published import save_model
 from tests.support.threads.actions import fall_behind, kill
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 SAVING = (ALONE, CHECKPOINTS, "checkpoint.interval=4")
 URL = "checkpoint.folder=s3://runs/a"

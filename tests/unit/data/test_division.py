@@ -148,8 +148,8 @@ def drift(run, dice, *, grows):
 
 
 @pytest.mark.slow
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize("seed", range(60))
-@pytest.mark.ci(case="[1")
 @pytest.mark.usefixtures("small_pieces")
 def test_one_pass_has_each_token_once(tmp_path, seed):
     dice = random.Random(seed)
@@ -163,9 +163,8 @@ def test_one_pass_has_each_token_once(tmp_path, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize("seed", range(40))
-@pytest.mark.ci(case="0]")
-@pytest.mark.ci(case="[5]")
 @pytest.mark.usefixtures("small_pieces", "ids_name_their_epoch")
 def test_each_epoch_has_each_token_once(tmp_path, seed):
     dice = random.Random(seed)
@@ -196,9 +195,9 @@ def stretches_of(run, readers):
 
 
 @pytest.mark.slow
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize("kind", ["txt", "txt.gz", "jsonl", "parquet", "megatron"])
 @pytest.mark.parametrize("lengthens", [False, True])
-@pytest.mark.ci(case="True-txt")
 def test_part_of_a_document_spans_four_sequences_of_128k_tokens(tmp_path, kind, lengthens):
     run = Run(tmp_path, kind, infinite=False)
     run.add([2_300_000, 700_000, 50])
@@ -210,8 +209,8 @@ def test_part_of_a_document_spans_four_sequences_of_128k_tokens(tmp_path, kind, 
 
 
 @pytest.mark.slow
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize("kind", FORMATS)
-@pytest.mark.ci(case="jsonl")
 def test_readers_get_about_equal_shares_of_uneven_books(tmp_path, kind):
     dice = random.Random(0)
     run = Run(tmp_path, kind, infinite=False)

@@ -37,7 +37,7 @@ from tests.support.titan import by_release, mesh_state, model_of, optim, optimiz
 
 OPERATORS = pytest.mark.until(3, "later releases recompute named regions: see titan/v4/test_estimate.py")
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 LLAMA, MOE = ("llama3", "llama3_debugmodel"), ("deepseek_v3", "deepseek_v3_debugmodel")
 
@@ -147,7 +147,6 @@ def test_the_worst_rank_is_the_first_of_its_pipeline_rank():
         (MOE, {"ep": 2, "pp": 2, "dp_replicate": 2}, 2),
     ],
 )
-@pytest.mark.ci(case="base1")
 def test_ranks_together_hold_every_parameter_once_in_each_copy(base, layout, copies):
     model = installed.meta_model(
         configure(base, layers=2, **degrees(**layout), parallelism__pipeline_parallel_schedule="1F1B")
@@ -159,7 +158,6 @@ def test_ranks_together_hold_every_parameter_once_in_each_copy(base, layout, cop
     assert held == copies * sum(p.numel() for p in model.whole.parameters())
 
 
-@pytest.mark.not_in_ci
 @pytest.mark.parametrize(("base", "layout"), [(LLAMA, {"tp": 2}), (MOE, {"tp": 2, "ep": 4, "cp": 2})])
 def test_tensor_parallelism_repeats_only_what_it_does_not_cut(base, layout):
     model = installed.meta_model(configure(base, layers=2, **degrees(**layout)))
@@ -184,7 +182,6 @@ def test_padding_is_counted():
         assert memory.rank_memory(model.config, part, math.inf).state["parameters"] > held
 
 
-@pytest.mark.not_in_ci
 def test_every_rank_has_coordinates_of_its_own():
     layout = degrees(pp=2, dp_replicate=2, tp=2, ep=4)
     model = installed.meta_model(

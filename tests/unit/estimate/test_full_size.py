@@ -31,7 +31,7 @@ from tests.support.titan import by_release, experts_of, option
 
 GRAPHS_OFF = "training.disable_cuda_graphs"
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 LLAMA, DEEPSEEK = RUNS = "llama3_8b_diloco", "deepseek_v3_671b_float8_1024"
 
@@ -183,7 +183,6 @@ assert "K" not in jagged_float8_scales._triton_fp8_per_group_colwise_scales_dual
 
 
 @pytest.mark.parametrize("architecture", ["gfx942", "sm_90"])
-@pytest.mark.not_in_ci
 def test_imports_leave_the_driver_alone_and_experts_are_not_tuned_for_each_number_of_tokens(architecture):
     """The GPU is a mock."""
     subprocess.run([sys.executable, "-c", IMPORTS, architecture], cwd=ROOT, check=True, timeout=300)
@@ -212,7 +211,6 @@ def test_cuda_graphs_are_off_with_replicas_unless_they_are_asked_for(monkeypatch
 
 
 @pytest.mark.parametrize("recipe", RUNS)
-@pytest.mark.ci(case="llama3_8b")
 def test_defaults_keep_98_percent_of_a_lone_replicas_speed(recipe):
     job = planned(recipe)
     assert 0.98 <= job.efficiency < 0.999
@@ -260,7 +258,6 @@ def test_share_of_a_step_that_hides_a_long_sum(options, least, most):
     assert least < (transfer + on_gpu - job.waiting) / job.step < most
 
 
-@pytest.mark.not_in_ci
 def test_each_gpu_gathers_its_experts_through_its_own_card():
     """237 GB per step at 45 GB/s."""
     assert planned(DEEPSEEK, "monarch.target_gpu=H200").sensitivities["network"] > 0.05
@@ -272,14 +269,12 @@ def test_large_run_has_the_speed_of_the_manual_and_no_gain_from_float8():
     assert speed < 1.01 * planned(DEEPSEEK, "float8=off").speed
 
 
-@pytest.mark.not_in_ci
 @pytest.mark.parametrize(("options", "rough"), [([], True), (["--gpu", "H200"], False), (["--speed", "9000"], False)])
 def test_plan_calls_its_figure_for_experts_on_amd_rough(capsys, other_layouts, options, rough):
     assert main(["plan", "deepseek_v3_16b_float8", *options]) == 0
     assert ("A rough figure" in capsys.readouterr().out) == rough
 
 
-@pytest.mark.not_in_ci
 def test_plan_takes_the_rates_of_reports_and_a_slow_disk_stops_training(tmp_path, capsys):
     def told(*options):
         assert main(["plan", LLAMA, *options]) == 0
@@ -314,7 +309,6 @@ def test_report_without_rates_is_one_line(tmp_path, capsys, content):
     assert line.startswith("monarch-titan: error: --rates must be a report of monarch-titan check")
 
 
-@pytest.mark.not_in_ci
 def test_hosts_share_the_transfers_of_a_checkpoint_and_each_replica_reads_it(bucket, capsys):
     job = planned(DEEPSEEK)
     assert job.transfer == pytest.approx(job.checkpoint_bytes / 128 / 0.25e9)

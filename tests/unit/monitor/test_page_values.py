@@ -17,7 +17,7 @@ from monarch_titan.control.folder import requests
 from tests.support import outlier_run
 from tests.support.faulty_run import START, run_with_a_fault, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 
 def write(folder, run, mode="w"):

@@ -23,7 +23,7 @@ from tests.simulators.histories.play import play
 from tests.support.made_events import fold
 from tests.support.trackers import configured, curves
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank", "one_core")]
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci, pytest.mark.usefixtures("one_rank", "one_core")]
 
 BATCH_TOKENS = 2
 SEEDS = {

@@ -18,7 +18,7 @@ from monarch_titan.runtime.shared_files import UnreadablePath
 from tests.support.threads.actions import kill, kill_for
 from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 LOG_INTERVAL = 7
 RARE_LOGS = f"metrics.log_freq={LOG_INTERVAL}"

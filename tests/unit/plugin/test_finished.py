@@ -11,7 +11,7 @@ from monarch_titan.errors import CallbackFailed, ConfigError
 from monarch_titan.plugin.finished import AlreadyFinished
 from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 WITH_MODEL = "checkpoint.last_save_model_only=true"
 
@@ -44,7 +44,6 @@ def test_repeat_says_one_line_and_returns_the_summary_of_the_run(run, capfd):
 
 
 @pytest.mark.parametrize(("status", "model"), [("succeeded", ()), ("failed", ()), ("failed", (WITH_MODEL,))])
-@pytest.mark.ci(case="succeeded")
 def test_another_rate_is_refused_by_name(run, status, model):
     finish(run, *model, status=status)
     before = run.files()

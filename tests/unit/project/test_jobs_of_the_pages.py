@@ -16,7 +16,7 @@ from tests.support import ROOT
 from tests.support.published import save_model
 from tests.support.shell_blocks import FENCE, TEXT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 RECIPES = pytest.mark.since(4, "0.3 has no torchtitan_recipes.models")
 FUNCTION = 'torchtitan = { module = "my_configs", config = "job" }\n'

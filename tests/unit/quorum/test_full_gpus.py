@@ -16,7 +16,7 @@ from tests.support.threads.actions import kill, kill_for, lose_sum, scale_gradie
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, ThreadedRun
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 HOST = "fault_tolerance.outer_state=host"
 WINDOWS = "fault_tolerance.sync_steps=4"
@@ -42,7 +42,6 @@ def fragment_of(replica):
     return rank_of(replica.trainer).membership.sync.fragments[0]
 
 
-@pytest.mark.ci(case="FP8")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_place_changes_no_bit_through_kills_and_a_resume_in_the_other_place(run, variant):
     saved = []

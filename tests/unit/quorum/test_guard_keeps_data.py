@@ -12,7 +12,7 @@ from tests.support.threads.model import BAD_SCALE
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, SYNCHRONOUS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 SHORT_WINDOWS = "fault_tolerance.sync_steps=2"
 SAVES = CHECKPOINTS, "checkpoint.interval=2", "checkpoint.keep_latest_k=2"

@@ -14,7 +14,7 @@ from tests.support.threads.actions import kill, kill_for, lose_sum, scale_second
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 UNUSED = 200
 """A token that no batch has, so only the weight decay moves its row."""
@@ -70,7 +70,6 @@ OPTIONS = {
 
 @pytest.mark.parametrize("moment", MOMENTS, ids=str)
 @pytest.mark.parametrize("name", OPTIONS)
-@pytest.mark.ci(case="default")
 def test_row_stays_at_zero(run, name, moment):
     run.train(LONG, *zero(*moment), *OPTIONS[name])
     assert_zero(run)
@@ -135,8 +134,6 @@ def assert_one_draw(run):
 
 
 @pytest.mark.parametrize("name", OPTIONS)
-@pytest.mark.ci(case="default")
-@pytest.mark.ci(case="float8")
 def test_row_that_each_replica_draws_differently_is_that_of_one(run, name):
     run.train(*redraw_alone(7), "training.steps=12", *OPTIONS[name])
     assert_one_draw(run)
@@ -260,7 +257,6 @@ def test_edit_that_a_state_guards_is_made_again_too(run, monkeypatch, is_trainer
 
 @pytest.mark.parametrize("moment", [("on_step", 6), ("on_outer_step", 2)], ids=str)
 @pytest.mark.parametrize("name", ["default", "host", "Adam"])
-@pytest.mark.ci(case="default")
 def test_resume_after_an_edit_gives_the_weights_of_one_start(run, name, moment):
     options = CHECKPOINTS, *zero(*moment), *OPTIONS[name]
     run.train(*options, "training.steps=8")

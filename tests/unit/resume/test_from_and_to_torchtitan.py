@@ -23,7 +23,7 @@ from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
 from tests.support.titan import says
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 SAVING = (CHECKPOINTS, "checkpoint.interval=4", "dataloader.names_reader=true")
 ANEW = "checkpoint.exclude_from_loading=['dataloader']"

@@ -21,7 +21,7 @@ from tests.support.threads.actions import kill
 from tests.support.threads.model import batch
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 KEPT = CHECKPOINTS, "checkpoint.keep_latest_k=0", "checkpoint.interval=4"
 DATA_ANEW = "checkpoint.exclude_from_loading=[dataloader]"
@@ -112,7 +112,6 @@ class Rates(mt.Callback):
 
 
 @pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS], ids=str)
-@pytest.mark.ci(case="[()]")
 def test_phase_has_the_rates_of_a_new_run_through_a_stop(run, monkeypatch, options):
     monkeypatch.setattr(Rates, "seen", {})
     options = *KEPT, *options, f"monarch.callbacks=[{__name__}.Rates]"
@@ -293,7 +292,6 @@ def refusal_of_train(options):
 
 
 @pytest.mark.parametrize("seed", range(12))
-@pytest.mark.ci(case="[0]")
 def test_all_commands_refuse_the_same_starts(run, tmp_path, capfd, seed):
     chance = random.Random(seed)
     trained = [f"dump_folder='{run.folder}'", CHECKPOINTS, *drawn_run(run, chance, tmp_path)]

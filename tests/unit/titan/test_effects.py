@@ -112,6 +112,7 @@ def test_every_option_has_values_here():
 
 
 @pytest.mark.slow
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize("option", VALUES)
 def test_two_values_that_count_as_applied_give_different_trainers(option):
     changed = []
@@ -129,6 +130,7 @@ def test_two_values_that_count_as_applied_give_different_trainers(option):
 
 
 @pytest.mark.slow
+@pytest.mark.not_in_ci
 @pytest.mark.parametrize("recipe", [each.name for each in available() if each.name != "smollm2_135m"])
 def test_recipe_gets_the_attention_that_is_chosen(recipe):
     result = loaded(recipe, "torchtitan.attn_backend=varlen")

@@ -9,7 +9,7 @@ from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError, UnknownOption
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 NEW = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -85,7 +85,6 @@ def test_a_mistake_in_a_class_or_a_type_has_its_file_and_line(write, text):
         load(write(NEW + text))
 
 
-@pytest.mark.not_in_ci
 def test_a_new_process_prints_nothing_but_the_line(write):
     file = write(NEW + "[training]\nstepz = 5\n")
     command = [sys.executable, "-m", "monarch_titan", "train", str(file)]

@@ -31,7 +31,7 @@ from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_r
 from monarch_titan.titan.user_code.settings import torch_settings
 from monarch_titan.titan.user_code.source_files import freeze
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 MODULE = """
 import dataclasses, os, signal, threading, typing

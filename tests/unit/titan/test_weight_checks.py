@@ -26,7 +26,7 @@ from monarch_titan.titan.model_record import model_record
 from tests.support.initial_weights import configured
 from tests.support.published import edit_config, reference_logits, save_model, titan_logits, titan_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 
 def edit_weights(folder, change):

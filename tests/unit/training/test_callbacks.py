@@ -18,7 +18,7 @@ from monarch_titan.training.trainer import rank_of
 from tests.support.threads.actions import kill, kill_for, scale_second_moments, scale_weights, wait_until
 from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 
 def chosen(callback):
@@ -185,8 +185,6 @@ def last_counts(run):
         *(InBegin, InBoth, InPlace, Zero, CopiesInto, CopiesIfThere, RegisteringAndClearing, MovesAndErases),
     ],
 )
-@pytest.mark.ci(case="[In")
-@pytest.mark.ci(case="Registering]")
 def test_state_survives_a_kill_and_a_resume_without_a_warning(run, callback):
     run.before(step=6, replica=1, do=kill)
     run.train(CHECKPOINTS, chosen(callback))

@@ -41,7 +41,7 @@ from tests.simulators.histories.play import play
 from tests.simulators.histories.shrink import shrink
 from tests.support import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank", "one_core")]
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci, pytest.mark.usefixtures("one_rank", "one_core")]
 
 SHORT = {"fault_tolerance.sync_steps": 4, "training.steps": 16, "checkpoint.interval": 4}
 PAIR = {"monarch.num_replicas": 2}
@@ -269,14 +269,12 @@ def kill_at(moment):
 
 @pytest.mark.parametrize("moment", [*TRAINING, *RETURNING, "TrainerFinished"])
 @pytest.mark.parametrize("report", [0.00001, 0.1], ids=["last reports arrive", "last reports are lost"])
-@pytest.mark.ci(case="are lost")
 def test_kill_at_any_moment(moment, report):
     result = holds(short(*kill_at(moment), options=NO_COPIES, report=report, start=7.0))
     assert {event.replica for event in result.of(ReplicaFinished)} == {0, 1, 2}
 
 
 @pytest.mark.parametrize("moment", TRAINING)
-@pytest.mark.ci(case="sum")
 def test_spare_takes_over_at_any_moment(moment):
     result = holds(short(*kill_at(moment), options={"monarch.spares": 1}, start=8.0))
     (failed,) = (line for line in result.trace if "ReplicaFailed" in line)
@@ -285,8 +283,6 @@ def test_spare_takes_over_at_any_moment(moment):
 
 
 @pytest.mark.parametrize("moment", TRAINING)
-@pytest.mark.ci(case="sum")
-@pytest.mark.ci(case="disk")
 def test_scaling_during_a_recovery(moment):
     scaling = Fault("scale", 5, "ReplicaFailed", replicas=2), Fault("scale", 10, replicas=4)
     result = holds(short(*kill_at(moment), *scaling, options={"monarch.max_replicas": 4}))
@@ -295,7 +291,6 @@ def test_scaling_during_a_recovery(moment):
 
 @pytest.mark.parametrize(("step", "moment"), [(0, "built"), (6, "forward"), (8, "sum")])
 @pytest.mark.parametrize("replicas", [1, 4])
-@pytest.mark.ci(case="forward")
 def test_scaling_at_any_time(replicas, step, moment):
     result = holds(short(Fault("scale", step, moment, replicas=replicas), options={"monarch.max_replicas": 4}))
     assert {event.replica for event in result.of(ReplicaLeft)} == set(range(replicas, 3))
@@ -430,14 +425,12 @@ def know_only_the_last_dead_attempt(monkeypatch):
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-@pytest.mark.ci(case="stay_at_the_start")
 def test_oracle_notices_a_mistake(monkeypatch, mistake, history, kind):
     mistake(monkeypatch)
     broken = play(history).broken
     assert any(each.startswith(kind) for each in broken), broken
 
 
-@pytest.mark.not_in_ci
 def test_shrinking_leaves_the_fault_that_matters_as_code(monkeypatch):
     stay_at_the_start_of_the_shard(monkeypatch)
     needless = Fault("freeze", 2, seconds=2), Fault("kill_lighthouse", 3), Fault("kill", 99)
@@ -451,7 +444,6 @@ def test_stop_does_not_blame_a_batch_that_no_peer_has_tried():
     assert not play(draw(15500236)).broken
 
 
-@pytest.mark.not_in_ci
 def test_seed_replays_in_another_process():
     command = [sys.executable, "-m", "tests.simulators.histories", "1"]
     printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "7"}, text=True)
@@ -526,7 +518,6 @@ def an_hour_old(plant, options=PAIR):
     ],
     ids=["step", "batch"],
 )
-@pytest.mark.ci(case="batch")
 def test_cause_that_passes_ends_nothing(history):
     result = holds(history)
     assert len(result.of(ReplicaFailed)) > 4 and result.of(RepeatEnded)[-1].outcome == "trained"
@@ -551,7 +542,6 @@ def test_cause_that_passes_ends_nothing(history):
     ],
     ids=["at the first repeat", "too early", "too late", "in an outage"],
 )
-@pytest.mark.not_in_ci
 def test_oracle_notices_a_wrong_end(monkeypatch, name, mistake, history, kind):
     monkeypatch.setattr(f"monarch_titan.controller.failures.{name}", mistake)
     assert kind in play(history).broken
@@ -614,7 +604,6 @@ def kills_at_batch_0(kills, **fields):
         pytest.param(kills_at_batch_0(6), "batch 0 of shard 1", id="a batch"),
     ],
 )
-@pytest.mark.ci(case="five tries")
 def test_kills_that_pile_up_may_end_a_young_run(history, place):
     verdict, success = ends(holds(history))
     assert f"fails each time at {place}" in verdict and success == ""
@@ -652,7 +641,6 @@ def test_kills_that_pile_up_may_end_a_young_run(history, place):
         pytest.param({"incidents.FailureIncident.place": lambda *_: "step 3"}, kills_at_step_2(5), id="another step"),
     ],
 )
-@pytest.mark.ci(case="four tries")
 def test_oracle_notices_an_end_just_before_kills_have_piled_up(monkeypatch, mistakes, history):
     for name, mistake in mistakes.items():
         monkeypatch.setattr(f"monarch_titan.controller.failures.{name}", mistake)

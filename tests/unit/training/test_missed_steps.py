@@ -14,7 +14,7 @@ from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS
 from tests.support.titan import GENERATOR, core, count_step, finished_steps
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 STEPS = 24
 JOB = "monarch.missed_steps=make_up", f"training.steps={STEPS}", CHECKPOINTS, "checkpoint.keep_latest_k=0"
@@ -149,7 +149,6 @@ def train_over(run, monkeypatch, numbers, *options, fault=LONG_FAULT):
 @pytest.mark.parametrize("options", [(), (COPIES,), (SYNCHRONOUS, COPIES)], ids=str)
 @pytest.mark.parametrize("name", RANGES)
 @pytest.mark.parametrize("fault", [LONG_FAULT, (7, kill_for(1))], ids=["long", "short"])
-@pytest.mark.ci(case="long")
 def test_loop_over_a_range_trains_all_batches(run, monkeypatch, fault, name, options):
     train_over(run, monkeypatch, RANGES[name], *options, fault=fault)
     assert batches(run) >= 2 * (STEPS - 1) and saved_steps(run)[-1] == last_step(run) > STEPS

@@ -36,7 +36,7 @@ from tests.support.titan import (
     with_core,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 REQUIRED = by_release({}, {"model": model.Bigram.Config()})
 

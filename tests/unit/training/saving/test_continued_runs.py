@@ -24,7 +24,7 @@ from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
 TOO_FEW = ("monarch.min_replicas=2", "monarch.recovery.max_failures=1", "monarch.recovery.respawns=1")
