@@ -20,6 +20,7 @@ def test_passes_keep_their_addresses_and_need_none_of_our_code(tmp_path, options
     options = (*options, "training.steps=12", "training.seq_len=32", "fault_tolerance.sync_steps=4", PEER_WAITS)
     options += ("monarch.callbacks=[tests.support.in_trainers.as_if_captured.AsIfCaptured]",)
     options += ("monarch.faults.schedule=['SIGKILL replica 1 at step 5']", "monarch.recovery.max_failures=2")
+    options += ("monarch.procs_per_host=1", "training.local_batch_size=1")
     with TrainingRun(tmp_path, *options, config="deepseek_v3_debug") as run:
         assert run.finish() == 0, run.terminal()
     assert [event.cause for event in run.events(ReplicaFailed)] == ["killed by SIGKILL"]

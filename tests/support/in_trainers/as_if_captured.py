@@ -1,23 +1,15 @@
 """Checks on a CPU what the replay of a CUDA graph needs."""
 
-import inspect
 import sys
 from pathlib import Path
 
 import monarch_titan
 from monarch_titan.rank.tensors import local
-from monarch_titan.titan.stepping import cpu
-from monarch_titan.titan.v4 import compat
-from monarch_titan.titan.v4 import cpu as attention
 from monarch_titan.training.callbacks import Callback
 
-PACKAGE = str(Path(monarch_titan.__file__).parent)
-ONLY_ON_A_CPU = {
-    cpu.__file__,
-    attention.__file__,
-    inspect.getfile(compat.is_traced),
-    monarch_titan.titan.compat.__file__,
-}
+PACKAGE = Path(monarch_titan.__file__).parent
+ALLOWED = {"titan/stepping/cpu.py", "titan/v4/cpu.py", "titan/v4/compat.py", "titan/compat.py", "runtime/file_io.py"}
+"""The replacements for a GPU and its kernels, and the stream to which torch writes its warnings."""
 
 
 class AsIfCaptured(Callback):
@@ -35,11 +27,11 @@ class AsIfCaptured(Callback):
     def _checked_passes(self, *arguments):
         assert self._present_addresses() == self._addresses
         called = set()
-        sys.setprofile(lambda frame, *_: called.add(frame.f_code))
+        sys.setprofile(lambda frame, *_: called.add(frame.f_code.co_filename))
         try:
             result = self._passes(*arguments)
         finally:
             sys.setprofile(None)
-        ours = {code for code in called if code.co_filename.startswith(PACKAGE)}
-        assert ours and not (others := [code for code in ours if code.co_filename not in ONLY_ON_A_CPU]), others
+        ours = {str(path.relative_to(PACKAGE)) for path in map(Path, called) if path.is_relative_to(PACKAGE)}
+        assert ours and ours <= ALLOWED, ours - ALLOWED
         return result
