@@ -10,14 +10,14 @@ from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
     ("options", "source"),
     [
         (["monarch.recovery.copy_interval=1", "fault_tolerance.outer_state=host"], "own copy"),
-        ([NO_COPIES, "float8_comm.between_replicas=true"], "peer"),
+        ([NO_COPIES, "fault_tolerance.sync_steps=30", "training.steps=30"], "peer"),
         ([NO_COPIES, "monarch.recovery.heal_within_window=false", "fault_tolerance.num_fragments=2"], "outer step"),
     ],
     ids=["own copy", "peer", "outer step"],
 )
 def test_passes_keep_their_addresses_and_need_none_of_our_code(tmp_path, options, source):
     """With experts, whose routers have buffers that outer steps average."""
-    options = (*options, "training.steps=12", "training.seq_len=32", "fault_tolerance.sync_steps=4", PEER_WAITS)
+    options = ("training.steps=12", "training.seq_len=32", "fault_tolerance.sync_steps=4", PEER_WAITS, *options)
     options += ("monarch.callbacks=[tests.support.in_trainers.as_if_captured.AsIfCaptured]",)
     options += ("monarch.faults.schedule=['SIGKILL replica 1 at step 5']", "monarch.recovery.max_failures=2")
     options += ("monarch.procs_per_host=1", "training.local_batch_size=1")
