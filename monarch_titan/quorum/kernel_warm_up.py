@@ -16,6 +16,7 @@ from monarch_titan.quorum import sum_check
 from monarch_titan.quorum.all_reduce import QuorumAllReduce
 from monarch_titan.quorum.buffer import SumBuffer
 from monarch_titan.quorum.manager import ReplicaManager
+from monarch_titan.rank.tensors import wait_for_stream
 
 
 class _NoPeers:
@@ -40,10 +41,9 @@ class _NoPeers:
         is_right().bitwise_not().float()  # the objection of ``AbortableNCCL.confirm``
 
 
-def load_sum_kernels(float8: Float8Comm) -> None:
+def load_sum_kernels(float8: Float8Comm, device: torch.device) -> None:
     """Launch each kernel of a sum once: for whole blocks and a part of one, for a bucket, and with a residual."""
     manager = cast("ReplicaManager", _NoPeers())
-    device = torch.device("cuda", torch.cuda.current_device())
     blocks = 2 + (float8.min_numel if float8.between_replicas else 0) // sum_check.BLOCK
     zeros = torch.zeros(blocks * sum_check.BLOCK + 1, dtype=torch.float32, device=device)
     for exchange in (QuorumAllReduce(manager, None), QuorumAllReduce(manager, float8)):
@@ -53,4 +53,4 @@ def load_sum_kernels(float8: Float8Comm) -> None:
                 buffer.send_ahead(values)
                 buffer.lay_out(len(values), {"term": zeros[:1]}, {})
                 buffer.sum(residual, limit=1.0)
-    torch.cuda.synchronize()
+    wait_for_stream()

@@ -180,7 +180,7 @@ def _peer_sync(
     compares_exactly = config.monarch.compare_replicas == "outer_step"
     seed = installed.titan_options(config).seed or 0
     if manager.queues_collectives:
-        load_sum_kernels(config.float8_comm)
+        load_sum_kernels(config.float8_comm, built.device)
     if config.fault_tolerance.semi_sync_method == "none":
         return GradientSync(
             manager,

@@ -64,6 +64,9 @@ def peers(replicas, ranks):
             NcclHandle=lambda _: SimpleNamespace(error=lambda _: "", can_revoke=True),
         ),
         mock.patch.object(SumBuffer, "_is_right", lambda buffer: is_right(buffer) | True),  # the peers add nothing
+        mock.patch.object(torch.cuda, "Event", torch.Event),
+        # Another thread waits for the end of a step, which holds up no training and so must not be counted.
+        mock.patch("monarch_titan.training.loop.mark_stream", lambda: lambda: None),
         mock.patch("monarch_titan.upstream.nccl._nccl_is_rewritten", lambda: True),
         mock.patch.multiple(
             dist,

@@ -139,7 +139,7 @@ def _serve(pipe, timeout: float, gpu: int, faults: Sequence[str]) -> None:
     gc.disable()  # as in TorchTitan
     upstream.limit_nccl_connecting(timeout)
     start_default_group()
-    load_sum_kernels(Float8Comm(between_replicas=True))
+    load_sum_kernels(Float8Comm(between_replicas=True), torch.device("cuda", gpu))
     steps = Steps()
     model_bytes = torch.cuda.memory_allocated()
     os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"  # some users set it
