@@ -7,6 +7,7 @@ from tests.simulators.rehearsal import HostIsFull, expected
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.ci
 def test_llama_8b_on_4_replicas_of_8_gpus():
     expected.llama_8b()
 
