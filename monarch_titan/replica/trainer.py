@@ -149,9 +149,8 @@ class TrainerActor(Actor):
         elif self.setup.manager_port:
             upstream.hide_manager_server(self.setup.manager_port)
             upstream.reach_managers(through_guard)
-        if (
-            RANKS_PER_GPU in os.environ
-        ):  # NCCL and RCCL refuse two ranks on one GPU, unless they seem to be on two hosts
+        # NCCL and RCCL refuse two ranks on one GPU, unless they seem to be on two hosts.
+        if RANKS_PER_GPU in os.environ:
             os.environ["NCCL_HOSTID"] = str(os.getpid())
         allow_forks()
         os.environ.update(ELASTIC, TORCHELASTIC_RUN_ID=self.setup.dump_folder.name)
