@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from monarch_titan.installation.stock import (
     BASE_OF_LAYERS,
+    OWN_PACKAGE,
     file_of,
     has_released_name,
     is_stock_module,
@@ -115,7 +116,10 @@ def find_replacements(modules: Iterable[str], program: Collection[str]) -> set[M
 
 def users_attributes() -> dict[tuple[str, str], Any]:
     """Return module and attribute -> value, for the imported modules that are neither stock nor installed."""
-    names = (name for name in list(sys.modules) if not is_installed(name) and package_of(name) not in LIBRARIES)
+    modules = list(sys.modules)
+    # By package, because thousands of modules are imported, and each call of a user's function asks twice.
+    others = {name for name in modules if "." not in name and is_installed(name)} | {*LIBRARIES, OWN_PACKAGE}
+    names = (name for name in modules if package_of(name) not in others and not is_installed(name))
     own = (name for name in names if file_of(name).endswith(".py") and not is_stock_module(name))
     return {(name, attribute): value for name in own for attribute, value in _attributes(name)}
 
