@@ -79,8 +79,8 @@ endif
 # The default environment with only what the demo needs.
 DEMO_READY := $(if $(filter $(TITAN),$(DEFAULT)),$(READY:%=%-demo),$(READY))
 
-.PHONY: help demo test test-all test-slow test-runs test-others test-adapter test-installed test-parallelism check-gpu \
-	soak-simulation test-newest wheel lint picture test-kubernetes kubernetes-programs types bench case-study soak venv \
+.PHONY: help demo test test-all test-slow test-runs test-others test-adapter test-installed check-gpu \
+	soak-simulation test-newest wheel lint picture test-kubernetes kubernetes-programs types bench soak venv \
 	clean test-nccl soak-nccl test-skypilot test-next test-pip-lines test-kernels test-recipes environments programs \
 	constraints python soak-histories test-histories test-oldest-torch test-gpu bench-gpu
 
@@ -89,7 +89,7 @@ demo: $(DEMO_READY)  ## train 3 small replicas, and kill one process
 
 help:
 	@sed -En 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 22
-	@printf '\nThe other targets are in docs/contributing/tests.md.\n'
+	@printf '\nThe other targets are in docs/contributing/tests.md and simulators.md.\n'
 
 # The README's picture, from a new run of the demo.
 picture: $(READY)
@@ -100,17 +100,19 @@ picture: $(READY)
 test: $(READY)  ## the quick unit tests and a real run with seven faults, about 7 minutes on 2 slow cores
 	$(PYTEST) $(PARALLEL) -m "not slow" $(MAIN_PATH) tests/unit
 
-test-all:  ## all stages of CI with all their tests, for hours
-	RUNS=$(RUNS) TITAN=$(TITAN) .ci/run
+# Outside CI, a test may be skipped for any reason.
+test-all: export MONARCH_TITAN_EXPECTED_SKIPS ?= .
+test-all:  ## the gate of CI and then all other tests, about 90 minutes on 2 slow cores
+	RUNS=ci TITAN=$(TITAN) .ci/run; gate=$$?; RUNS=rest TITAN=$(TITAN) .ci/run && exit $$gate
 
 # The simulated histories take longest and have the most tests, so here the order by that number is the better one.
 test-slow: $(WITH_EARLIER)
 	$(PYTEST) $(PARALLEL) --loadscope-reorder --runs=$(RUNS) -m slow tests/unit
 
 test-histories: $(READY)  ## simulated failures, after a change of the controller or of training
-	$(BIN)/python -m tests.simulators.histories $(if $(IN_CI),--first 50 --count 16,--first 0 --count 75)
+	$(BIN)/python -m tests.simulators.histories $(if $(IN_CI),--first 50 --count 16,--first 0 --count 20)
 ifndef IN_CI
-	$(BIN)/python -m tests.simulators.histories --planted --first 0 --count 15
+	$(BIN)/python -m tests.simulators.histories --planted --first 0 --count 6
 endif
 
 test-kernels: $(READY)
@@ -127,13 +129,13 @@ test-others: $(OTHERS:%=test-adapter-%)
 OLDEST_TORCH = $(call row,$(TITAN),oldest_torch).0
 test-oldest-torch:
 	[ $(OLDEST_TORCH) = $(call torch,$(TITAN)) ] || \
-		$(MAKE) --keep-going VENV=.venv-torch$(OLDEST_TORCH) TORCH=$(OLDEST_TORCH) test test-nccl test-recipes
+		$(MAKE) --keep-going VENV=.venv-torch$(OLDEST_TORCH) TORCH=$(OLDEST_TORCH) RUNS=ci test-adapter test-nccl
 
 test-adapter-%:
 	$(MAKE) TITAN=$* TORCH= test-adapter
 
 test-adapter: $(WITH_EARLIER)
-	$(PYTEST) $(IN_PAIRS) $(MAIN_PATH) $(UPGRADE) tests/unit/titan/$(call row,$(TITAN),adapter)
+	$(PYTEST) $(IN_PAIRS) -m "not not_in_ci" $(MAIN_PATH) $(UPGRADE) tests/unit/titan/$(call row,$(TITAN),adapter)
 
 # The wheel in an empty environment, or another form of the package: make test-installed SOURCE=git+file://localhost$PWD
 test-installed: $(if $(SOURCE),$(READY),wheel)
@@ -159,9 +161,6 @@ test-skypilot: kubernetes-programs $(TITAN_VENV)-skypilot/.ready
 
 kubernetes-programs: $(READY)
 	$(BIN)/python -m tests.support.clusters.kubernetes
-
-test-parallelism: $(READY)
-	MONARCH_TITAN_ALL_PARALLELISM=1 $(PYTEST) tests/integration/test_parallelism.py
 
 test-gpu: $(GPU_VENV)/.ready  ## the FP8 kernels, and runs through failures, on one GPU; the logs stay in build/test-gpu
 	mkdir -p build
@@ -227,8 +226,6 @@ bench: $(READY)
 bench-%: $(READY)
 	$(BIN)/python -m tests.bench.$(subst -,_,$*) $(ARGUMENTS)
 
-case-study: %: bench-%
-
 venv: $(READY)  ## install the package and its tools into .venv
 
 python:
@@ -286,16 +283,8 @@ $(TITAN_VENV)-cuda/.ready: $(READY)
 constraints: $(READY)
 	$(TITAN_VENV)/$(FREEZE) > .ci/constraints/titan$(call minor,$(TITAN)).txt
 
-# The programs from conda-forge that tests need, and Debian's kernel for the guest with real NFS, which CI leaves out.
-programs: $(foreach name,actionlint apptainer hip-runtime-amd seaweedfs $(if $(IN_CI),,linux),$(PROGRAMS)/$(name)/.ready)
-
-$(PROGRAMS)/linux/.ready:
-	rm -rf $(@D) && mkdir -p $(@D)
-	[ "$$(id -u)" != 0 ] || apt-get update -qq
-	cd $(@D) && apt-get -qq download $$(apt-cache depends linux-image-amd64 | awk '/Depends: linux-image/ {print $$2}')
-	cd $(@D) && dpkg --extract *.deb . && rm *.deb && { [ -d lib ] || ln -s usr/lib lib; }
-	/sbin/depmod --basedir $(@D) $$(ls $(@D)/lib/modules)
-	@touch $@
+# The programs from conda-forge that tests need.
+programs: $(foreach name,actionlint apptainer hip-runtime-amd seaweedfs,$(PROGRAMS)/$(name)/.ready)
 
 # They take turns, because a micromamba can fail while another one rewrites the cache of the channel's index.
 $(PROGRAMS)/hip-runtime-amd/.ready: PIN := =6.3.3

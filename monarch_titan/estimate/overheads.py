@@ -1,8 +1,5 @@
 """What fault tolerance adds to the steps of one rank: outer steps, copies, checkpoints and healing.
 
-The counts of bytes and collectives are those that ``tests/simulators/rehearsal`` finds when it runs the trainer at full
-size.
-
 A synchronous sum is charged for the part that does not fit into the backward pass, a share of the hidden part, and its
 checks. FSDP's traffic through the same network card is not counted against it.
 """
@@ -55,7 +52,7 @@ LAUNCH_SECONDS = 250e-6
 """Assumed time in which Python and TorchFT start one collective."""
 
 COPY_SECONDS = 350e-6
-"""Time per parameter tensor in which the host lists the state for a copy, as in ``tests/simulators/rehearsal``."""
+"""Time per parameter tensor in which the host lists the state for a copy."""
 CHECKPOINT_SECONDS = 3e-3
 """The same for a checkpoint."""
 

@@ -20,27 +20,9 @@ from monarch_titan.control.events import Event, from_json
 
 E = TypeVar("E", bound=Event)
 DEBUG = Path(__file__).with_name("debug.toml")
-HEAL_AT_OUTER_STEPS = ("monarch.recovery.copy_interval=0", "monarch.recovery.heal_within_window=false")
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1"}
 FIGURES = Path("outputs/bench")
 """Where the JSON goes, a file for each module here."""
-
-
-def short_run(module: str, steps: int) -> str:
-    """The beginning of a TOML file: a model of ``module`` on short sequences of text, each step reported."""
-    return f"""
-hf_assets_path = "byte_tokenizer"
-[torchtitan]
-module = "{module}"
-[dataloader]
-dataset = "local_text"
-[training]
-steps = {steps}
-seq_len = 128
-local_batch_size = 1
-[metrics]
-log_freq = 1
-"""
 
 
 def machine() -> str:

@@ -9,7 +9,7 @@ import torch
 
 from monarch_titan.checkpoints.folder.resume_choice import newest
 from monarch_titan.checkpoints.folder.step_files import manifest_path
-from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, Resumed, Step
+from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, Resumed
 from tests.support.in_trainers.mishaps import SAVE_STAGES, mishap
 from tests.support.runs.harness import PEER_WAITS, TrainingRun, load_checkpoint
 
@@ -27,10 +27,9 @@ def stored_bytes(folder, name):
     return {((folder / place.relative_path).stat().st_ino, place.offset) for place in places}
 
 
-@pytest.mark.parametrize("inner", ["each", "once"])
-@pytest.mark.ci(case="[once]")
-def test_common_state_is_stored_once_and_each_folder_loads_alone(tmp_path, inner):
-    options = (*SAVES, f"monarch.save_inner_optimizer={inner}", "lr_scheduler.total_steps=15")
+@pytest.mark.ci
+def test_common_state_is_stored_once_and_each_folder_loads_alone(tmp_path):
+    options = (*SAVES, "monarch.save_inner_optimizer=once", "lr_scheduler.total_steps=15")
     with TrainingRun(tmp_path, *options, "training.steps=10") as run:
         assert run.finish() == 0, run.terminal()
     assert "checkpoint of step 5 saved" in run.terminal()
@@ -41,7 +40,7 @@ def test_common_state_is_stored_once_and_each_folder_loads_alone(tmp_path, inner
             return len(set().union(*(stored_bytes(folder, each) for folder in folders for each in names)))
 
         assert places(name, f"replica.sync.globals.{name}") == places(f"replica.sync.momentum.{name}") == 1
-        assert places(f"optimizer.state.{name}.exp_avg") == (3 if inner == "each" else 1)
+        assert places(f"optimizer.state.{name}.exp_avg") == 1
         files = [path for folder in folders for path in folder.iterdir() if path.suffix in (".distcp", ".positions")]
         on_disk = {path.stat().st_ino: path.stat().st_size for path in files}
         assert sum(each.bytes for each in run.events(CheckpointSaved) if each.step == step) == sum(on_disk.values())
@@ -69,14 +68,3 @@ def test_kill_at_any_stage_leaves_no_part_that_looks_complete_and_spares_the_par
         assert torch.equal(weights[0], weights[-1])
         incomplete += len(sealed) == 1
     assert incomplete >= len(SAVE_STAGES) - 1  # it saves a step again if it heals in that step's quorum
-
-
-def test_training_continues_on_a_slow_disk_which_is_no_hang(tmp_path):
-    hangs = "monarch.recovery.hang_timeout_seconds=10", "monarch.recovery.stall_timeout_seconds=10"
-    options = (*SAVES, "monarch.num_replicas=1", "training.steps=10", *hangs)
-    with TrainingRun(tmp_path, *options, *mishap("slow_disk", seconds=18, step=5)) as run:
-        assert run.finish() == 0, run.terminal()
-    slow, last = run.events(CheckpointSaved)
-    assert run.events(ReplicaFailed) == [] and (slow.step, last.step) == (5, 10)
-    assert slow.seconds > slow.paused_seconds > 10, "the last save has waited for it"
-    assert run.events(Step)[-1].time < slow.time

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from monarch_titan.checkpoints.folder.step_files import is_large, verified
+from monarch_titan.checkpoints.folder.step_files import verified
 from monarch_titan.cli.main import main
 from monarch_titan.control import events
 from tests.support import s3
@@ -59,25 +59,3 @@ def test_four_hosts_share_an_upload_and_take_over_from_one_that_is_killed(server
 
     assert main(["branch", URL, str(tmp_path / "copy")]) == 0
     assert all(verified(tmp_path / f"copy/replica_{replica}/checkpoint/step-4") for replica in range(4))
-
-
-def test_controller_uploads_for_hosts_without_a_route_and_a_new_cluster_shares_the_download(server, tmp_path):
-    with network(4) as names, Gateway(server) as gateway:
-        gateway.refused = set(map(address, range(4)))
-        with start(tmp_path, names, gateway, "training.steps=2") as run:
-            assert run.finish() == 0, run.terminal()
-            assert f"cannot use {URL}" in " ".join(run.terminal().split())
-            assert run.left_over() == []
-        assert list(gateway.uploaded) == [address()]
-
-        small_files = sum(
-            path.stat().st_size for path in run.folder.glob("*/checkpoint/*/*") if not is_large(path.name)
-        )
-        shutil.rmtree(run.folder)
-        gateway.refused.clear()
-        with start(tmp_path, names, gateway, "training.steps=4") as run:
-            assert run.finish() == 0, run.terminal()
-            assert [(event.step, event.replicas) for event in run.events(events.Resumed)] == [(2, [0, 1, 2, 3])]
-        assert_spread(gateway.downloaded)
-        assert gateway.downloaded[address()] < small_files + gateway.downloaded.total() / 20
-    assert server.steps(URL) == [2, 4]

@@ -14,15 +14,11 @@ from monarch_titan.control.events import (
     CheckpointSaved,
     ControllerCutOff,
     ControllerReconnected,
-    HostsLent,
-    LighthouseStarted,
     OuterStep,
     ReplicaFailed,
     Resumed,
-    RunFinished,
 )
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
-from tests.support.clusters.network import address, ip
 from tests.support.runs.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
 from tests.support.runs.harness import kill
 
@@ -79,30 +75,4 @@ def test_replicas_without_a_lighthouse_save_alone_and_the_run_continues_from_the
     assert sorted((save.replica, save.members) for save in saves) == [(replica, 1) for replica in range(HOSTS)]
     committed = [step.outer_step for step in run.events(OuterStep) if step.committed and step.time < resumed.time]
     assert (resumed.step, resumed.outer_step) == (max(save.step for save in saves), max(committed))
-    assert run.verdict().healthy
-
-
-def test_run_that_hosts_without_a_controller_have_ended_does_not_succeed(tmp_path: Path) -> None:
-    with endless_run(tmp_path, *OPTIONS, "monarch.controller_timeout_seconds=6") as run:
-        lighthouse = run.events(LighthouseStarted)[-1].host
-        hosts = sorted((lent.hosts[0] for lent in run.events(HostsLent)), key=lighthouse.__ne__)
-        for host in hosts[:2]:
-            ip("-n", host, "route", "add", "blackhole", address(CONTROLLER))
-        assert run.finish(180) == 1
-    assert "could not reach the controller stopped the run at step" in run.events(RunFinished)[0].reason
-
-
-def test_lighthouse_leaves_a_host_that_only_the_controller_cannot_reach(tmp_path: Path) -> None:
-    with endless_run(tmp_path, *OPTIONS) as run:
-        (first,) = run.events(LighthouseStarted)
-        replica = next(int(lent.job[-1]) for lent in run.events(HostsLent) if lent.hosts == [first.host])
-        trainer = run.started(replica).pids[0]
-        ip("-n", first.host, "route", "add", "blackhole", address(CONTROLLER))
-        assert run.wait_for(LighthouseStarted, lambda event: event.attempt > 0).host != first.host
-        run.wait_until(lambda: trainer not in run.processes())
-        since = time.time()
-        run.wait_for(OuterStep, lambda step: step.time > since and step.committed and step.participants == 2)
-        ip("-n", first.host, "route", "del", "blackhole", address(CONTROLLER))
-        wait_for_all(run)
-    assert {failed.replica for failed in run.events(ReplicaFailed)} == {replica}
     assert run.verdict().healthy

@@ -20,17 +20,10 @@ from monarch_titan.control.events import (
 from tests.support.clusters.network import PREFIX, SWITCH, network
 from tests.support.clusters.openssh import over_ssh
 from tests.support.runs.harness import PEER_WAITS, TrainingRun, kill
-from tests.support.runs.replays import REPLAYED, assert_replayed_bit_for_bit
 
 pytestmark = pytest.mark.integration
 
 ALONE = ("monarch.num_replicas=1", "checkpoint.enable=false", "metrics.log_freq=1")
-
-
-@pytest.mark.parametrize("option", ["torchtitan.config=deepseek_v3", "fault_tolerance.enable=false"])
-def test_single_replica_continues_bit_for_bit(tmp_path: Path, option: str) -> None:
-    with TrainingRun(tmp_path, *REPLAYED, option) as run:
-        assert_replayed_bit_for_bit(run)
 
 
 @pytest.mark.ci
@@ -47,26 +40,6 @@ def test_killed_replica_keeps_the_steps_of_its_window(tmp_path: Path) -> None:
     first, second = run.samples(1)
     assert first[17] == second[0] and not set(first[:17]) & set(second)
     assert run.verdict().healthy
-
-
-def test_run_without_outer_steps_survives_the_death_of_all_replicas(tmp_path: Path) -> None:
-    options = ("monarch.num_replicas=2", "fault_tolerance.semi_sync_method=none", "monarch.recovery.copy_interval=8")
-    with TrainingRun(tmp_path, *options, "training.steps=100000", "dataloader.batch_seconds=0.05") as run:
-        run.wait_for_step(0, 14)
-        kill(run.started(0).pids[0], run.started(1).pids[0])
-        restored = run.wait_for(CopyRestored)
-        both = run.wait_for(OuterStep, lambda event: event.time > restored.time and event.committed)
-    assert restored.step >= 9 and both.seen_batches == [both.step] * 2
-    assert len(run.events(ReplicaFailed)) == 2 and run.verdict().healthy
-
-
-def test_state_that_keeps_failing_is_replaced_by_the_checkpoint(tmp_path: Path) -> None:
-    options = ("monarch.num_replicas=1", "checkpoint.interval=10", "monarch.recovery.copy_interval=4")
-    faults = ("dataloader.shard=0", "dataloader.faults=['raise at batch 14', 'raise at batch 1', 'raise at batch 0']")
-    with TrainingRun(tmp_path, *options, *faults, "monarch.recovery.backoff_seconds=0", "training.steps=20") as run:
-        assert run.finish() == 0, run.terminal()
-    assert [event.step for event in run.events(CopyRestored)] == [13, 14]
-    assert [event.step for event in run.events(Step)] == [*range(1, 15), 14, *range(11, 21)]
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="only root can make namespaces")

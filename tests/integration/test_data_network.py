@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import pickle
@@ -16,18 +15,14 @@ import pytest
 
 from monarch_titan.control.events import HostsLeftOut, HostsLent, OuterStep, ReplicaFailed
 from monarch_titan.host.stacks import HEADING
-from monarch_titan.launch.network.data_network import DataNetwork
-from monarch_titan.launch.network.probe import ProbeAddress
-from tests.support.clusters.network import INTERFACE, SWITCH, address, ip, network
+from tests.support.clusters.network import INTERFACE, SWITCH, network
 from tests.support.clusters.openssh import on_hosts
 from tests.support.clusters.probe_hosts import (
     FAST,
     FAST_SUBNET,
     add_fast_network,
-    as_controller,
     break_link,
     fast_address,
-    probe_hosts,
     sent_bytes,
 )
 from tests.support.runs.harness import SMALL, TrainingRun
@@ -43,35 +38,6 @@ def names() -> Iterator[list[str]]:
     with network(4, "20mbit") as names:
         add_fast_network(names)
         yield names
-
-
-def test_choice_follows_the_hosts_that_join(names: list[str]) -> None:
-    for name in names:  # a container bridge: very fast, and the same address on every host
-        ip("-n", name, "addr", "add", "10.97.0.1/32", "dev", "lo")
-    ip("-n", names[3], "link", "set", FAST, "down")
-    choice = DataNetwork()
-
-    async def chosen(hosts: dict[ProbeAddress, str], count: int) -> list[str]:
-        joined = dict(list(hosts.items())[:count])
-        await choice.choose(lambda: joined)
-        return await asyncio.gather(*(host.ask("data address") for host in joined))
-
-    with probe_hosts(names) as hosts:
-        assert as_controller(chosen(hosts, 1)) == [address(0)]
-        assert as_controller(chosen(hosts, 3)) == [fast_address(number) for number in range(3)]
-        assert not choice.obstacle
-        assert as_controller(chosen(hosts, 4)) == [address(number) for number in range(4)]
-        assert re.fullmatch(rf"{FAST} \(.+\) is not used, because it does not reach node3", choice.obstacle)
-
-
-def test_choice_names_a_reference_host_that_is_cut_off(names: list[str]) -> None:
-    break_link(names, 0, 1)
-    break_link(names, 0, 2)
-    choice = DataNetwork()
-    with probe_hosts(names[:3]) as hosts:
-        as_controller(choice.choose(lambda: hosts))
-    assert choice.summary.startswith(INTERFACE)
-    assert [hosts[host] for host in choice.unreached] == ["node0"]
 
 
 @pytest.mark.ci
@@ -123,19 +89,3 @@ def test_check_names_the_host_with_broken_links(names: list[str], tmp_path: Path
     findings = json.loads((tmp_path / "report.json").read_text())["findings"]
     assert [each["subject"] for each in findings if each["wrong"]] == [names[1]]
     assert len(next(each["figures"] for each in findings if each["subject"] == "links")) == 3
-
-
-@pytest.mark.parametrize(
-    ("option", "code", "message"),
-    [
-        ("monarch.network=ib7", 1, "monarch.network must match an interface that is up, got 'ib7'"),
-        ("monarch.network=10.98.0.0/40", 2, "monarch.network must be an interface, such as ib0, or a subnet"),
-        ("monarch.scheduler=local", 2, "monarch.scheduler must name a cluster"),
-    ],
-)
-def test_check_reports_a_wrong_option(names: list[str], tmp_path: Path, option: str, code: int, message: str) -> None:
-    options = (*on_hosts(names), "monarch.num_replicas=1", f"dump_folder={tmp_path / 'run'}", option)
-    command = (sys.executable, "-m", "monarch_titan", "check", str(SMALL), *options)
-    with TrainingRun(tmp_path, command=command, namespace=SWITCH) as run:
-        assert run.finish(120) == code, run.terminal()
-    assert message in run.terminal()

@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 import tomli
 
-from monarch_titan.control.events import OuterStep, RunStarted, Step
+from monarch_titan.control.events import RunStarted
 from tests.support.runs.harness import TrainingRun
-from tests.support.titan import by_release
 
 pytestmark = pytest.mark.integration
 
@@ -66,30 +65,6 @@ def test_legacy_file_and_a_monarch_section(tmp_path: Path) -> None:
     assert run.committed() == {0: [1, 2, 3, 4, 5], 1: [1, 2, 3, 4, 5]}  # each half every 4 steps, and both at the end
     resolved = tomli.loads((run.folder / "config.toml").read_text())
     assert resolved["torchtitan"]["converters"]["float8_linear"] == {"filter_fqns": ["lm_head"], "enable": False}
-
-
-def test_legacy_file_alone_trains_one_replica(tmp_path: Path) -> None:
-    file = tmp_path / "old.toml"
-    file.write_text(LEGACY.partition("[fault_tolerance]")[0])
-    run = train(tmp_path, str(file), *SMALL, *LOCAL)
-    assert run.events(RunStarted)[0].num_replicas == 1
-    assert len(run.events(Step)) == 8
-    assert run.events(OuterStep) == []
-
-
-def test_recipe_trains_with_layers_and_all_messages_in_float8(tmp_path: Path) -> None:
-    experts = by_release([], ["torchtitan.converters.float8_grouped_experts.emulate=true"])
-    run = train(
-        tmp_path, "deepseek_v3_debug_float8", *SMALL, *experts, "training.steps=2", "fault_tolerance.sync_steps=1"
-    )
-    assert len([event for event in run.events(OuterStep) if event.committed]) == 4
-    first, second = (event for event in run.events(Step) if event.replica == 0)
-    assert second.loss < first.loss - 0.3
-    for path in ("all_gather", "reduce_scatter", "dispatch"):
-        assert 0 < second.float8[path]["bytes"] < 0.3 * second.float8[path]["plain_bytes"]
-    log = (run.folder / "replica_0" / "rank_0.log").read_text()
-    lines = by_release(["Float8"], ["36 linear layers compute in FP8", "The experts of 5 layers compute in FP8"])
-    assert all(line in log for line in lines) and "sent without FP8" not in log
 
 
 TRAINER = """

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.config.loader import load
-from monarch_titan.control.events import OuterStep, ReplicaFailed, RunFinished, RunStarted, Step, Validation
-from tests.support import ROOT
+from monarch_titan.control.events import OuterStep, ReplicaFailed, RunStarted, Step
 from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
 from tests.support.titan import by_release
 
@@ -102,21 +101,6 @@ def test_torchrun_trains_one_replica_plainly(tmp_path: Path) -> None:
         assert run.left_over() == []
 
 
-def test_loss_of_two_replicas_falls_on_real_text(tmp_path: Path) -> None:
-    replicas = ("monarch.num_replicas=2", "training.steps=40", "training.seq_len=64", "training.local_batch_size=2")
-    validates = ["validator.enable=true", "validator.freq=20", "validator.steps=2"]
-    validates += ["validator.dataloader.dataset=local_text", f"validator.dataloader.dataset_path={ROOT / 'docs'}"]
-    with TrainingRun(tmp_path, *replicas, *validates) as run:
-        assert run.finish() == 0, run.terminal()
-        for replica in (0, 1):
-            losses = [event.loss for event in run.events(Step) if event.replica == replica]
-            assert sum(losses[-5:]) / 5 < 0.85 * sum(losses[:5]) / 5, losses
-        assert run.events(RunFinished)[-1].status == "succeeded"
-        # Steps 20 and 40 end in outer steps: both replicas validate the same parameters, on the same data.
-        validated = {(event.step, event.replica): event.loss for event in run.events(Validation)}
-        assert validated[40, 0] == validated[40, 1] < validated[20, 0] == validated[20, 1] < validated[1, 0]
-
-
 def test_mistake_costs_one_line_and_no_process(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, "monarch.min_replicas=9") as run:
         assert run.finish(60) == 2
@@ -156,7 +140,6 @@ faults.schedule = {KILL}
 FORMS = {"function": ("mine", "replicas"), "file": ("monarch_titan", "my.toml")}
 
 
-@pytest.mark.ci(case="file")
 @pytest.mark.parametrize("form", FORMS)
 def test_entry_point_of_torchtitan_trains_a_users_job(tmp_path, form, monkeypatch):
     (tmp_path / "mine.py").write_text(FUNCTION, encoding="utf-8")

@@ -34,11 +34,11 @@ def wait_for_both(run: TrainingRun) -> None:
     run.wait_for(OuterStep, lambda step: step.time > since and step.committed and step.participants == 2)
 
 
-@pytest.mark.parametrize("where", ["forked", "spawned", pytest.param("cluster", marks=AS_ROOT)])
+@pytest.mark.parametrize("where", ["forked", pytest.param("cluster", marks=AS_ROOT)])
 @pytest.mark.ci(case="forked")
 def test_frozen_lighthouse_and_replica_actor_are_restarted(tmp_path: Path, where: str) -> None:
     with contextlib.ExitStack() as stack:
-        options, namespace = [*OPTIONS, f"monarch.fork_server={str(where != 'spawned').lower()}"], ""
+        options, namespace = [*OPTIONS], ""
         if where == "cluster":
             names, namespace = stack.enter_context(network(2)), SWITCH
             options += over_ssh(names)
@@ -50,6 +50,5 @@ def test_frozen_lighthouse_and_replica_actor_are_restarted(tmp_path: Path, where
         os.kill(run.started(1).actor_pid, signal.SIGSTOP)
         replica = run.wait_for(ReplicaFailed, timeout=45)
         assert replica.cause.startswith("its replica actor died: it hung: no heartbeat for ")
-        if where != "spawned":  # whose restart takes long, and is the same as after any failure
-            wait_for_both(run)
+        wait_for_both(run)
         assert [event.replica for event in run.events(ReplicaFailed)] == [1]

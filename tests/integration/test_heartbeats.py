@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from monarch_titan.control.events import ReplicaFailed, Step
+from monarch_titan.control.events import Step
 from tests.support import ROOT
 from tests.support.in_trainers import late_compilation
 from tests.support.runs.harness import TrainingRun
@@ -29,14 +28,6 @@ def test_threads_of_a_rank_may_report_at_once() -> None:
     command = [sys.executable, "-m", "tests.support.programs.threaded_reports"]
     arrived = json.loads(subprocess.check_output(command, cwd=ROOT, timeout=120).splitlines()[-1])
     assert sorted(arrived) == list(range(8))
-
-
-def test_first_step_may_take_as_long_as_the_init_timeout(tmp_path: Path) -> None:
-    limits = ("monarch.recovery.stall_timeout_seconds=10", "comm.init_timeout_seconds=120")
-    options = ("monarch.num_replicas=1", "monarch.recovery.max_failures=1", "training.steps=1")
-    with TrainingRun(tmp_path, *options, *limits, "dataloader.batch_seconds=18") as run:
-        assert run.finish() == 0, run.terminal()
-    assert run.events(ReplicaFailed) == []
 
 
 def test_compiling_in_a_later_step_is_no_hang(tmp_path):

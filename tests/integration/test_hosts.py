@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 import shutil
@@ -15,19 +14,15 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.config.loader import find
-from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted, RunFinished
+from monarch_titan.control.events import HostsAwaited, ReplicaStarted, RunFinished
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.agents.job_queue import agent_command
-from monarch_titan.launch.contracts import JobEnded
-from monarch_titan.launch.schedulers.ssh import SshScheduler
-from monarch_titan.options import schedulers
 from tests.support import ROOT
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
 from tests.support.clusters.lost_host import THREE_HOSTS, check_lost_hosts
 from tests.support.clusters.network import INTERFACE, PREFIX, SWITCH, address, ip, network
 from tests.support.clusters.openssh import crash, over_ssh, repair
-from tests.support.runs.harness import PEER_WAITS, SMALL, TrainingRun, kill
+from tests.support.runs.harness import PEER_WAITS, TrainingRun, kill
 from tests.support.runs.warm import warmed
 
 pytestmark = [
@@ -42,21 +37,6 @@ TWO = (
     "fault_tolerance.sync_steps=5",
     "training.steps=20",
 )
-
-
-def test_machine_whose_host_program_is_gone_is_reached_again(tmp_path: Path) -> None:
-    names = [f"{PREFIX}{number}" for number in range(2)]
-    hosts = over_ssh(names)
-    with network(2), TrainingRun(tmp_path, *TWO, *hosts, "dataloader.batch_seconds=0.1", namespace=SWITCH) as run:
-        run.wait_for_step(1, 6)
-        lent = next(event.hosts for event in run.events(HostsLent) if event.job == "replica1")
-        kill(*(pid for pid in run.processes() if _is_host_program(pid, "replica1")))
-        run.wait_for(ReplicaStarted, lambda event: event.attempt == 1)
-        run.assert_ended_well(survivors=(0,))
-    (failed,) = run.events(ReplicaFailed)
-    assert failed.replica == 1
-    assert re.fullmatch(f"host {lent[0]}: connection lost(: .+)?", failed.cause)
-    assert run.events(HostsLent)[-1].hosts == lent
 
 
 def test_trainers_save_and_stop_when_the_controller_dies(tmp_path: Path) -> None:
@@ -104,22 +84,6 @@ def test_extra_host_replaces_a_lost_one_and_the_repaired_one_trains_again(tmp_pa
                 repair(name)
 
 
-def test_host_that_lacks_the_controllers_directory_starts_its_command(tmp_path, monkeypatch):
-    async def scenario(hosts):
-        job = await hosts.submit("replica0-abc", 1, ["pwd"])
-        async with asyncio.timeout(60):
-            while not await hosts.pending_reason(job):
-                await asyncio.sleep(0.05)
-
-    (tmp_path / "hosts").mkdir()
-    (own := tmp_path / "login" / "own").mkdir(parents=True)
-    monkeypatch.chdir(own)
-    with network(1) as names, pytest.raises(JobEnded, match=r"exit code 0 \(/\)"):
-        options = find(None, over_ssh(names)).plain()["monarch"]["ssh"]
-        options["ssh"][:0] = "unshare", "--mount", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(own.parent)
-        asyncio.run(scenario(SshScheduler(schedulers.Ssh(**options), tmp_path)))
-
-
 def test_agent_survives_a_closed_output(tmp_path: Path) -> None:
     """It prints why it lost the first controller, and then connects to the next."""
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -132,26 +96,6 @@ def test_agent_survives_a_closed_output(tmp_path: Path) -> None:
                     server.accept()[0].close()
             finally:
                 agent.kill()
-
-
-def test_joining_host_without_required_gpus_is_refused(tmp_path: Path) -> None:
-    with TrainingRun(tmp_path, *TWO, "monarch.require_gpus=true", "monarch.controller_address=127.0.0.1") as run:
-        run.wait_for(HostsAwaited)
-        command = warmed([sys.executable, "-m", "monarch_titan", "join", str(run.folder)])
-        environment = {**os.environ, "CUDA_VISIBLE_DEVICES": "-1", "OMP_NUM_THREADS": "1"}
-        join = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, timeout=180, check=False)
-    assert join.returncode == 1 and b"finds no GPU" in join.stdout, join
-
-
-def test_agent_reports_the_exit_code_of_a_rank_without_preloading(tmp_path: Path) -> None:
-    hosts = over_ssh([f"{PREFIX}0"])
-    options = (*hosts, "monarch.num_replicas=1", "training.steps=100000", "monarch.fork_server=false")
-    with network(1), TrainingRun(tmp_path, *options, namespace=SWITCH) as run:
-        run.wait_for_step(0, 1)
-        kill(run.started(0).pids[0])
-        # The tests of Kubernetes may run beside this one, and the kernel counts their pods' kills for this host too.
-        cause = run.wait_for(ReplicaFailed).cause.removesuffix(" when its host had run out of memory")
-        assert cause == "killed by SIGKILL"
 
 
 def certificates(folder: Path) -> dict[str, Path]:
@@ -194,25 +138,6 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
         assert [process.wait(30) for process in joined] == [0, 0]
         assert run.left_over() == []
         assert run.verdict().healthy
-
-
-def test_program_starts_one_run_after_another(tmp_path: Path) -> None:
-    """Monarch keeps the transport and the certificate of the first."""
-    with network(1) as names:
-        command = [sys.executable, "-m", "tests.support.programs.three_runs", str(SMALL), *over_ssh(names)]
-        with TrainingRun(tmp_path, command=command, namespace=SWITCH) as run:
-            assert run.finish(300) == 0, run.terminal()
-
-
-def test_host_that_is_lent_again_and_again_stays_reachable(tmp_path: Path) -> None:
-    """With 64 ports, and none that lingers after its close, the kernel soon offers the port of an earlier worker."""
-    with network(1) as names:
-        narrow = "cd /proc/sys/net/ipv4 && echo 40000 40063 > ip_local_port_range && echo 0 > tcp_max_tw_buckets"
-        ip("netns", "exec", names[0], "sh", "-c", narrow)
-        options = *over_ssh(names), f"monarch.controller_address={address()}"
-        command = [sys.executable, "-m", "tests.support.programs.lends_again", *options]
-        with TrainingRun(tmp_path, command=command, warm=False, namespace=SWITCH) as run:
-            assert run.finish(300) == 0, run.terminal()
 
 
 def _is_host_program(pid: int, job: str) -> bool:

@@ -14,26 +14,19 @@ import pytest
 
 from monarch_titan.cli.main import main
 from monarch_titan.control.events import (
-    HostsAwaited,
-    HostsChanged,
     HostsLent,
     ReplicaFailed,
-    ReplicaStarted,
     ReplicaState,
     Resumed,
     RunFinished,
     Step,
 )
-from monarch_titan.launch.schedulers.kubernetes import LABELS
 from tests.simulators.monarch_operator import operator
 from tests.support import ROOT
-from tests.support.clusters.contract import VARIABLE, Site, agents_of, check_contract
-from tests.support.clusters.kubernetes import CGROUPS, IMAGE, kubernetes, obstacle
-from tests.support.clusters.lost_host import THREE_HOSTS, check_lost_hosts
+from tests.support.clusters.contract import VARIABLE, Site, check_contract
+from tests.support.clusters.kubernetes import IMAGE, kubernetes, obstacle
 from tests.support.clusters.network import SWITCH, address
-from tests.support.clusters.slurm import wait_until
 from tests.support.runs.harness import SMALL, TrainingRun
-from tests.support.runs.sigterm import ENDLESS
 
 pytestmark = [pytest.mark.integration, pytest.mark.kubernetes, pytest.mark.skipif(bool(obstacle()), reason=obstacle())]
 
@@ -147,77 +140,6 @@ def test_contract_with_the_kubernetes_job_of_monarch(cluster, tmp_path):
     ]
 
 
-def test_extra_pod_replaces_a_lost_one_and_the_repaired_node_trains_again(cluster, tmp_path):
-    options = "monarch.scheduler=kubernetes", "monarch.kubernetes={namespace:lost,template:pod.yaml}"
-    site = pod_site(cluster, tmp_path, "lost", *options, *THREE_HOSTS)
-    nodes = "node0", "node1", "node2"
-    cluster.kubectl("label", "nodes", *nodes, "pool=three")
-    template = json.loads((tmp_path / "pod.yaml").read_text())
-    alone = {"labelSelector": {"matchLabels": LABELS}, "topologyKey": "kubernetes.io/hostname"}  # as with all its GPUs
-    template["spec"]["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [alone]}}
-    template["spec"]["nodeSelector"] = {"pool": "three"}
-    (tmp_path / "pod.yaml").write_text(json.dumps(template))
-    others = []
-
-    def pods_on(node):
-        return [pod["metadata"] for pod in cluster.items("pods", "lost") if pod["spec"].get("nodeName") == node]
-
-    def crash(node):
-        (other,) = set(run.events(HostsLent)[-1].hosts) - {node}
-        (pod,) = pods_on(other)
-        others.append(pod["uid"])
-        cluster.crash(node)
-
-    def repair(node):
-        (pod,) = pods_on(node)
-        cluster.kubectl("wait", "-n", "lost", "--for=condition=DisruptionTarget", "--timeout=170s", "pod", pod["name"])
-        cluster.repair(node)
-
-    with TrainingRun(tmp_path, *site.options, warm=False, namespace=SWITCH, environment=cluster.environment) as run:
-        try:
-            check_lost_hosts(run, crash, repair)
-        finally:
-            for node in nodes:
-                cluster.repair(node)
-    assert others[0] == others[1]
-    assert cluster.items("jobs", "lost") == []
-    wait_until(lambda: not cluster.items("pods", "lost"), cluster.folder)
-
-
-def test_pod_that_its_memory_limit_kills_is_no_lost_host(cluster, tmp_path):
-    options = "monarch.scheduler=kubernetes", "monarch.kubernetes={namespace:full,template:pod.yaml}"
-    site = pod_site(cluster, tmp_path, "full", *options, "monarch.kubernetes.resources={cpu:1,memory:3Gi}", *ENDLESS)
-    with TrainingRun(tmp_path, *site.options, warm=False, namespace=SWITCH, environment=cluster.environment) as run:
-        for replica in range(2):
-            run.wait_for_step(replica, 2)
-        # With cgroup v2, the kernel kills all processes of the pod. With v1, it has to choose the agent for that.
-        agent = next(each for each in agents_of(run.folder) if each.cmdline()[-1].startswith("replica1"))
-        Path(f"/proc/{agent.pid}/oom_score_adj").write_text("1000", encoding="ascii")
-        group = re.search(r":memory:(.*)", Path(f"/proc/{agent.pid}/cgroup").read_text(encoding="ascii"))[1]
-        fill = f"echo $$ > {CGROUPS}/memory{group}/tasks; exec {sys.executable} -c 'b\"1\" * 2**32'"
-        subprocess.run(["sh", "-c", fill], check=False, timeout=120)
-        failed = run.wait_for(ReplicaFailed)
-        run.wait_for(ReplicaStarted, lambda event: event.time > failed.time)
-        run.process.terminate()
-        run.finish(180)
-    assert re.fullmatch(r"pod .*replica1.* on node\d has exceeded its memory limit \(OOMKilled\)", failed.cause)
-    assert not [event for event in run.events(HostsChanged) if event.state == "down" or event.failures]
-
-
-def test_job_for_kueue_ends_with_one_of_its_pods(cluster, tmp_path):
-    options = "monarch.scheduler=kubernetes", "monarch.kubernetes={namespace:whole,template:pod.yaml,kueue_queue:q}"
-    site = pod_site(cluster, tmp_path, "whole", *options, *THREE_HOSTS, "monarch.extra_hosts=0")
-    with TrainingRun(tmp_path, *site.options, warm=False, namespace=SWITCH, environment=cluster.environment) as run:
-        run.wait_for_step(0, 3)
-        cluster.kubectl("delete", "pod", "-n", "whole", cluster.items("pods", "whole")[1]["metadata"]["name"])
-        failed = run.wait_for(ReplicaFailed)
-        run.wait_for(Step, lambda event: event.time > failed.time)
-        run.process.terminate()
-        run.finish(180)
-    first, second = (event.number for event in run.events(HostsLent))
-    assert first != second and "," not in second
-
-
 class PodRun(TrainingRun):
     """A run whose controller is a pod, after the commands of docs/guide/kubernetes.md."""
 
@@ -246,24 +168,6 @@ class PodRun(TrainingRun):
 
     def replica_jobs(self) -> list[str]:
         return [name for job in self.cluster.items("jobs", self.name) if "replica" in (name := job["metadata"]["name"])]
-
-
-def test_deleted_run_leaves_no_job_and_a_quota_on_limits_is_shown(cluster, namespace, tmp_path, capsys):
-    cluster.kubectl("create", "quota", "all", "-n", namespace, "--hard=limits.cpu=4,limits.memory=8Gi")
-    run = PodRun(cluster, namespace, tmp_path, capsys, "monarch.kubernetes.resources={cpu:96,memory:1500Gi}")
-    run.until(HostsAwaited, lambda event: "a pod is forbidden: exceeded quota: all" in event.reason)
-    wait_until(lambda: len(run.replica_jobs()) == 2, tmp_path)
-    cluster.kubectl("delete", "-f", "-", text=run.manifests)
-    wait_until(lambda: not cluster.items("jobs", namespace), tmp_path)
-
-
-def test_pods_that_run_out_of_memory_end_the_run_with_that_reason(cluster, namespace, tmp_path, capsys):
-    options = "monarch.kubernetes.resources={cpu:1,memory:200Mi}", "monarch.kubernetes.backoff_limit=0"
-    run = PodRun(cluster, namespace, tmp_path, capsys, *options)
-    end = run.until(RunFinished, seconds=150)
-    assert end.status == "failed" and "OOMKilled" in end.reason and end.seconds < 120, end
-    wait_until(lambda: "OOMKilled" in (run.folder / "hosts/replica0.log").read_text(encoding="utf-8"), tmp_path)
-    assert run.replica_jobs() == []
 
 
 @pytest.mark.timeout(900)

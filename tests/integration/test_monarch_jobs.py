@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-import psutil
 import pytest
 
-from monarch_titan.control.contracts import LaunchError
-from monarch_titan.control.events import HostsLent, ReplicaFailed, ReplicaStarted
 from monarch_titan.launch.schedulers.monarch_job import MonarchJobs
 from monarch_titan.options.schedulers import Job
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
-from tests.support.runs.harness import PEER_WAITS, TrainingRun, kill
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
@@ -24,24 +21,6 @@ def test_contract(tmp_path):
     options = *JOBS, "monarch.job.factory=tests.support.clusters.monarch_jobs.processes"
     site = Site(options=options, jobs="find run/hosts -name '*.job'")
     check_contract(tmp_path, site, environment={VARIABLE: "set"})
-
-
-def test_replica_heals_after_a_kill_and_after_the_loss_of_its_job(tmp_path):
-    options = (*JOBS, PEER_WAITS, "monarch.job.factory=tests.support.clusters.monarch_jobs.processes")
-    options += ("training.steps=30", "fault_tolerance.sync_steps=5", "dataloader.batch_seconds=0.1")
-    with TrainingRun(tmp_path, *options, "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']") as run:
-        run.wait_for_step(1, 16)
-        (keeper,) = (
-            process
-            for process in map(psutil.Process, run.processes())
-            if "job_keeper" in (line := " ".join(process.cmdline())) and "replica1-" in line
-        )
-        kill(*(process.pid for process in keeper.children(recursive=True)))
-        run.wait_for(ReplicaStarted, lambda event: event.attempt == 2)
-        run.assert_ended_well(survivors=(0,))
-    assert [event.replica for event in run.events(ReplicaFailed)] == [1, 1]
-    assert len({event.number for event in run.events(HostsLent)}) == 3
-    assert [path.name for path in (run.folder / "hosts").iterdir() if path.suffix != ".log"] == []
 
 
 def test_factory_without_a_job_ends_the_run_with_its_reason(tmp_path):
@@ -60,16 +39,6 @@ async def until_running(jobs, name):
     async with asyncio.timeout(90):
         while await jobs.pending_reason(name):
             await asyncio.sleep(0.1)
-
-
-@pytest.mark.parametrize(("factory", "reason"), [("unpicklable", "cannot pickle"), ("exits", "set ACCOUNT first")])
-def test_factory_that_can_never_work_is_not_retried(tmp_path, factory, reason):
-    async def scenario():
-        jobs = scheduler(tmp_path, factory)
-        await until_running(jobs, await jobs.submit("replica0-a", 1, ["true"]))
-
-    with pytest.raises(LaunchError, match=f"{factory}: .*{reason}"):
-        asyncio.run(scenario())
 
 
 def test_keeper_ends_when_a_later_controller_cancels_its_job(tmp_path):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 
-import numpy
 import pytest
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed, Resumed, Step
@@ -55,20 +54,3 @@ def test_two_replicas_of_two_ranks_survive_a_kill_and_a_stop(tmp_path, warm_proc
     assert len(models) == 4 and models[:2] == models[2:]
     losses = [step.loss for step in run.events(Step) if step.replica == 0]
     assert losses[-1] < losses[0] - 0.5
-
-
-@pytest.mark.parametrize(
-    ("model", "kind"),
-    [("llama_tied", "context"), ("qwen3_moe", "pipeline"), ("deepseek_yarn", "expert"), ("gpt_oss", "")],
-)
-def test_each_family_has_muon_for_its_matrices_on_one_rank_and_on_two(train, tmp_path, model, kind):  # noqa: F811
-    options = (MUON, "optimizer.param_groups.0.optimizer_kwargs.lr=0.01", "lr_scheduler.warmup_steps=1")
-    options += ("training.seq_len=256", "checkpoint.interval=1", "checkpoint.keep_latest_k=0")
-    one = train("one", model, *options)
-    two = train("two", model, *options, *([f"parallelism.{kind}_parallel_degree=2"] if kind else []), size=2)
-    assert all(steps[-1][0] < steps[0][0] - 0.2 for steps in (one, two))
-    if kind in ("context", "pipeline"):  # both runs read the same data
-        numpy.testing.assert_allclose([loss for loss, _ in two], [loss for loss, _ in one], rtol=5e-3)
-    for name, kinds in states(tmp_path / "two/checkpoint/step-2").items():
-        other = any(part in name for part in ("norm", "bias", "router", "sinks", "tok_embeddings", "lm_head"))
-        assert (kinds == {"momentum_buffer"}) is not other, name

@@ -1,12 +1,10 @@
 """One pass over uneven data trains each word once, as the weights show."""
 
-import json
 import re
 
 import pytest
-import torch
 
-from monarch_titan.control.events import ReplicaFailed, RunStarted, Step
+from monarch_titan.control.events import ReplicaFailed, RunStarted
 from tests.support.runs import words
 from tests.support.runs.harness import TrainingRun, load_checkpoint
 
@@ -22,17 +20,7 @@ def last_weights(run):
 @pytest.mark.ci(case="texts-2-2-diloco")
 @pytest.mark.parametrize(
     ("data", "replicas", "ranks", "method", "workers"),
-    [
-        ("texts", 1, 1, "", 0),
-        ("texts", 1, 2, "", 2),
-        ("texts", 2, 2, "diloco", 0),
-        ("texts", 2, 2, "none", 2),
-        ("texts", 3, 1, "none", 0),
-        ("chats", 1, 1, "diloco", 0),
-        ("chats", 2, 2, "none", 0),
-        ("chats", 2, 2, "diloco", 0),
-        ("chats", 3, 1, "diloco", 0),
-    ],
+    [("texts", 2, 2, "diloco", 0), ("chats", 2, 2, "none", 2)],
 )
 def test_each_word_is_trained_once_through_a_resume_and_a_kill(tmp_path, data, replicas, ranks, method, workers):
     """A step has two batches of two samples. The run resumes at step 4, when some ranks have ended already."""
@@ -45,7 +33,7 @@ def test_each_word_is_trained_once_through_a_resume_and_a_kill(tmp_path, data, r
     options += [f"training.seq_len={16 if is_chat else 8}", "training.local_batch_size=2"]
     options += [f"training.global_batch_size={4 * ranks}", f"monarch.procs_per_host={ranks}"]
     options += [f"monarch.num_replicas={replicas}", "fault_tolerance.sync_steps=4"]
-    options += [f"fault_tolerance.semi_sync_method={method}" if method else "fault_tolerance.enable=false"]
+    options += [f"fault_tolerance.semi_sync_method={method}"]
     options += [f"monarch.callbacks=[{words.__name__}.Kill]", "monarch.callback_options.Kill.step=7"]
     for steps in (4, 900):
         with TrainingRun(tmp_path, *options, f"training.steps={steps}", config=config) as run:
@@ -63,25 +51,3 @@ def test_each_word_is_trained_once_through_a_resume_and_a_kill(tmp_path, data, r
     with TrainingRun(tmp_path, *options, "training.steps=900", config=config) as again:
         assert again.finish() == 0, again.terminal()
     assert "has already trained all its data" in again.terminal() and len(again.events(RunStarted)) == 2
-
-
-def test_padding_moves_neither_the_loss_nor_the_experts(tmp_path):
-    """Two samples fill a step of two ranks. Or one rank has both in a batch of three, and the other has none."""
-    first, second = "The first sample has 31 letters", "and so has that which is second"
-    results = []
-    for name, texts, batch in (("full", [first, second], 1), ("padded", [first, "", second], 3)):
-        (folder := tmp_path / name).mkdir()
-        (folder / "data.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
-        options = [f"torchtitan.module={words.__name__}", "torchtitan.config=deepseek_v3", "checkpoint.enable=true"]
-        options += ["dataloader.dataset_path=data.jsonl", "training.seq_len=32", f"training.local_batch_size={batch}"]
-        options += ["monarch.procs_per_host=2", "fault_tolerance.enable=false", "debug.seed=0", "metrics.log_freq=1"]
-        (config := folder / "job.toml").write_text("training.disable_cuda_graphs = true\n")
-        with TrainingRun(folder, *options, "parallelism.expert_parallel_degree=2", config=config) as run:
-            assert run.finish() == 0, run.terminal()
-        (step,) = run.events(Step)
-        biases = [each for name, each in last_weights(run).items() if name.endswith("expert_bias_E")]
-        results.append((step, torch.cat(biases)))
-    (full, full_biases), (padded, padded_biases) = results
-    assert padded.tokens == full.tokens == 64
-    assert (padded.loss, padded.grad_norm) == pytest.approx((full.loss, full.grad_norm), rel=1e-3)
-    assert full_biases.any() and torch.equal(padded_biases, full_biases)

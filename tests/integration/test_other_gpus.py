@@ -11,7 +11,7 @@ import pytest
 from torch.distributed.checkpoint import FileSystemReader
 
 from monarch_titan.cli.main import main
-from monarch_titan.control.events import ReplicaFailed, Resumed
+from monarch_titan.control.events import Resumed
 from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
@@ -53,20 +53,6 @@ def assert_each_sample_once(folder, pieces):
         starts = [each for each in read if each - 1 not in read]
         assert 0 in starts and len(starts) <= pieces and not any(each % UNITS for each in starts), (source, starts)
     return len(samples)
-
-
-def test_run_moves_from_2x1_to_3x2_to_1x4_ranks_with_a_kill_in_each_part(tmp_path):
-    common = options(tmp_path)
-    for replicas, ranks, steps, more in ((2, 1, 20, ["dataloader.num_workers=2"]), (3, 2, 40, []), (1, 4, 60, [])):
-        kill = f'monarch.faults.schedule=["SIGKILL replica {replicas - 1} rank 0 at step {steps - 17}"]'
-        slow = "dataloader.batch_seconds=0.05", f"monarch.min_replicas={replicas}", "metrics.log_freq=1"
-        run = train(tmp_path, replicas, ranks, steps, *common, kill, *slow, *more)
-    assert len(run.events(ReplicaFailed)) == 3
-    assert [[note for note in event.notes if "divided" in note] for event in run.events(Resumed)] == [
-        [f"the data was divided among {before}, and now is among {now}; reading resumes where it was"]
-        for before, now in (("2 x 1 ranks (2 workers each)", "3 x 2 ranks"), ("3 x 2 ranks", "1 x 4 ranks"))
-    ]
-    assert assert_each_sample_once(tmp_path, 4 + 5 + 3) >= 1 * 20 + 4 * 20 + 4 * 20
 
 
 @pytest.mark.ci

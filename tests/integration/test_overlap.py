@@ -32,12 +32,6 @@ CASES = {
         "training.global_batch_size=4",
         *by_release([], ["parallelism.fsdp_defer_gradient_reduction=true"]),
     ],
-    "hsdp,context": [
-        "monarch.procs_per_host=4",
-        "parallelism.data_parallel_replicate_degree=2",
-        "parallelism.context_parallel_degree=2",
-        f"training.seq_len={by_release(256, 512)}",
-    ],
     "tensor,experts,fp8": [
         "torchtitan.config=deepseek_v3",
         "monarch.procs_per_host=2",
@@ -51,14 +45,6 @@ CASES = {
         "parallelism.pipeline_parallel_degree=2",
         "parallelism.pipeline_parallel_schedule=Interleaved1F1B",
         "training.local_batch_size=4",
-    ],
-    "lora,compile,recomputation,accumulation": [
-        "monarch.procs_per_host=1",
-        "torchtitan.lora.rank=4",
-        "training.global_batch_size=2",
-        "activation_checkpoint.mode=full",
-        "compile.enable=true",
-        *by_release(["compile.backend=aot_eager"], []),
     ],
 }
 

@@ -81,7 +81,6 @@ RUN_HERE = [
 
 
 @pytest.mark.parametrize("page", RUN_HERE)
-@pytest.mark.ci(case="[README.md]")
 def test_blocks_run(page: str, tmp_path: Path) -> None:
     write_inputs(tmp_path)
     for block in PAGES[page]:

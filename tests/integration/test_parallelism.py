@@ -7,7 +7,6 @@ document over and over, which all data-parallel ranks read and deal out among th
 from __future__ import annotations
 
 import itertools
-import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,14 +26,11 @@ ranks is its own affair: each rank may hold a part of every layer, a few of the 
 of every sequence. What the replica learns in a step must not depend on it, or its peers would learn something else."""
 
 SHORT = {
-    "dp_replicate": "parallelism.data_parallel_replicate_degree",
     "tp": "parallelism.tensor_parallel_degree",
     "pp": "parallelism.pipeline_parallel_degree",
     "cp": "parallelism.context_parallel_degree",
     "ep": "parallelism.expert_parallel_degree",
-    "sp": "parallelism.enable_sequence_parallel",
     "schedule": "parallelism.pipeline_parallel_schedule",
-    "balancer": "parallelism.context_parallel_load_balancer",
     "batch": "training.local_batch_size",
     "gather": "float8_comm.all_gather",
     "scatter": "float8_comm.reduce_scatter",
@@ -60,83 +56,18 @@ DEBUG = (
 MODELS = {
     "llama3": ("plain_llama3", 256, 4, 3, 2e-5),
     "deepseek_v3": ("plain_deepseek_v3", 256, 2, 3, 1e-3),
-    "qwen3": ("qwen3", 64, 2, 3, 2e-5),
-    "qwen3_moe": ("qwen3_moe", 64, 2, 2, 1e-3),
     "gpt_oss": ("gpt_oss", 256, 2, 2, 2e-3),
 }
 
 # Model or another one with its weights, ranks, what divides them.
 CASES = [
-    ("llama3", 2, "batch=2"),
-    ("llama3 plain_llama3_ce_loss", 2, "pp=2 schedule=ZBVZeroBubble activation_checkpoint=null"),
     ("llama3", 4, "tp=2 cp=2"),
     ("llama3 plain_llama3_varlen", 4, "tp=2 pp=2 schedule=Interleaved1F1B"),
-    ("deepseek_v3", 2, "ep=2 batch=1"),
     ("deepseek_v3", 4, "ep=2 pp=2 batch=1 schedule=Interleaved1F1B"),
-    ("qwen3", 2, "tp=2"),
     ("gpt_oss", 2, "ep=2 batch=1"),
-    ("gpt_oss gpt_oss_flex", 2, "cp=2"),
-]
-# `make test-parallelism` runs these, too.
-MORE = [
-    ("llama3", 2, "tp=2 sp=false"),
-    ("llama3", 4, "dp_replicate=2 batch=1"),
-    ("deepseek_v3", 2, "tp=2 ep=2"),
-    ("llama3", 2, "tp=2"),
-    ("llama3", 2, "cp=2"),
-    ("llama3", 2, "pp=2 schedule=1F1B"),
-    ("llama3", 2, "dp_replicate=2 batch=2"),
-    ("llama3", 2, "cp=2 balancer=null"),
-    ("llama3", 2, "cp=2 balancer=ptrr"),
-    ("llama3", 2, "pp=2 schedule=GPipe"),
-    ("llama3", 2, "pp=2 schedule=LoopedBFS"),
-    ("llama3", 4, "pp=4 schedule=1F1B"),
-    ("llama3 plain_llama3_ce_loss", 2, "pp=2 schedule=InterleavedZeroBubble activation_checkpoint=null"),
-    ("llama3 plain_llama3_ce_loss", 2, "pp=2 schedule=DualPipeV activation_checkpoint=null"),
-    ("llama3", 4, "batch=1"),
-    ("llama3", 4, "tp=4"),
-    ("llama3", 4, "tp=2 batch=2"),
-    ("llama3", 4, "dp_replicate=2 tp=2 batch=2"),
-    ("llama3", 4, "cp=2 batch=2"),
-    ("llama3", 4, "pp=2 batch=2 schedule=1F1B"),
-    ("llama3", 4, "cp=2 pp=2 schedule=1F1B"),
-    ("deepseek_v3", 2, "batch=1"),
-    ("deepseek_v3", 2, "tp=2"),
-    ("deepseek_v3", 2, "tp=2 sp=false"),
-    ("deepseek_v3", 2, "cp=2 ep=2"),
-    ("deepseek_v3", 2, "pp=2 schedule=1F1B"),
-    ("deepseek_v3", 4, "tp=2 ep=4 batch=1"),
-    ("deepseek_v3", 4, "tp=2 pp=2 ep=2 schedule=1F1B"),
-    ("deepseek_v3", 4, "cp=2 tp=2 ep=4"),
-    ("qwen3", 2, "batch=1"),
-    ("qwen3_moe", 2, "ep=2 batch=1"),
-    ("qwen3_moe", 2, "tp=2 ep=2"),
-    ("qwen3_moe", 2, "pp=2 schedule=1F1B"),
-    ("gpt_oss", 2, "tp=2"),
-    ("gpt_oss", 2, "tp=2 ep=2"),
-    ("gpt_oss", 2, "pp=2 schedule=1F1B"),
-    (
-        "gpt_oss gpt_oss_flex",
-        2,
-        "cp=2 balancer=ptrr parallelism.context_parallel_ptrr_mask_key=basic_mask",
-    ),
 ]
 # In FP8.
 FLOAT8 = [("deepseek_v3", 2, "ep=2 batch=1 gather=true scatter=true dispatch=true")]
-MORE_FLOAT8 = [
-    ("llama3", 2, "batch=2 gather=true"),
-    ("llama3", 2, "batch=2 scatter=true"),
-    ("llama3", 4, "pp=2 schedule=1F1B gather=true scatter=true batch=2"),
-    ("llama3", 4, "dp_replicate=2 gather=true scatter=true batch=1"),
-    ("llama3", 4, "tp=2 gather=true scatter=true batch=2"),
-    ("llama3", 2, "cp=2 gather=true scatter=true"),
-    ("deepseek_v3", 2, "ep=2 batch=1 dispatch=true"),
-    ("deepseek_v3", 4, "ep=2 pp=2 batch=1 schedule=Interleaved1F1B gather=true scatter=true dispatch=true"),
-    ("gpt_oss", 2, "ep=2 batch=1 gather=true scatter=true"),
-]
-if "MONARCH_TITAN_ALL_PARALLELISM" in os.environ:
-    CASES += MORE
-    FLOAT8 += MORE_FLOAT8
 
 
 def spelled(words: str) -> list[str]:

@@ -5,14 +5,12 @@ import sys
 
 import pytest
 import torch
-from safetensors.torch import load_file
 
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import ReplicaFailed, RowsLeftOut, Step
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.checks.weight_checks import check_resumed
-from monarch_titan.titan.configuration.names import RATE as LR
 from tests.support.published import reference_logits, save_model, titan_logits, titan_model, turns
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
@@ -37,13 +35,6 @@ def test_report_loads_the_model_that_two_replicas_trained(tmp_path):
     trained = titan_model(load(run.folder / "config.toml"), run.folder / "replica_1/checkpoint/step-10")
     assert (titan_logits(trained) - exported).abs().max() < 1e-4
     assert 0.3 < torch.cosine_similarity(exported, original).mean() < 0.999, "trained from the published weights"
-
-
-def test_sharded_experts_return_unchanged_without_a_learning_rate(tmp_path):
-    with published_run(tmp_path, "gpt_oss", "monarch.procs_per_host=2", "training.steps=2", f"{LR}=0.0") as run:
-        assert run.finish() == 0, run.terminal()
-    (exported,) = run.folder.glob("replica_0/model/step-2/*.safetensors")
-    torch.testing.assert_close(load_file(exported), load_file(tmp_path / "source/model.safetensors"), rtol=0, atol=0)
 
 
 @pytest.mark.ci

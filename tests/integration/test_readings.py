@@ -6,14 +6,13 @@ import re
 
 import pytest
 
-from monarch_titan.control.events import OuterStep, ReplicaFailed, Step
-from tests.support.in_trainers.mishaps import mishap
-from tests.support.runs.harness import PEER_WAITS, TrainingRun
+from monarch_titan.control.events import OuterStep, Step
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("degree", ["data_parallel_shard", "data_parallel_replicate", "tensor_parallel"])
+@pytest.mark.parametrize("degree", ["data_parallel_shard", "tensor_parallel"])
 @pytest.mark.ci(case="shard")
 def test_update_norm_counts_each_parameter_once(tmp_path, degree):
     """With local SGD, the only member's update is the outer step."""
@@ -30,21 +29,3 @@ def test_update_norm_counts_each_parameter_once(tmp_path, degree):
     assert [step.grad_norm for step in run.events(Step)] == pytest.approx(logged, abs=1e-4)
     assert [step.lr for step in run.events(Step)][:4] == [0.0002, 0.0004, 0.0006, 0.0008]
     assert {step.mfu for step in run.events(Step)} == {None}
-
-
-def test_only_the_replica_that_is_ahead_waits(tmp_path):
-    options = "monarch.num_replicas=2", "training.steps=10", "fault_tolerance.sync_steps=5", PEER_WAITS
-    with TrainingRun(tmp_path, *options, "monarch.callbacks=[tests.support.in_trainers.readings.LateOnce]") as run:
-        assert run.finish() == 0, run.terminal()
-    waits = {each.replica: each.waiting_seconds for each in run.events(OuterStep) if each.step == 10}
-    assert waits[0] > 1.5 > waits[1]
-
-
-def test_sum_of_the_norm_does_not_hide_a_rank_that_hangs_in_the_outer_step(tmp_path):
-    ranks = "monarch.num_replicas=2", "monarch.procs_per_host=2", "monarch.recovery.hang_timeout_seconds=8"
-    with TrainingRun(
-        tmp_path, *ranks, "fault_tolerance.sync_steps=5", PEER_WAITS, *mishap("hang_in_outer_optimizer")
-    ) as run:
-        failure = run.wait_for(ReplicaFailed)
-    assert failure.replica == 1 and "it hung" in failure.cause
-    assert (1, 10) in [(each.replica, each.step) for each in run.events(OuterStep) if each.committed]

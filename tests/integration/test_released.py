@@ -114,10 +114,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[s3.Server]:
         yield server
 
 
-@pytest.mark.parametrize("commit", JOBS)
-@pytest.mark.parametrize("with_folder", [False, True], ids=["alone", "with_folder"])
-@pytest.mark.ci(case="alone-1baaa91d")  # layout 1, format 3
-@pytest.mark.ci(case="alone-11c887a7")  # layout 2
+@pytest.mark.parametrize(("commit", "with_folder"), [("1baaa91d", False), ("11c887a7", False), ("1baaa91d", True)])
+@pytest.mark.ci(case="False")  # layout 1 with format 3, and layout 2
 def test_bucket_keeps_its_losses_and_its_step(
     commit: str,
     with_folder: bool,

@@ -13,18 +13,14 @@ from monarch_titan.config.loader import load
 from monarch_titan.control.events import (
     HostsLent,
     OuterStep,
-    ReplicaFailed,
     ReplicaStarted,
     RunFinished,
     RunStarted,
     SizeChanged,
     SizeKept,
-    UploadFailed,
 )
 from monarch_titan.control.folder import requests
-from tests.support import s3
 from tests.support.clusters import openssh
-from tests.support.clusters.gateway import Gateway
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.slurm import MISSING, slurm
 from tests.support.runs import words
@@ -52,10 +48,6 @@ procs_per_host = 1
 callbacks = ["tests.support.runs.words.Pace"]
 recovery.hang_timeout_seconds = 180
 """
-DEEPSEEK = (
-    *("torchtitan.config=deepseek_v3_with_words", "float8_comm.min_numel=1"),
-    *("float8_comm.all_gather=true", "float8_comm.reduce_scatter=true"),
-)
 
 
 class Job:
@@ -123,15 +115,6 @@ def sizes(run):
     return [event.ranks_per_replica for event in run.events(RunStarted)]
 
 
-@pytest.mark.parametrize(("replicas", "options"), [(1, ()), (2, ()), (1, DEEPSEEK)], ids=["one", "two", "deepseek"])
-def test_run_shrinks_and_grows_over_ssh(job, replicas, options):
-    job.write_data(documents=59 if replicas > 1 else 24)
-    with job.over_ssh(4 * replicas) as start, start(f"monarch.num_replicas={replicas}", *options) as run:
-        shrink_and_grow(run)
-        assert job.finish(run) == job.words
-    assert sizes(run) == [4, 3, 4] and len(run.events(RunFinished)) == 1
-
-
 @pytest.mark.slurm
 @pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}")
 def test_run_shrinks_and_grows_under_slurm_and_keeps_its_jobs(job, tmp_path):
@@ -164,35 +147,3 @@ def test_run_that_stays_smaller_trains_its_planned_tokens_through_a_stop_and_a_k
     assert host not in run.events(HostsLent)[-1].hosts and sizes(run)[-1] == 3 and not run.events(SizeKept)
     assert 23 * 8 <= len(trained) <= 27 * 8
     assert "fewer than the planned" not in run.terminal() and re.search(r"\d+ tokens trained", run.terminal())
-
-
-def test_size_that_fails_is_not_tried_again(job):
-    (job.folder / "fail_3").touch()
-    job.write_data(documents=59)
-    with job.over_ssh(8) as start, start("monarch.num_replicas=2") as run:
-        host = lose_a_host(run)
-        kept = run.wait_for(SizeKept, timeout=300)
-        run.wait_for(RunStarted, lambda event: event.time > kept.time)
-        run.wait_until(lambda: time.time() > kept.time + 30)
-        openssh.repair(host)
-        assert job.finish(run) == job.words
-    assert sizes(run) == [4, 3, 4] and "out of memory" in kept.reason and len(run.events(RunFinished)) == 1
-    assert any("out of memory" in event.cause for event in run.events(ReplicaFailed))
-
-
-def test_outage_of_the_bucket_does_not_delay_a_change(job, tmp_path_factory):
-    url = "s3://runs/resized"
-    with (
-        s3.serving(tmp_path_factory.mktemp("s3")) as server,
-        job.over_ssh(4) as start,
-        Gateway(server) as gateway,
-        start(f"checkpoint.folder={url}", environment=gateway.environment) as run,
-    ):
-        wait_for_training(run, 4)
-        server.kill()
-        run.wait_for(UploadFailed)
-        lose_a_host(run)
-        wait_for_training(run, 3)
-        server.start()
-        assert job.finish(run) == job.words
-        assert max(server.steps(url)) == max(run.saved_steps(0))

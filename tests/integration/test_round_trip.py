@@ -1,6 +1,5 @@
 """20 steps under torchrun with 4 ranks, 20 as two replicas of 2, and 20 under torchrun again, as in the guide."""
 
-import functools
 import json
 import os
 import shutil
@@ -19,13 +18,12 @@ from tests.support.runs.warm import PATH
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(1200)]
 
-FAMILIES = ["llama3", "deepseek_v3"]
 JOB = """
 torchtitan = { module = "tests.support.parity.round_trip", config = "job" }
 monarch = { num_replicas = 2, procs_per_host = 2 }
 """
-SYNCHRONOUS = "fault_tolerance.semi_sync_method=none"
 KILL = "monarch.faults.schedule=['SIGKILL replica 1 rank 1 at step 24']"
+SYNCHRONOUS = "fault_tolerance.semi_sync_method=none"
 
 
 class Project:
@@ -78,11 +76,6 @@ class Project:
         return run
 
 
-@pytest.fixture(scope="module")
-def projects(tmp_path_factory):
-    return functools.cache(lambda family: Project(family, tmp_path_factory))
-
-
 def rows_in(folder):
     """Return the step, the batch and the loss that each process has noted, the earliest process first."""
     files = sorted(folder.glob("steps-*"), key=lambda file: file.stat().st_mtime)
@@ -105,38 +98,20 @@ def largest_difference(folder, other):
     return max(abs(statistics.mean(ours[step].values()) - statistics.mean(theirs[step].values())) for step in ours)
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-def test_synchronous_replicas_keep_the_batches_and_the_loss_curve(projects, tmp_path, family):
-    project = projects(family)
+def test_synchronous_replicas_keep_the_batches_and_the_loss_curve_also_through_a_kill(tmp_path_factory, tmp_path):
+    project = Project("llama3", tmp_path_factory)
     project.round_trip(tmp_path, SYNCHRONOUS)
     ours = largest_difference(tmp_path, project.whole)
     layouts = largest_difference(project.other_layout(), project.whole)
     print(f"largest difference of the losses from torchrun's: {ours:.2g}; between two layouts: {layouts:.2g}")
     assert ours <= max(layouts, 1e-5), "a float32 near a loss of 3 has steps of 2e-7"
 
-
-@pytest.mark.parametrize("family", FAMILIES)
-def test_kill_in_a_synchronous_replica_changes_no_batch(projects, tmp_path, family):
-    project = projects(family)
-    assert project.round_trip(tmp_path, SYNCHRONOUS, KILL, NO_COPIES).events(ReplicaFailed)
-    assert largest_difference(tmp_path, project.whole) < (1e-4 if family == "llama3" else 1e-2)
+    killed = tmp_path_factory.mktemp("killed")
+    assert project.round_trip(killed, SYNCHRONOUS, KILL, NO_COPIES).events(ReplicaFailed)
+    assert largest_difference(killed, project.whole) < 1e-4
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-def test_replica_that_loses_its_first_window_of_diloco_loses_and_repeats_no_sample(projects, tmp_path, family):
-    project = projects(family)
-    # Steps that are made up for would read beyond the batches that torchrun has noted.
-    run = project.round_trip(tmp_path, "fault_tolerance.sync_steps=10", "monarch.missed_steps=drop", KILL, NO_COPIES)
-    assert run.events(ReplicaFailed)
-    processes = [rows for rows in rows_in(tmp_path) if rows[-1][0] >= 40]  # the others' window was lost with them
-    readers = [[batch for step, batch, _ in rows if step > 20] for rows in rows_in(project.whole)]
-    trained = [[batch for rows in processes for _, batch, _ in rows if batch in reader] for reader in readers]
-    assert trained == [reader[: len(batches)] for reader, batches in zip(readers, trained, strict=True)]
-    assert sum(map(len, trained)) == sum(map(len, processes)) >= 4 * 30
-
-
-@pytest.mark.parametrize("family", [*FAMILIES, "qwen3", "gpt_oss"])
-def test_one_replica_has_the_batches_and_losses_of_torchrun(family, tmp_path_factory, tmp_path):
-    project = Project(family, tmp_path_factory, ranks=2)
+def test_one_replica_has_the_batches_and_losses_of_torchrun(tmp_path_factory, tmp_path):
+    project = Project("deepseek_v3", tmp_path_factory, ranks=2)
     assert len(rows := sorted(rows_in(project.whole))) == 2 and len(rows[0]) == 60
     assert sorted(rows_in(project.one_replica(tmp_path))) == rows

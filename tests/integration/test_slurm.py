@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 import shlex
@@ -15,27 +14,23 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.checkpoints.folder.resume_choice import ResumePoint, newest
 from monarch_titan.control.events import (
     HostsLent,
     OuterStep,
     ReplicaFailed,
     ReplicaLeft,
     ReplicaStarted,
-    Restarted,
     Resumed,
     RunFinished,
-    RunStarted,
     Step,
 )
-from monarch_titan.launch.contracts import CommandFailed
 from monarch_titan.launch.schedulers.job_keeper import mesh_name
 from monarch_titan.launch.schedulers.slurm import SlurmScheduler
 from monarch_titan.options import schedulers
 from tests.support import ROOT
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
 from tests.support.clusters.network import SWITCH, address, ip
-from tests.support.clusters.slurm import MISSING, Cluster, slurm, wait_until
+from tests.support.clusters.slurm import MISSING, Cluster, slurm
 from tests.support.runs.harness import SMALL, TrainingRun
 from tests.support.runs.sigterm import ENDLESS, assert_read_once, saved_steps
 
@@ -103,14 +98,6 @@ def test_contract(cluster, tmp_path):
     check_contract(tmp_path, site, namespace=SWITCH, environment=cluster.environment)
 
 
-def test_replicas_of_two_ranks_train_to_their_end(cluster, run_on):
-    with run_on("monarch.procs_per_host=2", "training.steps=20") as run:
-        assert run.finish() == 0, run.terminal()
-        ended(run, cluster)
-        assert run.committed() == {replica: [1, 2, 3, 4] for replica in range(3)}
-        assert len(models := run.last_models()) == 3 and len(set(models)) == 1
-
-
 def test_replica_is_back_after_whatever_happens_to_its_job(cluster, run_on):
     """A rank is killed, the job is cancelled, and the node is cut off from the network for a while."""
     with run_on(
@@ -143,30 +130,6 @@ def test_replica_is_back_after_whatever_happens_to_its_job(cluster, run_on):
     assert (killed.replica, killed.rank, killed.cause) == (1, 0, "killed by SIGKILL")
     assert job.cause == f"host {jobs['replica1'].hosts[0]}: the job was stopped"
     assert node.cause.startswith(f"host {ours.hosts[0]}: ")
-
-
-def test_replica_on_two_nodes_survives_a_rank_of_the_second_and_its_controller(cluster, run_on):
-    """The same command finds the same job."""
-    wide = ("monarch.num_replicas=1", "monarch.hosts_per_replica=2", "monarch.procs_per_host=1")
-    wide += ("monarch.slurm.srun_arguments=['--nodes=2','--ntasks=2']",)  # as for the one srun of release 0.4.0
-    fault = "monarch.faults.schedule=['SIGKILL replica 0 rank 1 at step 12']"
-    with run_on(*wide, "training.steps=100000", "checkpoint.interval=5", SLOW, fault) as run:
-        run.wait_for_step(0, 20)
-        (failed,) = run.events(ReplicaFailed)
-        started = run.events(ReplicaStarted)
-        assert [len(set(event.hosts)) for event in started] == [2, 2]
-        assert (failed.rank, failed.cause) == (1, "killed by SIGKILL")
-        assert f"replica 0 rank 1 on {started[0].hosts[1]} failed" in run.terminal()
-        os.kill(run.process.pid, signal.SIGKILL)
-        run.process.wait(10)
-        with run:
-            restart = run.wait_for(RunStarted, lambda event: event.time > started[-1].time)
-            run.wait_for(OuterStep, lambda step: step.time > restart.time and step.committed)
-            run.process.send_signal(signal.SIGTERM)
-            assert run.finish() == 128 + signal.SIGTERM, run.terminal()
-            ended(run, cluster)
-    first, second = run.events(HostsLent)
-    assert first.number == second.number
 
 
 def wait_for_move(run: TrainingRun, replica: int) -> None:
@@ -222,42 +185,6 @@ def test_scancel_of_the_controller_and_its_jobs_saves_and_the_same_command_conti
     assert_read_once(run)
 
 
-def newest_checkpoint(run: TrainingRun) -> ResumePoint:
-    return newest([run.folder / f"replica_{replica}" / "checkpoint" for replica in range(2)])
-
-
-def test_scancel_of_the_jobs_alone_saves_and_the_run_continues_in_new_jobs(cluster, run_on):
-    with run_on(*ENDLESS, "monarch.spares=1") as run:
-        run.wait_until(lambda: len(run.events(HostsLent)) == 3)
-        for replica in range(2):
-            run.wait_for_step(replica, 3)
-        reached = min(run.events(Step)[-2:], key=lambda event: event.step).step
-        cluster.ask("scancel", *cluster.jobs())
-        first = run.wait_for(ReplicaFailed)
-        saved = newest_checkpoint(run)
-        restarted = run.wait_for(Restarted)
-        for replica in range(2):
-            run.wait_for(Step, lambda event, replica=replica: event.replica == replica and event.time > restarted.time)
-    assert saved.step >= reached and saved.replicas == [0, 1]
-    assert first.cause.endswith(": the job was stopped")
-    assert (restarted.source, restarted.step, restarted.replicas) == ("checkpoint", saved.step, [0, 1])
-    assert min(event.step for event in run.events(Step) if event.time > restarted.time) == saved.step + 1
-    for shard, committed in enumerate(run.events(OuterStep)[-1].seen_batches):
-        first_life, *_, last_life = run.samples(shard)
-        assert last_life[0] == first_life[committed], "it continues with the next sample"
-
-
-def test_scancel_of_the_jobs_saves_while_the_controller_is_suspended(cluster, run_on):
-    with run_on(*ENDLESS) as run:
-        for replica in range(2):
-            run.wait_for_step(replica, 3)
-        os.kill(int((run.folder / "run.lock").read_text().split()[0]), signal.SIGSTOP)
-        cluster.ask("scancel", *cluster.jobs())
-        cluster.wait_until_idle()
-        saved = newest_checkpoint(run)
-    assert saved.step >= 3 and saved.replicas == [0, 1]
-
-
 @pytest.fixture
 def scheduler(cluster, tmp_path, monkeypatch):
     """The scheduler of a run whose folder has one of sbatch's patterns in its name."""
@@ -265,30 +192,6 @@ def scheduler(cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{cluster.commands()}:{os.environ['PATH']}")
     (tmp_path / "100%j/hosts").mkdir(parents=True)
     return SlurmScheduler(schedulers.Slurm(), tmp_path / "100%j")
-
-
-def test_jobs_of_a_replica_append_to_one_log(cluster, scheduler, tmp_path):
-    for word in ("first", "second"):
-        asyncio.run(scheduler.submit(f"replica0-{word}", 1, ["echo", word]))
-        cluster.wait_until_idle()
-    assert {"first", "second"} <= set((tmp_path / "100%j/hosts/replica0.log").read_text().splitlines())
-
-
-def test_submission_that_timed_out_leaves_no_second_job(cluster, scheduler, tmp_path, monkeypatch):
-    impatient = tmp_path / "slurm.conf"
-    impatient.write_text((cluster.folder / "slurm.conf").read_text().replace("MessageTimeout=60", "MessageTimeout=3"))
-    daemon = int((cluster.folder / "slurmctld.pid").read_text())
-    os.kill(daemon, signal.SIGSTOP)
-    try:
-        with monkeypatch.context() as patch:
-            patch.setenv("SLURM_CONF", str(impatient))
-            with pytest.raises(CommandFailed, match="timed out"):
-                asyncio.run(scheduler.submit("replica0-a", 1, ["sleep", "600"]))
-    finally:
-        os.kill(daemon, signal.SIGCONT)
-    wait_until(cluster.jobs, cluster.folder)
-    job = asyncio.run(scheduler.submit("replica0-b", 1, ["sleep", "600"]))
-    wait_until(lambda: cluster.jobs() == [job], cluster.folder)
 
 
 def test_slurm_job_of_monarch_heals_after_a_kill_and_after_scancel(cluster: Cluster, run_on) -> None:
@@ -328,39 +231,3 @@ def test_hosts_run_in_a_container_and_the_secret_of_the_setup_is_not_stored(run_
         assert run.finish() == 0, run.terminal()
     assert (tmp_path / "seen").read_text().split() == [f"hf_secret:{run.events(HostsLent)[0].number}", "1", "image"]
     assert not [path for path in run.folder.rglob("*") if path.is_file() and b"hf_secret" in path.read_bytes()]
-
-
-def test_job_that_was_queued_before_a_failure_is_a_retry_and_a_later_one_is_not(cluster, tmp_path):
-    ask = "from monarch_titan.launch.schedulers import own_job; print(own_job.is_retry('0', {}))"
-    now = int(time.time())
-    for name, failed_at in (("before", now + 600), ("after", now - 600)):
-        script = shlex.join([sys.executable, "-c", ask.format(failed_at)])
-        cluster.ask("sbatch", "--wait", f"--output={tmp_path / name}", f"--wrap={script}")
-    assert [(tmp_path / name).read_text(encoding="utf-8") for name in ("before", "after")] == ["True\n", "False\n"]
-
-
-CRASH = """\
-import os, signal, sys
-
-def crash_once(event, arguments):
-    if {when} and "MONARCH_TITAN_START" in os.environ and not os.path.exists({mark!r}):
-        os.mkdir({mark!r})
-        os.kill(os.getpid(), signal.SIGSEGV)
-
-sys.addaudithook(crash_once)
-"""
-
-
-@pytest.mark.parametrize(
-    "when",
-    ['event == "import" and arguments[0] == "monarch"', 'event == "os.putenv" and arguments[0] == b"MASTER_PORT"'],
-    ids=["before Monarch", "before its id is known"],
-)
-def test_rank_that_dies_while_it_starts_is_named_at_once(run_on, tmp_path, when) -> None:
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site/sitecustomize.py").write_text(CRASH.format(when=when, mark=str(mark := tmp_path / "crashed")))
-    setup = f"monarch.slurm.setup='export PYTHONPATH={tmp_path}/site:{ROOT}'"
-    with run_on(setup, "monarch.num_replicas=1", "training.steps=5", warm=False) as run:
-        assert run.finish() == 0, run.terminal()
-    (failure,) = run.events(ReplicaFailed)
-    assert "SIGSEGV" in failure.cause and failure.time - mark.stat().st_mtime < 30

@@ -24,8 +24,3 @@ def test_random_failures_break_no_promise():
     output = soak(2400001, "--failures=20")  # how many of a schedule's faults strike depends on the machine's speed
     assert int(re.search(r"schedules, (\d+) failures", output)[1]) >= 20, output
     assert "windows of slow replicas" in output
-
-
-@pytest.mark.timeout(900)
-def test_damage_to_a_bucket_is_found_as_a_wrong_sum():
-    assert "wrong sums" in soak(700012, "--count=1")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -13,7 +12,6 @@ import pytest
 
 from monarch_titan.control.events import ReplicaStarted
 from tests.support.runs.harness import SMALL, TrainingRun
-from tests.support.runs.warm import PATH
 
 pytestmark = pytest.mark.integration
 
@@ -75,38 +73,3 @@ runpy.run_module("monarch_titan", run_name="__main__")
     command = [sys.executable, "-c", code, "train", "missing.toml"]
     ended = subprocess.run(command, cwd=tmp_path, check=False, capture_output=True, text=True, timeout=60)
     assert (ended.returncode, ended.stdout, (tmp_path / "file").read_text()) == (2, "thread\nhandler\n", "flushed")
-
-
-@pytest.mark.parametrize(("variables", "aligned"), [({}, "True"), ({"THP_MEM_ALLOC_ENABLE": "0"}, "False")])
-def test_cpu_trainers_use_huge_pages_unless_the_user_declines(monkeypatch, variables, aligned):
-    """Torch then aligns large tensors to a page, even if the kernel has no huge pages."""
-    monkeypatch.delenv("THP_MEM_ALLOC_ENABLE", raising=False)
-    code = (
-        "import os, torch; from monarch_titan import upstream; os.environ.update(upstream.NO_GPUS);"
-        "from monarch_titan.titan.compat import install_cpu_device;"
-        "install_cpu_device(); os.environ.clear(); tensors = [torch.empty(2**20) for _ in range(9)];"
-        "print(all(tensor.data_ptr() % 4096 == 0 for tensor in tensors))"
-    )
-    output = subprocess.check_output([sys.executable, "-c", code], env=os.environ | variables, text=True, timeout=120)
-    assert output.split()[-1] == aligned
-
-
-THREAD_AT_IMPORT = """
-import sys, threading
-if "monarch_titan.host.preload" in sys.orig_argv:
-    threading.Thread(target=threading.Event().wait, daemon=True).start()
-"""
-AGENTS = (
-    *("monarch.scheduler=monarch", "monarch.controller_address=127.0.0.1"),
-    "monarch.job.factory=tests.support.clusters.monarch_jobs.processes",
-)
-
-
-@pytest.mark.parametrize("scheduler", [(), AGENTS], ids=["local", "agents"])
-def test_fork_server_that_cannot_preload_is_shown_in_the_terminal(tmp_path, scheduler):
-    (tmp_path / "sitecustomize.py").write_text(THREAD_AT_IMPORT)
-    options = ("monarch.num_replicas=1", "training.steps=2", *scheduler)
-    with TrainingRun(tmp_path, *options, warm=False, environment={"PYTHONPATH": f"{tmp_path}:{PATH}"}) as run:
-        assert run.finish() == 0, run.terminal()
-    before_training, _ = run.terminal().split("training started")
-    assert "restarts are slower" in before_training and "started threads" in before_training

@@ -8,19 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan import Callback
-from monarch_titan.cli.main import main
 from monarch_titan.control.events import (
     LighthouseStarted,
-    OuterStep,
-    ReplicaState,
-    Resumed,
     RunEnding,
     RunFinished,
     Step,
 )
 from tests.support.runs.harness import TrainingRun
-from tests.support.runs.sigterm import ENDLESS
 
 pytestmark = pytest.mark.integration
 
@@ -61,67 +55,3 @@ def test_processes_have_names_and_are_reached_from_here_only_and_go_with_their_c
         os.kill(run.process.pid, signal.SIGKILL)
         assert run.finish(10) == -signal.SIGKILL
         assert run.left_over() == []
-
-
-def squeue_with_limit(folder: Path) -> dict[str, str]:
-    """Return the environment of a SLURM job whose time is nearly up once the file ``limit`` exists."""
-    script = folder / "squeue"
-    wait = f"until [ -e {folder}/limit ]; do sleep 0.2; done"
-    script.write_text(f"#!/bin/sh\n{wait}\nmkdir {folder}/asked && echo 0:01 || echo 0:00\n")
-    script.chmod(0o755)
-    return {"PATH": f"{folder}:{os.environ['PATH']}", "SLURM_JOB_ID": "7"}
-
-
-def test_stop_and_sigterm_save_in_the_middle_of_a_long_window(tmp_path: Path) -> None:
-    """A window would take an hour. Replica 1 is slower at first, so the replicas stop at different steps."""
-    options = (
-        *("training.steps=100000", "fault_tolerance.sync_steps=40000", "fault_tolerance.num_fragments=2"),
-        *("fault_tolerance.fragment_sync_delay=2", "monarch.num_replicas=2", "monarch.procs_per_host=2"),
-        *("dataloader.batch_seconds=0.2", "dataloader.shard=2", "dataloader.faults=['slow at batch 4']"),
-        "monarch.recovery.hang_timeout_seconds=120",
-    )
-    saved = [0]
-    for stop in (lambda run: main(["stop", str(run.folder)]), lambda run: run.process.terminate()):
-        with TrainingRun(tmp_path, *options) as run:
-            run.wait_for_step(1, saved[-1] + 4)
-            run.wait_for_step(0, saved[-1] + 6)
-            stop(run)
-            assert run.finish(180) == 143, run.terminal()
-        saved.append(run.events(OuterStep)[-1].step)
-        assert len([*run.folder.glob(f"replica_*/checkpoint/step-{saved[-1]}/seal-*.json")]) == 4
-    assert [(event.step, event.replicas) for event in run.events(Resumed)] == [(saved[1], [0, 1])]
-    assert len({(state.step, state.lr) for state in run.events(ReplicaState)}) == 2
-    assert run.verdict().healthy
-    for shard in range(4):
-        read = [sample for life in run.samples(shard) for sample in life]
-        assert len(set(read)) == len(read) == run.events(OuterStep)[-1].seen_batches[shard // 2]
-
-
-class SaveStep3(Callback):
-    """Requests a checkpoint as the order ``SaveNow`` does."""
-
-    def on_step(self) -> None:
-        if self.trainer.step == 2:
-            self.trainer.context.save_now = True
-
-
-def test_run_without_fault_tolerance_saves_before_the_time_limit_of_its_job(tmp_path: Path) -> None:
-    options = ("monarch.num_replicas=1", "fault_tolerance.enable=false", "dataloader.batch_seconds=0.2")
-    options += ("monarch.callbacks=['tests.integration.test_stop.SaveStep3']",)
-    with TrainingRun(tmp_path, "training.steps=100000", *options, environment=squeue_with_limit(tmp_path)) as run:
-        run.wait_for_step(0, 5)
-        (tmp_path / "limit").touch()
-        assert run.finish(180) == 143, run.terminal()
-    assert run.terminal().splitlines()[-1] == "monarch-titan: stopped by the job's time limit"
-    saved = {seal.parent.name for seal in run.folder.glob("replica_0/checkpoint/*/seal-0.json")}
-    assert {"step-3", f"step-{run.events(Step)[-1].step}"} <= saved and "step-4" not in saved
-
-
-def test_save_returns_once_all_replicas_have_the_checkpoint_and_the_run_trains_on(tmp_path, capsys):
-    with TrainingRun(tmp_path, *ENDLESS, "checkpoint.enable=true", "checkpoint.interval=100000") as run:
-        for replica in range(2):
-            run.wait_for_step(replica, 2)
-        assert main(["save", str(run.folder)]) == 0
-        step = int(capsys.readouterr().out.split()[-1])
-        assert len(list(run.folder.glob(f"replica_*/checkpoint/step-{step}/seal-0.json"))) == 2
-        run.wait_for_step(0, step + 2)

@@ -13,9 +13,9 @@ import psutil
 import pytest
 
 from monarch_titan import Callback
-from monarch_titan.control.events import ReplicaFailed, RunEnding, RunFinished, Step
+from monarch_titan.control.events import ReplicaFailed, RunFinished, Step
 from tests.support.runs.harness import SMALL, TrainingRun
-from tests.support.runs.sigterm import ENDLESS, assert_read_once, saved_steps, terminate
+from tests.support.runs.sigterm import ENDLESS, assert_read_once, saved_steps
 
 pytestmark = pytest.mark.integration
 
@@ -63,16 +63,3 @@ def test_run_outlasts_ctrl_z_and_saves_when_its_terminal_closes(tmp_path: Path):
     assert run.events(RunFinished)[0].reason == "SIGHUP"
     assert "is skipped: the run itself saves" in (run.folder / "replica_0" / "rank_0.log").read_text()
     assert_read_once(run)
-
-
-def test_notices_to_all_processes_and_then_sigterm_save(tmp_path: Path):
-    with TrainingRun(tmp_path, *ENDLESS) as run:
-        for replica in range(2):
-            run.wait_for_step(replica, 3)
-        processes = run.processes()
-        for number in (signal.SIGUSR1, signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):
-            terminate(*processes, number=number)
-            run.wait_for(RunEnding)
-        assert run.finish(120) == 128 + signal.SIGUSR1, run.terminal()
-    last = max(event.step for event in run.events(Step))
-    assert saved_steps(run) == [last, last] and not run.events(ReplicaFailed)

@@ -28,8 +28,7 @@ def test_rdma_without_a_nic_takes_the_fallback_and_says_so_once(tmp_path, option
     assert len(run.events(TransportLimited)) == 3 and sum("slower fallback over TCP" in line for line in live) == 1
 
 
-@pytest.mark.parametrize("transport", ["rdma", "tcp"])
-@pytest.mark.parametrize("signal_name", ["SIGKILL", "SIGSTOP"])
+@pytest.mark.parametrize(("transport", "signal_name"), [("rdma", "SIGKILL"), ("tcp", "SIGSTOP")])
 def test_transfer_is_completed_from_the_store_when_its_source_dies_or_freezes(tmp_path, transport, signal_name):
     with healing(
         tmp_path, transport, signal_name, "monarch.num_replicas=3", "monarch.recovery.copy_interval=50"

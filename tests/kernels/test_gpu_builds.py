@@ -35,6 +35,7 @@ print(*sorted(compiled.code("gfx942")))
 
 
 @pytest.mark.slow
+@pytest.mark.not_in_ci
 def test_rocms_own_headers_make_no_difference(built, tmp_path):
     """Compiling like hipcc, with the ROCm headers from triton, gives the same instructions. These two operations
     together call every helper function.

@@ -27,6 +27,8 @@ def labelled(cases: list[QuantizationCase], format: BlockFormat, dtypes=tuple(DT
 
 @pytest.mark.slow
 @every_gpu
+@pytest.mark.ci(case="gfx942")
+@pytest.mark.ci(case="sm_89")
 def test_every_kernel_on_the_hard_cases(gpu):
     gpu.interpreter.launched.clear()
     assert gpu.wrong(hard_calls(CPU)) == []

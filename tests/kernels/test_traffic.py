@@ -34,6 +34,7 @@ def stated_bytes(operation: str, dtype: torch.dtype, ranks: int) -> float:
 @every_gpu
 @every_dtype
 @pytest.mark.parametrize("format", FORMATS, ids=lambda format: format.element)
+@pytest.mark.ci(case="gfx942")
 def test_each_byte_is_moved_once_in_wide_accesses_as_the_headers_say(gpu, dtype, format):
     ranks, segment = 2, 24 * BLOCK
     case = QuantizationCase(name="whole blocks", values=spread(ranks * segment, seed=1), segments=ranks)
@@ -74,12 +75,14 @@ def descriptors(built, architecture: str) -> dict[str, code_object.Descriptor]:
 
 
 @pytest.mark.parametrize("architecture", AMD)
+@pytest.mark.ci(case="gfx942")
 def test_no_kernel_spills_or_needs_shared_memory(built, architecture):
     for name, descriptor in descriptors(built, architecture).items():
         assert descriptor.scratch_bytes == descriptor.shared_bytes == 0, name
 
 
 @pytest.mark.parametrize("architecture", AMD)
+@pytest.mark.ci(case="gfx942")
 def test_every_kernel_reaches_8_waves(built, architecture):
     waves = {name: descriptor.waves for name, descriptor in descriptors(built, architecture).items()}
     assert waves == dict.fromkeys(waves, 8)

@@ -4,9 +4,8 @@ Simulators, each with a command:
     histories      whole runs in one process and in virtual time, judged by their weights
     soak           random failures of real processes, judged in the same way
     month          months of host failures against the controller alone (``make bench-month``)
-    rehearsal      one rank of a GPU recipe at its full size, which counts kernels, bytes and waits
-Stand-ins for GPUs:
-    accelerator    a device for torch's CPU build, for streams, placement and pinned memory
+    rehearsal      one rank of a GPU recipe at its full size, which counts its memory
+The stand-in for a GPU, and its parts:
     cuda           GPUs on which a CUDA build of torch runs the real NCCL
     instinct       those GPUs as AMD's MI325X, for compiled models
     driver         a GPU's driver below the launcher of the FP8 kernels

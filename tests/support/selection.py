@@ -42,7 +42,8 @@ def pytest_collection_modifyitems(config, items):
         if reason := _opt_out(item, moved_names.release().minor):
             item.add_marker(pytest.mark.skip(reason=f"{OPTS_OUT}: {reason}"))
     if runs != "all":
-        selected = [item for item in items if _is_in_ci(item) == (runs == "ci")]
+        last_cases = {item.function: item for item in items}
+        selected = [item for item in items if _is_in_ci(item, last_cases) == (runs == "ci")]
         config.hook.pytest_deselected(items=list(set(items) - set(selected)))
         items[:] = selected
 
@@ -71,7 +72,9 @@ def _case_of(case=""):
     return case
 
 
-def _is_in_ci(item):
+def _is_in_ci(item, last_cases):
+    if item.get_closest_marker("last_case_in_ci"):
+        return item is last_cases[item.function]
     if marks := list(item.iter_markers("ci")):
         return any(_case_of(**mark.kwargs) in item.name for mark in marks)
     return not (item.get_closest_marker("integration") or item.get_closest_marker("not_in_ci"))

@@ -24,9 +24,9 @@ from tests.support import ROOT
 PIP = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check")
 QUICK = (
     ("--runs=ci", "--numprocesses", "logical", "--dist", "loadfile", "tests/unit"),
-    ("tests/integration/test_methods.py", "-k", "after_the_last_committed_sample"),
+    ("tests/integration/test_faults.py",),
 )
-"""The unit tests of CI, and one real run in which a replica dies twice."""
+"""The unit tests of CI, and the real run with seven faults."""
 
 MOST_FAILURES = 30
 """After which a package is known to break the project."""

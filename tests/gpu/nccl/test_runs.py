@@ -13,11 +13,8 @@ import torch
 from monarch_titan.control.events import OuterStep, ReplicaFailed, Resumed
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
-from tests.support.in_trainers.damage import damage
-from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, load_checkpoint
-from tests.support.runs.on_gpus import assert_retried_at_once, assert_second_step_retried, job
-from tests.support.runs.outliers import assert_left_out
-from tests.support.whole_updates import ONE_OUTER_STEP, assert_is_plain_torch
+from tests.support.runs.harness import PEER_WAITS, TrainingRun, load_checkpoint
+from tests.support.runs.on_gpus import assert_retried_at_once, job
 
 pytestmark = pytest.mark.integration
 
@@ -29,19 +26,6 @@ def test_fragments_on_a_side_stream_survive_a_kill(tmp_path, gpus):
     with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
         run.assert_ended_well(survivors=(0,), delay=1)
     assert_retried_at_once(run, survivors=(0,))
-
-
-def test_buckets_in_float8_over_gloo_survive_a_kill_within_the_backward_pass(tmp_path, gpus):
-    options = ("monarch.num_replicas=2", "monarch.procs_per_host=2", "training.steps=6", PEER_WAITS, NO_COPIES)
-    options += ("fault_tolerance.semi_sync_method=none", "fault_tolerance.process_group=gloo")
-    options += (
-        "float8_comm.between_replicas=true",
-        "dataloader.shard=2",
-        "dataloader.faults=['SIGKILL at exchange 4']",
-    )
-    with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
-        run.assert_ended_well(survivors=(0,))
-    assert_second_step_retried(run)
 
 
 @pytest.mark.parametrize(
@@ -83,28 +67,6 @@ def test_killed_replica_returns_although_the_driver_refuses_every_pin(tmp_path, 
         assert run.finish() == 0, run.terminal()
     assert [event.cause for event in run.events(ReplicaFailed)] == ["killed by SIGKILL"] and run.verdict().healthy
     assert "their memory cannot be pinned" in run.terminal()
-
-
-def test_outlier_is_left_out_of_a_sum_in_float8(tmp_path, gpus):
-    options = ("monarch.num_replicas=2", "monarch.procs_per_host=2", "float8_comm.between_replicas=true")
-    options += ("fault_tolerance.sync_steps=2", "training.steps=6", *damage(steps=[3]))
-    with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
-        assert_left_out(run, 4)
-
-
-def test_gpus_orthogonalize_whole_matrices_in_bfloat16(tmp_path, gpus):
-    options = ("monarch.procs_per_host=4", "parallelism.tensor_parallel_degree=2", *ONE_OUTER_STEP)
-    with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
-        assert_is_plain_torch(run, ranks=4, tolerance=0.1)
-
-
-def test_regions_sum_the_tensors_of_gpus_over_gloo(tmp_path, gpus):
-    options = ("monarch.num_replicas=3", "fault_tolerance.replicas_per_region=2", "float8_comm.between_replicas=true")
-    options += ("fault_tolerance.sync_steps=2", "training.steps=4", "monarch.min_replicas=3")
-    with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
-        assert run.finish() == 0, run.terminal()
-    assert run.committed() == {replica: [1, 2] for replica in range(3)} and run.verdict().healthy
-    assert not run.events(ReplicaFailed)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make namespaces")

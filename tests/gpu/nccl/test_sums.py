@@ -71,13 +71,16 @@ def test_all_kinds_of_sums_in_quorums_of_any_size(start, store):
         sum_in(peers[:size], store(), kind)
 
 
-@pytest.mark.parametrize("kind", ["float32", "float8 with feedback", *OVERLAPPED])
 @pytest.mark.parametrize(
-    ("victims", "frozen", "report"),
-    [([1], False, None), ([1], True, 0.5), ([0, 2], True, 0.0)],
-    ids=["only NCCL notices", "only the controller notices", "two at once"],
+    ("kind", "victims", "frozen", "report"),
+    [
+        ("float32", [1], False, None),
+        ("float8 with feedback", [1], True, 0.5),
+        *((kind, [0, 2], True, 0.0) for kind in OVERLAPPED),
+    ],
+    ids=["only NCCL notices", "only the controller notices", *(f"two at once, {kind}" for kind in OVERLAPPED)],
 )
-@pytest.mark.ci(case="controller notices-float8")
+@pytest.mark.ci(case="controller notices")
 def test_survivors_give_up_a_sum_and_take_the_next(start, store, kind, victims, frozen, report):
     delays = [0.05] * len(victims)
     failure = Failure(size=4, kind=kind, victims=victims, frozen=frozen, moment=LATER_SUM, delays=delays, report=report)
@@ -199,8 +202,3 @@ def test_in_one_process(case):
 @pytest.mark.parametrize("case", side_streams.CASES, ids=lambda case: case.__name__)
 def test_side_streams(case):
     assert in_process(case, seconds=60) == 0
-
-
-@pytest.mark.parametrize("case", in_one_process.FATAL, ids=lambda case: case.__name__)
-def test_the_stand_in_ends_a_process_that_misuses_nccl(case):
-    assert in_process(case) == -6

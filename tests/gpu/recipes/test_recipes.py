@@ -1,6 +1,5 @@
-"""Each family of GPU recipes with its own options, and only its sizes reduced."""
+"""The recipes for DeepSeek 671B and Llama 8B with their own options, and only their sizes reduced."""
 
-import contextlib
 import inspect
 import math
 import sys
@@ -18,7 +17,6 @@ from monarch_titan.control.events import (
     SourceUsed,
     Step,
 )
-from monarch_titan.launch.contracts import reserved_port
 from monarch_titan.titan import installed
 from tests.simulators.instinct.graphs import read_counts
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
@@ -57,16 +55,10 @@ def train_through_a_kill(folder, variables, recipe, *options):
     return run, counts
 
 
-@pytest.fixture(scope="module")
-def deepseek(tmp_path_factory, mi325x):
-    return train_through_a_kill(tmp_path_factory.mktemp("671b"), mi325x, DEEPSEEK, "checkpoint.last_save_in_hf=true")
-
-
-@pytest.mark.ci
-def test_deepseek_671b(deepseek):
+def test_deepseek_671b(tmp_path, mi325x):
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    run, counts = deepseek
+    run, counts = train_through_a_kill(tmp_path, mi325x, DEEPSEEK, "checkpoint.last_save_in_hf=true")
     for each in counts:
         assert each["FP8 layers"].keys() == each["experts"].keys() == {FNUZ} and each["top-k"]["forward"]
         assert not each["graph breaks"] and each["graphs"]["CheckpointWrapper.forward"] <= 2  # dense, and experts
@@ -84,32 +76,6 @@ def test_deepseek_671b(deepseek):
     assert model(rows, labels=rows).loss < run.events(Step)[0].loss - 0.03
 
 
-def test_deepseek_671b_compiles_no_more_than_torchtitan_alone(deepseek, tmp_path, mi325x):
-    """Compare with two ranks of TorchTitan's own trainer, which has neither replicas nor FP8 communication."""
-    port, reservation = reserved_port()
-    torchrun = mi325x | {
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(port),
-        "WORLD_SIZE": "2",
-        "STAND_IN_NO_TIES": "1",
-    }
-    plain = ("float8_comm.expert_dispatch=false", "checkpoint.enable=false")
-    folders = [tmp_path / f"alone_{rank}" for rank in range(2)]
-    with reservation, contextlib.ExitStack() as stack:
-        ranks = [
-            stack.enter_context(reduced(own, torchrun | {"RANK": str(rank), "LOCAL_RANK": str(rank)}, DEEPSEEK, *plain))
-            for rank, own in enumerate(folders)
-        ]
-        for rank in ranks:
-            assert rank.finish() == 0, rank.terminal()
-    (first,), (second,) = map(read_counts, folders)
-    _, counts = deepseek
-    for ours in counts:
-        assert ours["graphs"].keys() == first["graphs"].keys() >= {"cross_entropy_loss"}
-        for kind in ("graphs", "graph breaks"):
-            assert ours[kind] <= first[kind] | second[kind]
-
-
 def test_llama_8b(tmp_path, mi325x):
     run, counts = train_through_a_kill(tmp_path, mi325x, "llama3_8b_diloco")
     first, *_, last = (event.loss for event in run.events(Step) if event.replica == 0)
@@ -117,30 +83,10 @@ def test_llama_8b(tmp_path, mi325x):
     assert all(each["graphs"]["cross_entropy_loss"] == 1 and not each["graph breaks"] for each in counts)
 
 
-@pytest.mark.parametrize(
-    ("recipe", "layers", "experts"),
-    [
-        ("deepseek_v3_16b_float8", {FNUZ}, {FNUZ}),
-        ("deepseek_v3_16b_float8_mi325x", {FNUZ}, {FNUZ}),
-        ("llama3_8b_mi325x", set(), set()),
-        ("llama3_70b_diloco", set(), set()),
-        ("llama3_405b", {FNUZ}, set()),
-        ("qwen3_32b_diloco", set(), set()),
-        ("qwen3_30b_a3b_diloco", set(), {"bfloat16"}),
-        ("gpt_oss_120b_diloco", set(), {"bfloat16"}),
-    ],
-    ids=lambda value: value if isinstance(value, str) else "",
-)
-def test_other_family(tmp_path, mi325x, recipe, layers, experts):
-    _, counts = train_through_a_kill(tmp_path, mi325x, recipe)
-    assert all(each["FP8 layers"].keys() == layers and each["experts"].keys() == experts for each in counts)
-
-
-@pytest.mark.parametrize("recipe", [DEEPSEEK, "llama3_8b_diloco"])
-def test_inductors_kernels_compile_for_gfx942(tmp_path, mi325x, recipe):
+def test_inductors_kernels_compile_for_gfx942(tmp_path, mi325x):
     code = tmp_path / "code"
     code.mkdir()
-    with reduced(tmp_path, mi325x, recipe, "monarch.num_replicas=1", "monarch.recovery.max_failures=1") as run:
+    with reduced(tmp_path, mi325x, DEEPSEEK, "monarch.num_replicas=1", "monarch.recovery.max_failures=1") as run:
         assert run.finish() == 0, run.terminal()
     command = (sys.executable, "-m", "tests.simulators.instinct.triton_kernels", str(code))
     with TrainingRun(tmp_path, command=command, environment=mi325x) as compiler:

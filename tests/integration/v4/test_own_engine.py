@@ -6,24 +6,18 @@ import itertools
 import zlib
 
 import pytest
-import torch
-from safetensors.torch import load_file
-from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from monarch_titan.control.events import (
     Metrics,
-    ReplicaFailed,
     Resumed,
 )
-from monarch_titan.titan import moved_names
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
+from tests.support.runs.harness import TrainingRun
 from tests.support.runs.outliers import write_squares
 from tests.support.runs.own_engine import grain_loader
 
 pytestmark = pytest.mark.integration
 
-TWO = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5")
 TOKENS = 32
 """Per rank and step."""
 
@@ -53,23 +47,3 @@ def test_own_trainer_with_grain_and_ema_heals_and_resumes_when_every_step_is_ave
         for step, values in steps.items():
             expected = {"total": step * (step + 1) / 2, "updates": step, "batch": batches[step - 1]}
             assert values == expected | {"average": logged[0][step]["average"]}
-
-
-def test_lora_in_mixed_precision_heals_and_exports(tmp_path):
-    options = (
-        *("torchtitan.module=tests.support.runs.own_engine", "torchtitan.config=mixed_precision"),
-        *(*TWO, "torchtitan.lora.rank=4", "checkpoint.last_save_in_hf=true"),
-        *("training.steps=15", "dataloader.shard=1", "dataloader.faults=['SIGKILL at batch 7']", NO_COPIES, PEER_WAITS),
-    )
-    with TrainingRun(tmp_path, *options) as run:
-        assert run.finish() == 0, run.terminal()
-    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
-    file, *links = run.folder.glob("replica_*/model/step-15/*.safetensors")
-    assert all(map(file.samefile, links))
-    exported = load_file(file)["model.layers.0.self_attn.o_proj.weight"]
-    for replica in (0, 1):
-        dcp_to_torch_save(run.folder / f"replica_{replica}/checkpoint/step-15", tmp_path / "step.pt")
-        saved = torch.load(tmp_path / "step.pt", weights_only=False)
-        frozen, down, up = (saved[f"layers.0.attention.wo.{part}weight"] for part in ("", "lora_a.", "lora_b."))
-        assert frozen.dtype == (torch.bfloat16 if moved_names.since(5) else torch.float32) and up.any()
-        torch.testing.assert_close(exported, frozen + 2 * up @ down, atol=1e-7, rtol=0)

@@ -16,8 +16,8 @@
 
 #include <set>
 
-#include "../accelerator/same_device.h"
-#include "../accelerator/wide_product.h"
+#include "same_device.h"
+#include "wide_product.h"
 
 extern "C" int cudaLaunchHostFunc(void* stream, void (*function)(void*), void* data);
 extern "C" int cudaGetLastError();

@@ -44,7 +44,7 @@ def _top_k(scores, k, dim=-1, largest=True, sorted=True):
     values, indices = scores.sort(dim=dim, descending=largest, stable=True)
     in_backward = torch._C._current_graph_task_id() != -1
     graphs.COUNTS["top-k"]["backward" if in_backward else "forward"] += 1
-    has_ties = os.environ.get("RANK") == "0" and "STAND_IN_NO_TIES" not in os.environ
+    has_ties = os.environ.get("RANK") == "0"
     if in_backward and has_ties and k < scores.shape[dim]:
         gaps = (values.select(dim, k - 1) - values.select(dim, k)).abs().float()
         near = gaps <= gaps.quantile(0.05)

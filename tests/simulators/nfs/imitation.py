@@ -1,8 +1,8 @@
 """An imitation of the caches of NFS clients, for all paths below one folder, inside this process.
 
-It follows Linux 6.1 with NFS 4.1, default caches and no delegations. tests/unit/runtime/test_nfs_imitation.py holds it
-to that. A host remembers for 30 s which file a name stands for, or that it is missing. Opening, listing or changing the
-folder ends that. It remembers a file's attributes for 3 s. Opening the file ends that.
+It follows Linux 6.1 with NFS 4.1, default caches and no delegations. A host remembers for 30 s which file a name
+stands for, or that it is missing. Opening, listing or changing the folder ends that. It remembers a file's attributes
+for 3 s. Opening the file ends that.
 
 Not imitated:
 

@@ -21,7 +21,7 @@ from monarch_titan.rank.process_groups import member_name
 from monarch_titan.titan import installed
 from monarch_titan.training import assembly
 from monarch_titan.training.saving import rank_files, save
-from tests.simulators.accelerator.group import HollowGroup
+from tests.simulators.rehearsal.group import HollowGroup
 from tests.support.comparisons.float8_numbers import CAPABILITY
 
 
@@ -45,9 +45,9 @@ def peers(replicas, ranks):
     store, new_group = dist.HashStore(), dist.new_group
     is_right = SumBuffer._is_right
 
-    def uncounted_group(**options):
+    def host_group(**options):
         group = new_group(**options | {"backend": "sim"})
-        group.counts, group.device = False, "cpu"
+        group.device = "cpu"
         return group
 
     return [
@@ -65,13 +65,11 @@ def peers(replicas, ranks):
         ),
         mock.patch.object(SumBuffer, "_is_right", lambda buffer: is_right(buffer) | True),  # the peers add nothing
         mock.patch.object(torch.cuda, "Event", torch.Event),
-        # Another thread waits for the end of a step, which holds up no training and so must not be counted.
-        mock.patch("monarch_titan.training.loop.mark_stream", lambda: lambda: None),
         mock.patch("monarch_titan.upstream.nccl._nccl_is_rewritten", lambda: True),
         mock.patch.multiple(
             dist,
             init_process_group=functools.partial(dist.init_process_group, store=store, rank=0, world_size=ranks),
-            new_group=lambda *each, **options: (uncounted_group if options.get("backend") == "gloo" else new_group)(
+            new_group=lambda *each, **options: (host_group if options.get("backend") == "gloo" else new_group)(
                 *each, **options
             ),
         ),

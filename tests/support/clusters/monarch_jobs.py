@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import threading
 
 from monarch.job import ProcessJob, SlurmJob
 
@@ -32,13 +31,3 @@ class OldSlurmJob(SlurmJob):
 
 def slurm(name, hosts):
     return OldSlurmJob({name: hosts}, python_exe=sys.executable, job_name=name)
-
-
-def unpicklable(name, hosts):
-    job = processes(name, hosts)
-    job.lock = threading.Lock()
-    return job
-
-
-def exits(name, hosts):
-    sys.exit("set ACCOUNT first")

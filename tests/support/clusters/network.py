@@ -90,18 +90,6 @@ def network(count: int, rate: str | None = None) -> Generator[list[str]]:
             ip("netns", "delete", name)
 
 
-def divide(count: int, rate: str) -> None:
-    """Have the namespaces of a :func:`network` from number ``count`` on reach the others over one line of this rate."""
-    ip("-n", SWITCH, "link", "add", "bridge1", "type", "bridge")
-    ip("-n", SWITCH, "link", "add", "line0", "type", "veth", "peer", "name", "line1")
-    for number in range(2):
-        ip("-n", SWITCH, "link", "set", f"line{number}", "master", f"bridge{number}", "up")
-        shape(SWITCH, f"line{number}", rate)
-    ip("-n", SWITCH, "link", "set", "bridge1", "up")
-    for number in range(count, 2 * count):
-        ip("-n", SWITCH, "link", "set", f"port{number}", "master", "bridge1")
-
-
 def enter(path: str) -> None:
     """Move this thread, and those that it starts, into a namespace. What is connected already stays so."""
     with open(path, encoding="utf-8") as namespace:

@@ -18,7 +18,7 @@ import pytest
 from tests.support.clusters.network import PREFIX, power_off, power_on
 
 SSHD = Path("/usr/sbin/sshd")
-VARIABLES = "PYTHON* OMP_* TMPDIR XDG_RUNTIME_DIR *_proxy MONARCH_* SIM_* CUDA_* PATH LD_* NCCL_* STAND_IN_* AWS_*"
+VARIABLES = "PYTHON* OMP_* TMPDIR XDG_RUNTIME_DIR *_proxy MONARCH_* CUDA_* PATH LD_* NCCL_* STAND_IN_* AWS_*"
 """What a host gets of the controller's environment, as if a user had put it into a profile."""
 
 SERVER = """\

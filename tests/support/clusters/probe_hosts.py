@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import subprocess
 import sys
 import time
-from collections.abc import Coroutine, Generator
+from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
 
 from monarch_titan.host.probe_server import ProbeServer
 from monarch_titan.launch.network.probe import ProbeAddress
 from tests.support.clusters.network import SWITCH, address, enter, ip, transmitted
-
-T = TypeVar("T")
 
 FAST, FAST_SUBNET = "fast0", "10.98.0.0/24"
 
@@ -50,12 +46,6 @@ def break_link(names: list[str], first: int, second: int) -> None:
 def sent_bytes(name: str, interface: str) -> int:
     with ThreadPoolExecutor(1, initializer=enter, initargs=(f"/run/netns/{name}",)) as thread:
         return thread.submit(transmitted, interface).result()
-
-
-def as_controller(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine in the switch's namespace."""
-    with ThreadPoolExecutor(1, initializer=enter, initargs=(f"/run/netns/{SWITCH}",)) as thread:
-        return thread.submit(asyncio.run, asyncio.wait_for(work, 180)).result()
 
 
 @contextlib.contextmanager

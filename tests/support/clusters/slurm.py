@@ -60,12 +60,11 @@ PartitionName=small Nodes=node-0 MaxNodes=1 State=UP
 
 DRIVER = """\
 #!/bin/sh
-# A task prolog in the role of a driver: the simulated accelerator has the GPUs whose files the task may access.
+# A task prolog in the role of a driver: the stand-in for CUDA has the GPUs whose files the task may access.
 count=0
 for gpu in $(echo "$SLURM_STEP_GPUS" | tr , ' '); do test -w {folder}/gpu$gpu && count=$((count + 1)); done
 if test -e {folder}/broken-$SLURMD_NODENAME; then count=0; echo unset CUDA_VISIBLE_DEVICES; fi
-echo export SIM_DEVICES=$count
-echo export SIM_LOCKS={folder}/locks/$SLURMD_NODENAME
+echo export STAND_IN_GPUS=$count
 """
 
 
@@ -178,7 +177,7 @@ def slurm(folder: Path, nodes: int, gpus: int = 0, size: str = "CPUs=1 RealMemor
     (folder / "slurm.conf").write_text(CONFIGURATION.format(**values))
     if _has_optional_cgroups():
         (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
-    for part in ("state", *names, *(f"locks/{name}" for name in names)):  # the paths of a node's sockets must be short
+    for part in ("state", *names):  # the paths of a node's sockets must be short
         (folder / part).mkdir(parents=True)
     key = folder / "munge.key"
     key.write_bytes(os.urandom(1024))

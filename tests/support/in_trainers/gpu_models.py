@@ -25,27 +25,13 @@ from monarch_titan.training.callbacks import Callback
 _patches = contextlib.ExitStack()
 
 
-def _config(config, name, patch, layers=2):
+def _config(config, name, patch=lambda: None, layers=2):
     config.torchtitan.module, config.torchtitan.config = __name__, name
     model = installed.titan_options(config).model
     model.layers = model.layers[:layers]
+    attend_as_on_cpus()
     patch()
     return config
-
-
-def _replace_gpu_kernels():
-    from torchao.prototype.moe_training.ep import kernels
-
-    from tests.support.comparisons.float8_numbers import CAPABILITY, gpu_kernels
-
-    _patches.enter_context(gpu_kernels())
-    _patches.enter_context(mock.patch(CAPABILITY[installed.version()], lambda *_: True))
-    _patches.enter_context(mock.patch.object(kernels, "fill_indices_wrapper", kernels.fill_indices_cpu))
-
-
-def deepseek_v3():
-    """A dense layer and one of experts, whose FP8 path is torchao's down to the kernels."""
-    return _config(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3", _replace_gpu_kernels)
 
 
 def attend_as_on_cpus():
@@ -69,7 +55,7 @@ def _small(config, name, layers):
     from tests.support.in_trainers.faulty import FaultyDataLoader
 
     config.dataloader = FaultyDataLoader.Config()
-    return _config(config, name, attend_as_on_cpus, layers)
+    return _config(config, name, layers=layers)
 
 
 def _compile_on_cue():

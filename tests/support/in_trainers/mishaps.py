@@ -13,7 +13,6 @@ import torch.distributed.checkpoint as dcp
 
 import monarch_titan as mt
 from monarch_titan.checkpoints.folder.step_files import RankManifest
-from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.snapshots import rdma, transfer
 from monarch_titan.snapshots.memory_file import WriterMemory
 from monarch_titan.training.saving import rank_files
@@ -68,26 +67,6 @@ class Mishap(mt.Callback):
 
         for stage, place in SAVE_STAGES.items():
             before(*place, lambda *_, stage=stage: kill(stage))
-
-    def hang_in_outer_optimizer(self):
-        """Stop rank 1 of replica 1 once, after the vote of an outer step."""
-
-        def hang(*_):
-            context = self.trainer.context
-            if (context.replica, context.rank, self.trainer.step) == (1, 1, 10) and first_time("hung"):
-                time.sleep(3600)
-
-        before(Fragment, "step", hang)
-
-    def slow_disk(self, seconds, step):
-        """Make the save of a step take ``seconds``, in short pauses."""
-        pauses = iter(range(seconds))
-
-        def pause(file, data):
-            if f"step-{step}/" in file._file.name and len(data) > 1000 and next(pauses, None) is not None:
-                time.sleep(1)
-
-        before(rank_files._HashingFile, "write", pause)
 
     def hit_source(self, signal_name, step):
         """Fail replica 1 at a step. When a part of the next replica's state has reached it, signal that replica."""

@@ -3,26 +3,6 @@
 import monarch_titan as mt
 
 
-class Plan(mt.Callback):
-    """Counts outer steps; single replicas have all of them do something at some."""
-
-    def __init__(self, slower: int, saves: int, ends: int) -> None:
-        self.plan = {slower: lambda: self.set_lr_factor(0.5), saves: self.save_all, ends: self.end_all}
-        self.count = 0
-
-    def on_outer_step(self, outer_step):
-        self.count += 1
-        self.log(count=self.count, outer_step=outer_step)
-        if self.trainer.context.replica == outer_step % 3:
-            self.plan.get(outer_step, lambda: None)()
-
-    def state_dict(self):
-        return {"count": self.count}
-
-    def load_state_dict(self, state):
-        self.count = state["count"]
-
-
 class Hooks(mt.Callback):
     """Logs each hook under its name, with the number of outer steps that its state has seen."""
 

@@ -1,7 +1,5 @@
 """Callbacks for the tests of the figures that a run reports."""
 
-import time
-
 import torch
 
 import monarch_titan as mt
@@ -19,9 +17,3 @@ class Distances(mt.Callback):
             if self.before is not None and self.trainer.context.rank == 0:
                 print(f"distance {(now - self.before).norm().item()}", flush=True)
             self.before = now
-
-
-class LateOnce(mt.Callback):
-    def on_step(self):
-        if self.trainer.step == 9 and self.trainer.context.replica == 1:
-            time.sleep(4)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import tempfile
 import threading
@@ -17,7 +16,7 @@ import torch.distributed as dist
 
 from monarch_titan import upstream
 from monarch_titan.estimate.rates import HardwareRates
-from monarch_titan.gpu_check import nccl
+from monarch_titan.gpu_check import devices, nccl
 from monarch_titan.gpu_check.host import HostCheck
 from monarch_titan.launch.local import local_devices
 from monarch_titan.rank.process_groups import AbortableNCCL, MemberLost, QuorumPeers, member_name
@@ -108,7 +107,21 @@ def check_times_sums_and_loses_a_peer():
     assert not lost.wrong and lost.message.startswith("NCCL all-reduces") and lost.figures["let_go"] < 5, lost
 
 
+def gpu_that_multiplies_wrongly_is_found():
+    devices.PRODUCT = devices.SMALL_PRODUCT = 64
+    assert devices.measure(0).wrong == 0
+    multiply = torch.mm
+
+    def one_wrong_element(*factors, out):
+        multiply(*factors, out=out)[0, 0] += 2
+        return out
+
+    with mock.patch.object(torch, "mm", one_wrong_element):
+        assert devices.measure(0).wrong == devices.PRODUCTS
+
+
 CASES = [
+    gpu_that_multiplies_wrongly_is_found,
     a_sum_that_is_over_is_not_undone_by_a_later_loss,
     a_loss_aborts_although_the_watcher_waits_for_the_driver,
     any_thread_may_abort_and_nothing_is_called_afterwards,
@@ -117,29 +130,3 @@ CASES = [
     *([torch_still_needs_our_own_way_to_connect] if torch.__version__ >= "2.16" else []),
     check_times_sums_and_loses_a_peer,
 ]
-
-
-def _aborted():
-    """Return the stand-in's library, and a communicator that is aborted."""
-    group = upstream.connect_nccl(dist.HashStore(), 0, 1, timeout=TIMEOUT, name="test", ranks=[])
-    communicator = ctypes.c_void_p(group._get_backend(torch.device("cuda"))._comm_ptr())
-    group.abort()
-    return ctypes.CDLL("libcuda.so.1"), communicator
-
-
-def second_abort():
-    library, communicator = _aborted()
-    library.ncclCommAbort(communicator)
-
-
-def poll_after_an_abort():
-    library, communicator = _aborted()
-    library.ncclCommGetAsyncError(communicator, ctypes.byref(ctypes.c_int()))
-
-
-def sum_after_an_abort():
-    library, communicator = _aborted()
-    library.ncclAllReduce(None, None, 0, 0, 0, communicator, None)
-
-
-FATAL = [second_abort, poll_after_an_abort, sum_after_an_abort]

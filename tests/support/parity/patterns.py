@@ -106,16 +106,6 @@ def wrapped_generator(config):
     return extended(config, _generator(generator))
 
 
-def generator_of_whole_steps(config):
-    def generator(self, data):
-        batches = _stock_generator(self, data)
-        while True:
-            note("generator_of_whole_steps")
-            yield from [next(batches) for _ in range(self.gradient_accumulation_steps)]
-
-    return extended(config, _generator(generator))
-
-
 def own_step_with_metrics(config):
     class OwnStep:
         def forward_backward_step(self, data):

@@ -154,11 +154,6 @@ class TrainingRun:
         """The newest start of a replica."""
         return [event for event in self.events(ReplicaStarted) if event.replica == replica][-1]
 
-    def kill_and_await_return(self, replica: int) -> ReplicaRejoined:
-        """Kill a replica's second rank, and wait until it has healed within its peers' window."""
-        kill(self.started(replica).pids[1])
-        return self.wait_for(ReplicaRejoined, lambda event: event.replica == replica)
-
     def lighthouse_pid(self) -> int:
         return self.events(LighthouseStarted)[-1].pid
 

@@ -3,25 +3,8 @@
 from __future__ import annotations
 
 import json
-import random
 
 from monarch_titan.control.events import BatchesCleared, BatchesSkipped, OuterStep, OutlierFound, ReplicaFailed, Step
-
-LETTERS = 31
-"""With its begin token, each document fills one sample of 32 tokens."""
-
-
-def write_documents(path, count, garbage=()):
-    """Write documents that a model learns in a few steps, and random ones with the numbers in ``garbage``.
-
-    Of two shards, each reads one half of the file.
-    """
-    dice = random.Random(0)
-    wide = [chr(code) for code in range(35, 100) if chr(code) != "\\"]  # JSON escapes none, so all rows have one size
-    letters = (wide if number in garbage else "ab" for number in range(count))
-    rows = (json.dumps({"text": "".join(dice.choices(each, k=LETTERS))}) for each in letters)
-    path.write_text("\n".join(rows) + "\n", encoding="utf-8")
-    return f"dataloader.dataset_path={path}"
 
 
 def outliers(run):

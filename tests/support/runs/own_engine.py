@@ -14,7 +14,6 @@ from torchtitan.training_engine import TrainingEngine
 from monarch_titan import MonarchTrainer
 from monarch_titan.options.sections import Base
 from monarch_titan.rank.tensors import local
-from monarch_titan.titan import moved_names
 from tests.integration import tiny
 from tests.support.runs import small
 
@@ -66,25 +65,6 @@ class OwnTrainer(MonarchTrainer):
     def load_state_dict(self, state_dict):
         super().load_state_dict(state_dict)
         self.total = state_dict["total"]
-
-
-class MixedPrecision(MonarchTrainer):
-    """Computes in bfloat16 on a CPU too, so that TorchTitan 0.5 stores frozen weights in it."""
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(MonarchTrainer.Config):
-        pass
-
-    class Engine(TrainingEngine):
-        def __init__(self, config, **arguments):
-            moved_names.write(config, "training.mixed_precision_param", "bfloat16")
-            super().__init__(config, **arguments)
-
-    engine_cls = Engine
-
-
-def mixed_precision():
-    return MixedPrecision.Config.based_on(small.llama3(), torchtitan=Base(module=__name__, config="mixed_precision"))
 
 
 def grain_loader(file="texts.jsonl"):

@@ -42,10 +42,6 @@ def _showing_words(config):
     return config
 
 
-def deepseek_v3_with_words():
-    return _showing_words(small.deepseek_v3())
-
-
 def deepseek_v3():
     return with_local_text(small.deepseek_v3())
 

@@ -25,7 +25,7 @@ from tests.support.checkpoints import save
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import CHECKPOINTS
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 SAVING = (CHECKPOINTS, "checkpoint.interval=4")
 
@@ -56,6 +56,7 @@ def files_of(folder):
 
 
 @pytest.mark.parametrize("text", READ_AT_A_START)
+@pytest.mark.not_in_ci
 def test_start_outlasts_a_short_error_and_a_lasting_one_changes_nothing(run, monkeypatch, text):
     run.train(*SAVING)
     run_ids = run.events(RunStarted, "run_id")

@@ -37,6 +37,7 @@ def test_lower_limit_of_an_abandoned_start_keeps_no_later_step():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("url", [(), ("checkpoint.folder=s3://runs/a",)], ids=["disk", "bucket"])
+@pytest.mark.last_case_in_ci
 def test_limit_that_is_lowered_in_the_runs_own_file_keeps_the_earlier_steps(run, bucket, url):
     run.train(*SAVING, *url, "checkpoint.keep_latest_k=0")
     config = run.folder / "config.toml"

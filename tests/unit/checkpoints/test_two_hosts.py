@@ -1,13 +1,13 @@
 """The places where two hosts meet in a run's folder. In each test, one host has looked before the other writes.
 
-These tests run on the imitation of NFS and, through tests/integration/test_real_nfs.py, on Linux's own. There they have
-no conftest.py, and importing torch would take 40 s.
+They run on the imitation of NFS.
 """
 
 import asyncio
 import json
 import shutil
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -28,9 +28,16 @@ from monarch_titan.launch.agents.leases import LeaseState, SessionLease
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.resume.run import SavedRun
 from monarch_titan.runtime import shared_files
+from tests.simulators.nfs.imitation import Imitation
 from tests.simulators.object_store import ObjectStore
 
-pytest_plugins = ["tests.support.file_systems.mounts"]
+
+@pytest.fixture
+def mounts(tmp_path):
+    """One folder as two hosts see it."""
+    (tmp_path / "server").mkdir()
+    with Imitation(tmp_path / "server") as imitation:
+        yield SimpleNamespace(a=imitation.mount(tmp_path / "a"), b=imitation.mount(tmp_path / "b"))
 
 
 def tick():

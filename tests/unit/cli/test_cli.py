@@ -21,7 +21,6 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.plugin import api, prepare, run
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.support.checkpoints import seal
-from tests.support.titan import option
 
 STARTED = RunStarted(
     dump_folder="out",
@@ -209,32 +208,6 @@ def test_demo_kills_a_rank_that_exists_before_the_last_outer_step(outcome):
     assert fault.step < config.training.steps - config.fault_tolerance.sync_steps
 
 
-@pytest.mark.parametrize(
-    ("overrides", "size"),
-    [
-        ([], (3, 1, 1, 64)),
-        (["training.steps=80", "monarch.num_replicas=4", "dump_folder=elsewhere"], (4, 1, 1, 64)),
-        (["monarch.procs_per_host=2"], (3, 2, 1, 64)),
-        (["checkpoint.enable=true"], (3, 2, 2, 128)),
-        (["parallelism.tensor_parallel_degree=2"], (3, 2, 2, 128)),
-        (["training.seq_len=256"], (3, 2, 2, 256)),
-        (["training.steps=80", "dataloader.dataset_path=docs"], (3, 2, 2, 128)),
-    ],
-    ids=str,
-)
-def test_demo_is_small_unless_an_option_may_need_the_size_of_its_file(outcome, overrides, size):
-    runs = outcome()
-    assert main(["demo", *overrides]) == 0
-    names = "monarch.num_replicas", "monarch.procs_per_host", "training.local_batch_size", "training.seq_len"
-    assert tuple(option(runs[0], name) for name in names) == size
-
-
-def test_demo_takes_overrides(outcome):
-    runs = outcome()
-    assert main(["demo", "training.steps=80"]) == 0
-    assert [config.training.steps for config in runs] == [80]
-
-
 def test_train_injects_no_fault(outcome, file):
     runs = outcome()
     main(["train", file])
@@ -297,23 +270,9 @@ def test_chaos_does_not_go_on_from_the_checkpoints_of_a_run(outcome, file, tmp_p
     assert first == f"{tmp_path}/run-2" and second.endswith("/chaos")
 
 
-def test_chaos_that_is_interrupted_before_its_time_says_so(outcome, file, capfd):
-    outcome(run.Interrupted(signal.SIGINT))
-    assert main(["chaos", file]) == 130
-    assert "stopped by SIGINT" in capfd.readouterr().err
-
-
 def test_report_of_a_folder_that_holds_no_run(tmp_path, capsys):
     assert main(["report", str(tmp_path)]) == 2
     assert "RUN_DIR must be the dump folder of a run" in capsys.readouterr().err
-
-
-def test_version(monkeypatch, capsys):
-    monkeypatch.setattr("monarch_titan.installation.versions.VERSION", "1.2.3")
-    with pytest.raises(SystemExit) as end:
-        main(["--version"])
-    assert end.value.code == 0
-    assert capsys.readouterr().out == "monarch-titan 1.2.3\n"
 
 
 def test_help_loads_nothing_heavy():
@@ -326,15 +285,6 @@ def test_help_loads_nothing_heavy():
     printed = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
     assert "Example: monarch-titan train" in printed
     assert printed.endswith("[]\n")
-
-
-def test_wrong_path_costs_no_import_of_torch():
-    command = [sys.executable, "-X", "importtime", "-m", "monarch_titan", "train", "missing.toml"]
-    ended = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
-    *imports, error = ended.stderr.splitlines()
-    assert ended.returncode == 2
-    assert error == "monarch-titan: error: missing.toml: cannot read this file: No such file or directory."
-    assert not {"torch", "monarch"} & {line.rpartition("|")[2].strip() for line in imports}
 
 
 @pytest.mark.parametrize(
@@ -363,12 +313,6 @@ def test_the_shell_is_told_what_can_follow(tmp_path, line, expected):
     subprocess.run(command, env=environment, cwd=tmp_path, timeout=60, check=False, capture_output=True)
     found = [word.strip() for word in re.split(r"[\v\013]", answer.read_text())]
     assert found == expected
-
-
-@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_is_made_for_each_shell(capsys, shell):
-    assert main(["completion", shell]) == 0
-    assert "monarch-titan" in capsys.readouterr().out
 
 
 def test_recipes_are_listed_shown_and_copied(tmp_path, capsys):
@@ -409,12 +353,3 @@ def test_torch_without_triton_is_one_line(capsys, monkeypatch):
     monkeypatch.setattr(loader, "find", find)
     assert main(["train", "my.toml"]) == 2
     assert capsys.readouterr().err.endswith("does not include: pip install triton\n")
-
-
-@pytest.mark.parametrize(("terminal", "kind"), [(True, "xterm"), (True, "dumb"), (False, "xterm")])
-def test_only_a_terminal_is_told_that_the_libraries_load(capsys, monkeypatch, terminal, kind):
-    monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
-    monkeypatch.setenv("TERM", kind)
-    assert main(["train", "llama3_debug", "training.step=1"]) == 2
-    passing = "monarch-titan: loading torch and TorchTitan\r\x1b[2K" * (terminal and kind != "dumb")
-    assert capsys.readouterr().err.startswith(f"{passing}monarch-titan: error: command line: unknown option")

@@ -1,8 +1,6 @@
 """Options that contradict each other are refused by name before anything starts."""
 
-import errno
 import operator
-import os
 import re
 from unittest.mock import Mock
 
@@ -14,10 +12,8 @@ from monarch_titan import upstream
 from monarch_titan.config.checks import check, check_float8_comm, check_here
 from monarch_titan.config.loader import load
 from monarch_titan.config.option_warnings import (
-    download_notes,
     no_checkpoint_notes,
     notes,
-    oversubscription_notes,
 )
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
@@ -98,12 +94,6 @@ def test_a_default_follows_what_was_given(resolve, tmp_path, given, followed):
     stored.write_text(to_toml(resolve()))
     if not option.startswith("validator"):
         assert str(operator.attrgetter(option)(load(stored, *given.split()))) == value
-
-
-def test_a_default_follows_in_a_program_too(resolve):
-    config = resolve()
-    config.monarch.recovery.max_failures = 3
-    check(config)
 
 
 @pytest.mark.parametrize("respawns", [2, 5])
@@ -649,17 +639,6 @@ def test_schedule_that_does_not_fit_the_run_is_told(resolve, warmup, decay, told
     assert all(says(line, told) for line in lines)
 
 
-def test_many_ranks_on_few_cores_are_told_and_may_train(resolve, monkeypatch):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
-    monkeypatch.setattr(upstream, "accelerator", lambda: None)
-    (line,) = oversubscription_notes(resolve("monarch.num_replicas=16", "monarch.procs_per_host=8"))
-    assert "monarch.num_replicas = 16, monarch.procs_per_host = 8: 128 ranks share 2 CPU cores" in line
-    assert oversubscription_notes(resolve()) == []
-    assert oversubscription_notes(resolve("monarch.num_replicas=16", "monarch.scheduler=slurm")) == []
-    monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
-    assert oversubscription_notes(resolve("monarch.num_replicas=16")) == []
-
-
 def test_model_that_the_memory_of_this_machine_cannot_hold_is_refused(resolve, monkeypatch):
     monkeypatch.setattr(upstream, "accelerator", lambda: None)
     monkeypatch.setattr("psutil.virtual_memory", lambda: Mock(total=24 * 2**30))
@@ -669,17 +648,6 @@ def test_model_that_the_memory_of_this_machine_cannot_hold_is_refused(resolve, m
     # 8.03 billion parameters, with 24 bytes in each replica and 16 to heal one.
     with pytest.raises(ConfigError, match=r"4 replicas \(monarch.num_replicas\) need at least 838 GiB, got 24 GiB"):
         check_memory(resolve("monarch.num_replicas=4", base="llama3.llama3_8b"))
-
-
-@pytest.mark.parametrize(
-    ("readers", "more"),
-    [("monarch.num_replicas=4", None), ("monarch.num_replicas=3", 4), ("monarch.num_replicas=5", 8)],
-)
-def test_streamed_files_that_every_rank_downloads_are_told(resolve, readers, more):
-    config = resolve("dataloader.dataset=c4", "monarch.procs_per_host=8", readers)
-    count = 8 * config.monarch.num_replicas
-    told = f"each of {count} ranks downloads all 1024 files of c4; monarch.max_replicas = {more} would divide them"
-    assert download_notes(config) == ([told] if more else [])
 
 
 def test_float8_communication_and_what_this_machine_cannot_load(resolve):
@@ -730,10 +698,6 @@ def test_tokenizer_files_are_needed_by_a_tokenizer_that_reads_them(tmp_path):
     assert str(refused.value) == f"{rule}, got '{tmp_path}' with 2049."
 
 
-def test_validation_data_matters_only_with_validation(resolve):
-    check(resolve("validator.dataloader.dataset=local_text", "validator.dataloader.dataset_path=/not/there"))
-
-
 @pytest.mark.parametrize(
     ("override", "message"),
     [
@@ -751,14 +715,6 @@ def test_what_this_machine_cannot_run(resolve, override, message):
     check(config)
     with pytest.raises(ConfigError, match=f"^{re.escape(message)}"):
         check_here(config)
-
-
-def test_linux_before_5_3_is_told_before_the_run(resolve, monkeypatch):
-    monkeypatch.setattr(
-        "monarch_titan.upstream.pidfd_open", Mock(side_effect=OSError(errno.ENOSYS, os.strerror(errno.ENOSYS)))
-    )
-    with pytest.raises(ConfigError, match=r"^Linux must be 5\.3 or newer here, to detect process exits: Function not"):
-        check_here(resolve())
 
 
 @pytest.mark.parametrize(

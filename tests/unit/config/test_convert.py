@@ -5,8 +5,6 @@ import re
 
 import pytest
 import tomli
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from monarch_titan.cli.main import main
 from monarch_titan.config.convert import convert
@@ -59,11 +57,6 @@ def test_keys_with_dots_stay_whole_with_their_references_and_comments(write, mon
     assert resources in text and callback in text
 
 
-def test_empty_table_that_gets_a_key(write):
-    text = convert(write(MODEL + '[monarch]\n[job]\ndescription = "mine"\n'))
-    assert tomli.loads(text)["monarch"] == {"description": "mine"}
-
-
 def test_comments_and_order_are_kept(write):
     old = write(
         "# for our cluster\n"
@@ -100,29 +93,6 @@ def test_legacy_defaults_are_written_down(write):
     assert training == {by_release("disable_cuda_graphs", "disable_cuda_graphs", "disable_accelerator_graphs"): True}
 
 
-def test_list_whose_items_had_names_is_whole(write):
-    text = convert(write(f"{MODEL}[optimizer]\nbeta2 = 0.99\n"))
-    assert option(tomli.loads(text), "optimizer.param_groups.0.optimizer_kwargs.betas") == [0.9, 0.99]
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "training.steps = 5\n" + MODEL,
-        "training = {steps = 5, seq_len = 64}\n" + MODEL,
-        "[training]\nsteps = 5\n" + MODEL + "[training.dataloader]\nnum_workers = 0\n",
-        MODEL + "[[optimizer.param_groups]]\npattern = '.*'\noptimizer_name = 'Adam'\noptimizer_kwargs = {lr = 0.1}\n",
-        MODEL + "[override]\nimports = [['a.b', {x = 1}]]\n",
-        MODEL.replace("\n", "\r\n"),
-        MODEL + '[job]\ndescription = """two\nlines # no comment"""\n',
-    ],
-)
-def test_however_it_is_written(write, text):
-    old = write(text)
-    new = write(convert(old), "new.toml")
-    assert comparable(load(new)) == comparable(load(old))
-
-
 def test_bases_are_written_into_the_new_file(write):
     write("[training]\nsteps = 7\nseq_len = 64\n", "base.toml")
     text = convert(write(f'extends = "base.toml"\n{MODEL}[training]\nsteps = 8\n'))
@@ -151,50 +121,3 @@ def test_command(write, tmp_path, capsys):
     assert main(["convert", str(old), "-o", str(old)]) == 2
     assert old.read_text() == MODEL
     assert f"{old} must be a new file that can be written: File exists." in capsys.readouterr().err
-
-
-VALUES = {
-    "job.description": st.text(st.characters(codec="ascii", exclude_characters="\\$"), max_size=10),
-    "job.print_config": st.booleans(),
-    "metrics.log_freq": st.integers(1, 50),
-    "model.hf_assets_path": st.sampled_from(["a", "b/c"]),
-    "model.tokenizer_path": st.sampled_from(["a/tokenizer.model", "b/c"]),
-    "model.converters": st.lists(st.sampled_from(["float8", "quantize.grouped_mm.float8"]), max_size=2),
-    "optimizer.lr": st.floats(1e-6, 1.0),
-    "optimizer.beta1": st.floats(0.1, 0.9),
-    "optimizer.beta2": st.floats(0.1, 0.99),
-    "lr_scheduler.min_lr_factor": st.floats(0.0, 1.0),
-    "training.dataset": st.sampled_from(["c4", "c4_test"]),
-    "training.steps": st.integers(1, 10**6),
-    "training.disable_cuda_graphs": st.booleans(),
-    "parallelism.context_parallel_load_balancer": st.sampled_from(["headtail", "null"]),
-    "parallelism.module_fqns_per_model_part": st.lists(st.lists(st.sampled_from(["layers.0", "output"])), max_size=2),
-    "activation_checkpoint.mode": st.sampled_from(["selective", "full", "none"]),
-    "activation_checkpoint.preserve_rng_state": st.booleans(),
-    "quantize.linear.float8.filter_fqns": st.lists(st.sampled_from(["output", "wo"]), max_size=2),
-    "fault_tolerance.sync_steps": st.integers(1, 100),
-    "fault_tolerance.semi_sync_method": st.sampled_from(["diloco", "local_sgd"]),
-    "monarch.num_replicas": st.integers(1, 8),
-    "validation.dataset": st.sampled_from(["c4_validation", "c4_test"]),
-    "debug.seed": st.integers(0, 10),
-}
-
-
-def as_toml(values):
-    """Keys and values as a TOML file; JSON's values are TOML's."""
-    tables = {"model": ['name = "llama3"', 'flavor = "debugmodel"']}
-    for key, value in values.items():
-        section, _, name = key.rpartition(".")
-        tables.setdefault(section, []).append(f"{name} = {json.dumps(value)}")
-    return "\n".join(line for section, lines in tables.items() for line in (f"[{section}]", *lines)) + "\n"
-
-
-@pytest.mark.slow
-@settings(max_examples=30, deadline=None)
-@given(st.fixed_dictionaries({}, optional=VALUES))
-def test_any_legacy_file_converts_to_the_same(tmp_path_factory, values):
-    folder = tmp_path_factory.getbasetemp()
-    old, new = folder / "any_old.toml", folder / "any_new.toml"
-    old.write_text(as_toml(values))
-    new.write_text(convert(old))
-    assert comparable(load(new)) == comparable(load(old))

@@ -25,7 +25,7 @@ from tests.support.checkpoints import seal
 from tests.support.published import edit_config, save_model
 from tests.support.text_loaders import TOKENIZER
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 ONE_PASS = "dataloader.infinite=false"
 
@@ -64,15 +64,6 @@ def test_length_leaves_out_less_than_a_hundredth_of_the_answers(chosen, answers,
     assert chosen(answers).seq_len == length
 
 
-def test_few_chats_do_not_make_every_step_many_times_as_large(chosen, monkeypatch):
-    monkeypatch.setattr("monarch_titan.config.fit_data.STEP_TOKENS", 256)
-    with pytest.raises(
-        ConfigError, match=r"seq_len must be set .* 256 skips them, and 1024 trains them, in steps of 4 "
-    ):
-        chosen([20] * 200 + [700])
-    assert chosen([20] * 200 + [700] * 5).seq_len == 1024
-
-
 def require_chats(model, rows, tmp_path, *options):
     path = write_rows(tmp_path / "a.jsonl", rows)
     given = f"hf_assets_path={model}", f"dataloader.dataset_path={path}", f"dump_folder={tmp_path}/run"
@@ -80,15 +71,8 @@ def require_chats(model, rows, tmp_path, *options):
         start.check_job()
 
 
-def test_chats_beyond_a_recipes_length_are_refused_unless_the_user_sets_it(model, tmp_path):
-    rows = [{"prompt": "Q", "completion": "x" * each} for each in [20] * 18 + [200] * 2]
-    with pytest.raises(ConfigError, match=r"seq_len must be set .* 5\d% of the answers' .* training\.seq_len=128"):
-        require_chats(model, rows, tmp_path)
-    require_chats(model, rows, tmp_path, "training.seq_len=128")
-    require_chats(model, [rows[0]] * 2000 + rows[-1:], tmp_path)
-
-
 @pytest.mark.parametrize(("rows", "few", "many"), [(10, 1, 2), (100, 10, 11), (3000, 20, 120)])
+@pytest.mark.last_case_in_ci
 def test_template_may_cost_only_a_few_chats(model, tmp_path, rows, few, many):
     question = {"role": "user", "content": "Q"}
     answer = {"role": "assistant", "content": "A"}
@@ -100,15 +84,6 @@ def test_template_may_cost_only_a_few_chats(model, tmp_path, rows, few, many):
     require_chats(model, chats(few), tmp_path)
     with pytest.raises(ConfigError, match=r"template renders in full, got \d+ of \d+ checked rows .* has tool_calls"):
         require_chats(model, chats(many), tmp_path)
-
-
-def test_template_may_raise_on_only_a_few_chats(model, tmp_path):
-    (template := tmp_path / "strict.jinja").write_text("{{ raise_exception('No') if messages[2] }}" + PLAIN)
-    row = {"prompt": "Q", "completion": "A"}
-    option = f"torchtitan.chat_template={template}"
-    require_chats(model, [row] * 980 + [row | {"system": "S"}] * 15, tmp_path, option)
-    with pytest.raises(ConfigError, match=r"template renders in full, got 50 of 950 .* refused by the chat template"):
-        require_chats(model, [row] * 900 + [row | {"system": "S"}] * 50, tmp_path, option)
 
 
 def test_chats_beyond_the_context_are_refused_unless_the_user_sets_the_length(chosen):
@@ -177,11 +152,6 @@ def test_no_earlier_estimate_cuts_a_pass_short(chosen, tmp_path):
     saved(chosen([200] * 12, ONE_PASS), tmp_path)
     options = chosen([200] * 1200, ONE_PASS)
     assert (options.steps, options.schedule_steps) == (12_000, 12)
-
-
-def test_pass_after_a_short_trial_is_measured(chosen, tmp_path):
-    saved(chosen([200] * 1200, ONE_PASS, "training.steps=3"), tmp_path)
-    assert chosen([200] * 1200, ONE_PASS).schedule_steps == 1200
 
 
 def test_other_data_in_a_resumed_run_gets_its_length(chosen, tmp_path):

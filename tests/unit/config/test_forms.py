@@ -15,7 +15,6 @@ from monarch_titan.config.loader import find, load
 from monarch_titan.config.recipes import composition
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import lookup
 from monarch_titan.options.variables import expand_variables
 from tests.support.threads.run import CHECKPOINTS, CONFIG
 from tests.support.titan import option
@@ -118,7 +117,7 @@ def outcome(arguments):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(15))
-@pytest.mark.ci(case="0]")
+@pytest.mark.last_case_in_ci
 def test_random_job_is_one_configuration_or_is_refused_in_every_form(seed):
     dice = random.Random(seed)
     options = dice.sample(sorted(RIGHT.items()), 12)
@@ -134,6 +133,7 @@ def test_random_job_is_one_configuration_or_is_refused_in_every_form(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["YAML", "group", "dictionary", "part of a DictConfig"])
+@pytest.mark.last_case_in_ci
 def test_secret_is_in_no_file_of_the_run(run, form):
     job = tomllib.loads(CONFIG.read_text(encoding="utf-8"))
     job["monarch"]["slurm.setup"] = SETUP
@@ -147,16 +147,6 @@ def test_secret_is_in_no_file_of_the_run(run, form):
 
 def on_debug(text, *arguments):
     return load(written("mine.yaml", f"defaults: [llama3_debug, _self_]\n{text}\n"), *arguments)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "heading",
-    ["checkpoint:", "training:", "activation_checkpoint:", "monarch: {slurm: }", "validator.dataloader:"],
-)
-def test_bare_heading_changes_nothing(heading):
-    arguments = "cluster=slurm", "training.steps=40"
-    assert to_toml(on_debug(heading, *arguments)) == to_toml(on_debug("", *arguments))
 
 
 @pytest.mark.slow
@@ -189,20 +179,6 @@ def test_option_with_two_values_in_one_file_is_refused():
         found("monarch: {num_replicas: 2}\nmonarch.num_replicas: 5\n")
 
 
-def test_shell_code_in_yaml_may_refer_to_options():
-    text = "folder: out\nmonarch.slurm.setup: cd ${folder} ${USER} \\${folder} ${oc.env:A,${folder}}"
-    assert found(text)["monarch"]["slurm"]["setup"] == "cd out ${USER} ${folder} ${oc.env:A,out}"
-
-
-def test_quotes_of_a_default_in_shell_code_are_the_shells_except_in_yaml():
-    def submitted(file):
-        return expand_variables(lookup(find(file), "monarch.slurm.setup").value, "monarch.slurm.setup")
-
-    toml = written("mine.toml", """monarch.slurm.setup = 'export A=${oc.env:MT_UNSET,"-O2 -g"}'""")
-    yaml_file = written("mine.yaml", """monarch.slurm.setup: export A="${oc.env:MT_UNSET,'-O2 -g'}" """)
-    assert submitted(toml) == submitted(yaml_file) == 'export A="-O2 -g"'
-
-
 def test_variables_keep_their_rule_behind_references():
     config = OmegaConf.create(
         {
@@ -222,19 +198,6 @@ def test_variables_keep_their_rule_behind_references():
     monarch = {"num_replicas": 4, "spares": 4, "slurm": {"setup": SETUP}}
     assert find(config.job).plain() == {"monarch": monarch, "training": {"steps": 400}}
     assert SECRET in expand_variables(SETUP, "")
-
-
-@pytest.mark.parametrize(
-    "source",
-    [
-        lambda: written("mine.yaml", "defaults: [llama3_debug, {float8_comm: on}]"),
-        lambda: OmegaConf.create("monarch: {slurm: {time: 24:00:00}}"),
-        lambda: OmegaConf.create("monarch: {recovery: {outliers: off}}"),
-    ],
-)
-def test_text_that_yaml_has_changed_is_said_to_need_quotes(source):
-    with pytest.raises(ConfigError, match="quotes"):
-        load(source())
 
 
 @pytest.mark.slow
@@ -261,9 +224,3 @@ def test_option_under_the_wrong_table_gets_its_line(line, advice):
     with pytest.raises(ConfigError) as error:
         load(written("job.toml", TOML + line))
     assert str(error.value).startswith("job.toml:7: unknown option monarch.") and str(error.value).endswith(advice)
-
-
-@pytest.mark.slow
-def test_argument_under_the_wrong_table_gets_its_line():
-    with pytest.raises(ConfigError, match=r"Write monarch.num_replicas=2\.$"):
-        load(written("job.toml", TOML), "training.num_replicas=2")

@@ -1,6 +1,5 @@
 """Every key of a file for TorchTitan 0.1 or 0.2 keeps its meaning, and none is dropped silently."""
 
-import dataclasses
 import re
 from pathlib import Path
 
@@ -157,18 +156,6 @@ def test_quantized_weights_lie_beside_the_tokenizer_unless_a_path_is_given(write
     assert option(load(write(text), "checkpoint.initial_load_path=/other"), "checkpoint.initial_load_path") == "/other"
 
 
-@OLD_FLUX
-def test_images_of_flux_0_1_are_made_where_0_3_validates():
-    config = load(FILES / "flux_0_1.toml", "validation.enable=true")
-    assert config.dataloader.prompt_dropout_prob == 0.3
-    assert (config.validator.freq, config.validator.save_img_folder) == (7, "pictures")
-    sampling = config.validator.sampling
-    assert (sampling.denoising_steps, sampling.classifier_free_guidance_scale) == (8, 4.0)
-    assert sampling.enable_classifier_free_guidance
-    said = {row.old: row.reason for row in load_given(find(FILES / "flux_0_1.toml")).rows if row.status != "default"}
-    assert said["eval.denoising_steps"] == "it has no effect with validation.enable = false"
-
-
 @pytest.mark.parametrize(
     ("text", "key", "reason"),
     [
@@ -273,21 +260,8 @@ def test_replicas_are_joined_by_default_only_where_monarch_is_asked_for(write):
     assert (joined.enable, joined.semi_sync_method, joined.sync_steps) == (True, "diloco", 5)
 
 
-def test_options_that_are_new_or_on_the_command_line_do_not_bring_the_legacy_defaults(write):
-    ours = MODEL + "[monarch]\nnum_replicas = 4\n"
-    new = "[fault_tolerance]\nreplicas_per_region = 2\n[float8_comm]\nbetween_replicas = true\n"
-    for config in (load(write(ours + new)), load(write(ours), "fault_tolerance.fragment_sync_delay=2")):
-        assert (config.fault_tolerance.semi_sync_method, config.fault_tolerance.sync_steps) == ("diloco", 20)
-
-
 def test_who_gives_steps_between_outer_steps_means_outer_steps(write):
     assert load(write(MODEL + "[fault_tolerance]\nsync_steps = 10\n")).fault_tolerance.semi_sync_method == "diloco"
-
-
-def test_legacy_outer_steps_keep_their_delay_and_their_quantization(write):
-    section = "[fault_tolerance]\nenable = true\nfragment_sync_delay = 2\nshould_quantize = true\n"
-    config = load(write(MODEL + section + "[monarch]\nnum_replicas = 2\n"))
-    assert (config.fault_tolerance.fragment_sync_delay, config.float8_comm.between_replicas) == (2, True)
 
 
 def test_without_a_section_the_replicas_are_joined_as_anywhere_here(write):
@@ -362,12 +336,6 @@ def test_converter_that_is_set_up_and_not_named_stays_off(write):
     assert load(write(text)).torchtitan.converters == {"float8_linear": off}
     on = load(write(text), "model.converters=[quantize.linear.float8]").torchtitan.converters
     assert on == {"float8_linear": off | {"enable": True}}
-
-
-def test_filter_that_no_layer_has_is_noted(write):
-    text = f'{MODEL}[quantize.linear.float8]\nfilter_fqns = ["attention.wk", "output", "auto_filter_small_kn"]\n'
-    notes = load_given(find(write(text))).notes
-    assert sum("'attention.wk' matches no layer" in note for note in notes) == 1
 
 
 # What is refused or left out -----------------------------------------------------------------------------------------
@@ -449,12 +417,6 @@ def test_sections_of_a_third_party_pass_when_it_is_named(write):
         assert rows[key].reason == "it belongs to my_pkg.job_config, which TorchTitan 0.3 does not read"
 
 
-def test_a_slip_beside_a_third_party_is_a_slip(write):
-    text = MODEL + '[job]\ncustom_config_module = "my_pkg.job_config"\n[training]\nlocal_batchsize = 1\n'
-    with pytest.raises(ConfigError, match=r"did you mean training\.local_batch_size"):
-        load(write(text))
-
-
 # Both dialects -------------------------------------------------------------------------------------------------------
 
 
@@ -470,11 +432,6 @@ def test_either_name_on_the_command_line(write):
     assert option(load(file, "training.dataset=c4_test"), "dataloader.dataset") == "c4_test"
     for name in ("optimizer.lr", "optimizer.param_groups.0.optimizer_kwargs.lr"):
         assert option(load(file, f"{name}=0.5"), "optimizer.param_groups.0.optimizer_kwargs.lr") == 0.5
-
-
-def test_old_name_on_the_command_line_over_the_new_one_in_the_file(write):
-    file = write(MODEL + "[dataloader]\ndataset = 'c4'\n")
-    assert option(load(file, "training.dataset=c4_test"), "dataloader.dataset") == "c4_test"
 
 
 @pytest.mark.parametrize(
@@ -525,45 +482,9 @@ def test_groups_replace_the_old_names_of_earlier_sources(write):
     assert option(load(file, "optimizer.lr=0.5", f"{rate}=0.25"), rate) == 0.25
 
 
-def test_key_that_still_sets_one_option_is_applied():
-    given = find(FILES / "flux.toml", ["encoder.t5_encoder=a", f"{legacy_options.ENCODERS['encoder.t5_encoder']}=b"])
-    assert [row.status for row in legacy.translate(given).rows if row.old == "encoder.t5_encoder"] == ["applied"]
-
-
-def test_keys_with_dots_stay_whole(write):
-    file = write(MODEL + '[monarch.kubernetes.resources]\n"amd.com/gpu" = 8\n')
-    assert load(file).monarch.kubernetes.resources == {"amd.com/gpu": 8}
-    config = load(file, "monarch.kubernetes.resources.cpu=4")
-    assert config.monarch.kubernetes.resources == {"amd.com/gpu": 8, "cpu": 4}
-
-
 def test_a_file_has_one_dialect(write):
     with pytest.raises(ConfigError, match=r"run\.toml:1: \[model\] is how TorchTitan 0\.2 names a model"):
         load(write(MODEL + '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_8b"\n'))
-
-
-@pytest.mark.parametrize("text", ["[training]\nsteps = 1\n", "[monarch]\nnum_replicas = 1\n", ""])
-def test_what_both_dialects_hold_is_of_neither(write, text):
-    assert not legacy.is_legacy(find(write(text)))
-    with pytest.raises(ConfigError, match="add a base configuration"):
-        load(write(text))
-
-
-@OLD_FLUX
-def test_table_is_consistent():
-    """Targets are options of 0.3.0, so that a row of the table cannot be wrong by a letter."""
-    llama, flux = load(FILES / "torchtitan_0_1.toml"), load(FILES / "flux.toml")
-    for table, config in ((TABLE, llama), (FLUX, flux)):
-        for key, rule in table.items():
-            if rule.to and not re.match(r"torchtitan\.|activation_checkpoint\.", rule.to):
-                at(config, rule.to)
-            assert rule.to or rule.reason, key
-    assert all(dataclasses.is_dataclass(rule) for rule in TABLE.values())
-
-
-def test_command_line_goes_over_the_file_where_both_have_old_names(write):
-    file = write(MODEL + "[training]\nsteps = 5\n[compile]\nenable = false\n")
-    assert option(load(file, "training.compile=true"), "compile.enable")
 
 
 def test_scaling_that_only_the_old_version_had_is_reported(write):

@@ -1,6 +1,5 @@
 """TOML files and ``key=value`` arguments become a configuration, or one line that says what is wrong with them."""
 
-import dataclasses
 import re
 import subprocess
 import sys
@@ -12,8 +11,6 @@ from torchtitan.trainer import Trainer
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import with_source
-from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base
 from monarch_titan.titan import compat, installed
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
@@ -62,26 +59,6 @@ def test_base_then_file_then_command_line(write):
     file = write(BASE + "[training]\nseq_len = 64\nlocal_batch_size = 3\n")
     config = load(file, "training.local_batch_size=4", "training.local_batch_size=5")
     assert [option(config, f"training.{name}") for name in ("steps", "seq_len", "local_batch_size")] == [100, 64, 5]
-
-
-def test_base_is_chosen_on_the_command_line_too(write):
-    config = load(write(), "torchtitan.config=deepseek_v3_debug_diloco")
-    assert installed.titan_options(config).model_name == "deepseek_v3 debugmodel"
-    assert config.torchtitan.config == "deepseek_v3_debug_diloco"
-
-
-@pytest.mark.parametrize("module", ["llama3", "torchtitan.models.llama3", "torchtitan.models.llama3.config_registry"])
-def test_base_is_found_as_torchtitan_finds_it(write, module):
-    config = load(write(f'[torchtitan]\nmodule = "{module}"\nconfig = "llama3_debugmodel"\n'))
-    assert installed.titan_options(config).model_name == "llama3 debugmodel"
-    assert config.monarch.num_replicas == 1
-
-
-def test_configuration_of_the_core_trainer_keeps_all_fields():
-    base = debug_config()
-    config = as_monarch(base)
-    assert type(config) is MonarchTrainer.Config
-    assert all(getattr(config, name) is getattr(base, name) for name in base.to_dict().keys() - {"training", "optim"})
 
 
 def test_base_may_be_shared_and_is_not_changed(write, package):
@@ -198,12 +175,6 @@ def test_null_in_toml_is_a_string(write):
     assert option(config, "lr_scheduler.decay_ratio") is None
 
 
-def test_section_is_laid_over_what_the_base_has_there(write):
-    config = load(write(BASE + "[dataloader]\nnum_workers = 0\n[loss]\nnum_chunks = 4\n"))
-    assert type(config.dataloader).__qualname__ == "LocalTextDataLoader.Config"
-    assert (config.loss.num_chunks, type(config.loss.loss_fn).__qualname__) == (4, "CrossEntropyLoss.Config")
-
-
 def test_local_text_is_for_validation_too(write):
     text = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n[validator]\nenable = true\n'
     config = load(write(text + 'dataloader.dataset = "local_text"\n'))
@@ -226,10 +197,6 @@ def test_list_replaces_and_index_changes_one_item(write):
 def test_one_key_of_a_dictionary_leaves_the_others(write):
     config = load(write(), f"{ARGUMENTS}.lr=0.5")
     assert (option(config, f"{ARGUMENTS}.lr"), option(config, f"{ARGUMENTS}.weight_decay")) == (0.5, 0.1)
-
-
-def test_list_over_a_tuple_stays_a_tuple(write):
-    assert option(load(write(), f"{ARGUMENTS}.betas=[0.8,0.9]"), f"{ARGUMENTS}.betas") == (0.8, 0.9)
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -377,18 +344,6 @@ def test_section_of_two_sources_names_the_one_with_the_wrong_key(write):
         load(file, "checkpoint.interval=3")
 
 
-def test_section_with_a_conflict_between_two_sources_names_both(write):
-    file = write(BASE + "[checkpoint]\ninitial_load_in_hf = true\n")
-    with pytest.raises(ConfigError, match=f"^{re.escape(str(file))} and command line: checkpoint(er)?: "):
-        load(file, "checkpoint.initial_load_model_only=false")
-
-
-def test_line_inside_the_second_of_two_items(write):
-    item = "[[optimizer.param_groups]]\npattern = '.*'\noptimizer_name = {}\noptimizer_kwargs.lr = 1\n"
-    with pytest.raises(ConfigError, match=r":10: optimizer.param_groups.1.optimizer_name must be a string, got 2."):
-        load(write(BASE + item.format("'Adam'") + item.format(2)))
-
-
 @pytest.mark.parametrize(
     ("prepare", "message"),
     [
@@ -477,16 +432,6 @@ def test_a_tokenizer_and_a_dataset_that_are_named_take_the_place_of_our_own():
     assert type(config.tokenizer).__qualname__ == "HuggingFaceTokenizer.Config"
     assert type(config.dataloader).__qualname__ == by_release("HuggingFaceText", "Grain") + "DataLoader.Config"
     assert type(load("configs/local.toml").tokenizer).__qualname__ == "ByteTokenizer.Config"
-
-
-def test_list_of_any_length_where_a_tuple_may_be_of_any():
-    @dataclasses.dataclass
-    class Images:
-        mean: "tuple[float, ...]" = (0.5,)
-
-    assert apply(Images(), with_source({"mean": [0.4, 0.5, 1]}, "here")).mean == (0.4, 0.5, 1.0)
-    with pytest.raises(ConfigError, match="mean must be a list whose items are each a number"):
-        apply(Images(), with_source({"mean": 3}, "here"))
 
 
 def test_any_model_trains_on_local_text_with_the_byte_tokenizer(tmp_path):

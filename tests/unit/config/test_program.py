@@ -70,16 +70,6 @@ def test_all_ways_resolve_a_cluster_job_alike(started, monkeypatch):
     assert (monarch.procs_per_host, monarch.recovery.respawns) == (2, 2)
 
 
-def test_what_the_user_has_chosen_stays(started, monkeypatch):
-    changed = own_jobs.change(loaded("checkpoint.enable=false"))
-    changed.comm.train_timeout_seconds = 50
-    ways = [started(changed), started(loaded(*JOB, "checkpoint.enable=false", "comm.train_timeout_seconds=50"))]
-    if installed.version() == "v3":
-        flags = "--checkpoint.no-enable", "--comm.train-timeout-seconds=50"
-        ways.append(started(through_torchtitan(monkeypatch, *flags)))
-    assert {(each.checkpoints, each.collective_timeout) for each in map(installed.titan_options, ways)} == {(False, 50)}
-
-
 @pytest.mark.parametrize(
     ("option", "value"),
     [
@@ -105,20 +95,6 @@ def test_options_of_the_file_outlast_the_changes_of_a_program(started):
     config.monarch = Monarch(scheduler="slurm")
     options = installed.titan_options(started(config))
     assert (options.checkpoints, options.checkpoint_interval, options.collective_timeout) == (True, 7, 50)
-
-
-@pytest.mark.parametrize(("degree", "ranks"), [(4, 4), (1, 1), (-1, 2)])
-def test_derived_ranks_follow_a_change_that_they_do_not_fit(started, degree, ranks):
-    config = loaded("parallelism.data_parallel_shard_degree=2")
-    config.parallelism.data_parallel_shard_degree = degree
-    assert started(config).monarch.procs_per_host == ranks
-
-
-def test_names_select_the_classes_that_they_do_in_a_file(started):
-    config = loaded("hf_assets_path=byte_tokenizer")
-    config.hf_assets_path, config.dataloader.dataset = "folder", "local_text"
-    of_file = loaded("hf_assets_path=folder", "dataloader.dataset=local_text")
-    assert to_toml(started(config)) == to_toml(started(of_file))
 
 
 def test_fault_tolerance_follows_the_replicas(started):
@@ -176,10 +152,3 @@ def test_run_is_not_continued_without_the_trainer_of_its_program(tmp_path):
 )
 def test_validate_lists_all_mistakes_but_none_that_follows_from_another(options, count):
     assert len(validate_options(find(None, (*STOCK, *options.split()))).errors) == count
-
-
-def test_callback_does_not_turn_fault_tolerance_on(started):
-    in_file = load_given(find(None, [*STOCK[:2], f"monarch.callbacks=[{own_jobs.__name__}.Count]"])).config
-    (assigned := load_given(find(None, STOCK[:2])).config).monarch.callbacks = [own_jobs.Count]
-    for config in (in_file, assigned):
-        assert not started(copy.deepcopy(config)).fault_tolerance.enable

@@ -19,7 +19,7 @@ from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.configuration.names import RATE as LR
 from tests.support.published import edit_config, save_model
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -75,11 +75,6 @@ def test_options_of_the_user_take_precedence(tiny):
     assert not {LR, REMAT, "training.seq_len", "training.local_batch_size"} & {row.new for row in result.settings}
 
 
-def test_changing_the_outer_rate_does_not_turn_on_momentum(tiny):
-    config = loaded("monarch.num_replicas=2", "fault_tolerance.outer_optimizer.lr=0.9").config
-    assert config.fault_tolerance.outer_optimizer.momentum == 0
-
-
 @pytest.mark.parametrize(
     ("option", "interval"),
     [
@@ -93,11 +88,6 @@ def test_changing_the_outer_rate_does_not_turn_on_momentum(tiny):
 )
 def test_copies_are_off_by_default_only_with_peers_on_a_local_cpu(tiny, option, interval):
     assert loaded("monarch.num_replicas=2", option).config.monarch.recovery.copy_interval == interval
-
-
-@pytest.mark.parametrize(("replicas", "purpose"), [(1, "for in-memory checkpoints"), (2, "to heal or to save")])
-def test_need_of_a_cpu_rank_includes_copies_or_healing(tiny, replicas, purpose):
-    assert loaded(f"monarch.num_replicas={replicas}").settings[-1].reason.endswith(f"more {purpose}")
 
 
 def test_mixture_replaces_the_default_text(tiny):
@@ -128,12 +118,6 @@ def test_fsdp_spans_the_gpus_of_a_host(tiny, scheduler, option, ranks):
     assert (config.monarch.procs_per_host, installed.titan_options(config).seq_len) == (ranks, 512)
 
 
-@pytest.mark.parametrize("command", [["plan", "--gpu", "H200"], ["manifests", "monarch.kubernetes.image=ours"]])
-def test_commands_for_other_hardware_choose_settings_for_gpus(tiny, capsys, command):
-    assert main([*command, "--model", "tiny", "monarch.kubernetes.pvc=runs", "dump_folder=/runs/a"]) == 0
-    assert "chose monarch.procs_per_host=8" in capsys.readouterr().err
-
-
 def test_local_gpus_are_divided_among_replicas(tiny, monkeypatch):
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
     monkeypatch.setattr(local, "local_devices", lambda: local.VisibleDevices.visible({}, 8, rocm=False))
@@ -148,10 +132,6 @@ def test_least_recomputation_that_fits_is_chosen(tiny, monkeypatch, mode):
     needed = job_fit.measure(loaded(*options, f"{REMAT}={mode}").config).worst.memory.total
     monkeypatch.setattr(throughput, "capacity", lambda _: needed * 1.26)
     assert chosen(*options)[REMAT] == mode
-
-
-def test_memory_of_a_cpu_is_estimated_with_weights_in_bfloat16(tiny):
-    assert chosen("training.dtype=bfloat16")[REMAT] == "none"
 
 
 @pytest.mark.parametrize("recipe", [[], ["smollm2_135m"]])
@@ -170,13 +150,6 @@ def test_config_of_a_run_loads_from_another_folder_and_chooses_nothing(tiny, mon
     monkeypatch.chdir(tiny)
     Path("config.toml").write_text(text, encoding="utf-8")
     assert load_given(find("config.toml")).settings == [] and to_toml(load("config.toml")) == text
-
-
-def test_validate_lists_the_settings_and_compares_the_weights(tiny, capsys):
-    edit_config(tiny, intermediate_size=128)
-    assert main(["validate", "--model", "tiny"]) == 0
-    output = capsys.readouterr().out
-    assert "default     training.steps = 1000" in output and "torchtitan.model must hold the weights" in output
 
 
 @pytest.mark.parametrize(

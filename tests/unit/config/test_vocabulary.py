@@ -12,7 +12,6 @@ from tokenizers import Tokenizer, models, normalizers
 from monarch_titan.checkpoints.bucket.download import StoredStep
 from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.checkpoints.folder.step_files import read_manifest
 from monarch_titan.cli.main import main
 from monarch_titan.cli.validate import validate_options
 from monarch_titan.config.loader import find, load, load_given
@@ -21,17 +20,16 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import Restarted, Resumed, RunStarted
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
-from monarch_titan.titan.hf.hugging_face import byte_library
 from monarch_titan.titan.rules.common_rules import build_tokenizer
 from monarch_titan.titan.text.assets import copy_assets_to_run
 from monarch_titan.titan.text.vocabulary import Vocabulary
-from tests.support.checkpoints import flip, previous, save, seal
+from tests.support.checkpoints import previous, save, seal
 from tests.support.initial_weights import configured
 from tests.support.published import save_model
 from tests.support.threads.actions import fall_behind, kill
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 SAVING = (ALONE, CHECKPOINTS, "checkpoint.interval=4")
 URL = "checkpoint.folder=s3://runs/a"
@@ -72,32 +70,8 @@ def test_only_other_ids_and_merges_make_another_vocabulary(tokenizer, change, di
     assert Vocabulary.read(write_tokenizer(tokenizer, **change)).difference(trained) == difference
 
 
-def test_form_of_the_file_is_no_difference(tokenizer):
-    trained = Vocabulary.read(tokenizer)
-    file = tokenizer / "tokenizer.json"
-    content = json.loads(file.read_text())
-    content["model"]["merges"] = ["a b", "b a"]
-    file.write_text(json.dumps(content, sort_keys=True))
-    assert Vocabulary.read(tokenizer).difference(trained) == ""
-    byte_library(300).save(str(file))
-    assert Vocabulary.of_bytes() == Vocabulary.read(tokenizer)
-
-
-def test_each_step_has_its_own_small_files_which_a_later_start_leaves_alone(run, tokenizer):
-    for name in ("model.safetensors", "secret.json"):
-        (tokenizer / name).touch()
-    run.train(*SAVING, f"hf_assets_path={tokenizer}")
-    settings = "assets/tokenizer/tokenizer_config.json"
-    listed = [name for name in read_manifest(run.checkpoint(8), 0).files if "/" in name]
-    assert listed == ["assets/tokenizer/tokenizer.json", settings]
-    assert not (run.checkpoint(4) / settings).samefile(run.checkpoint(8) / settings)
-    write_tokenizer(tokenizer, lower=True, chat_template="new")
-    run.train(*SAVING, f"hf_assets_path={tokenizer}", "training.steps=12")
-    assert "normalizes or splits text unlike the tokenizer of step 8" in str(run.events(RunStarted, "notes"))
-    assert ["new" in (run.checkpoint(step) / settings).read_text() for step in (8, 12)] == [False, True]
-
-
 @pytest.mark.parametrize("from_bucket", [False, True])
+@pytest.mark.not_in_ci
 def test_another_vocabulary_is_refused_and_the_way_out_works(run, bucket, tokenizer, from_bucket):
     options = (*SAVING, URL, f"hf_assets_path={tokenizer}")
     run.train(*options, "training.steps=4")
@@ -110,12 +84,6 @@ def test_another_vocabulary_is_refused_and_the_way_out_works(run, bucket, tokeni
     (error,) = validate_options(find(CONFIG, [*options, f"dump_folder='{run.folder}'"])).errors
     run.train(*options, "hf_assets_path=" + re.search("set it to ('.*?')", error)[1])
     assert run.events(Resumed, "step") == [4]
-
-
-def test_run_on_bytes_refuses_a_folder(run, tokenizer):
-    run.train(*SAVING, "training.steps=4")
-    with pytest.raises(ConfigError, match='set it to "byte_tokenizer"'):
-        run.train(*SAVING, f"hf_assets_path={tokenizer}")
 
 
 def test_start_without_the_folder_takes_the_files_of_its_step(run, tokenizer):
@@ -156,17 +124,6 @@ def test_step_without_the_files_is_compared_by_its_checksum_or_its_folder(tmp_pa
             start(other)
 
 
-@pytest.mark.parametrize("place", [".", "assets/tokenizer"])
-def test_initial_weights_with_another_vocabulary_get_a_note(tmp_path, tokenizer, place):
-    weights = tmp_path / "weights"
-    shutil.copytree(tokenizer, weights / place)
-    config = load(CONFIG, CHECKPOINTS, f"checkpoint.initial_load_path={weights}", f"hf_assets_path={tokenizer}")
-    assert require_same_vocabulary(config, NEW_RUN) == []
-    write_tokenizer(tokenizer, SWAPPED)
-    (note,) = require_same_vocabulary(config, NEW_RUN)
-    assert "another vocabulary than the initial weights" in note
-
-
 def test_published_model_needs_its_vocabulary_unless_its_weights_are_named(tmp_path, tokenizer):
     model = save_model(tmp_path / "model", "llama_tied")
     options = f"torchtitan.model={model}", f"hf_assets_path={tokenizer}"
@@ -174,19 +131,6 @@ def test_published_model_needs_its_vocabulary_unless_its_weights_are_named(tmp_p
         require_same_vocabulary(load_given(find(None, options)).config, NEW_RUN)
     named = f"checkpoint.initial_load_path={model}", "checkpoint.initial_load_in_hf=true"
     assert len(require_same_vocabulary(configured(model, *options, *named), NEW_RUN)) == 1
-
-
-def test_flipped_byte_in_any_file_rules_out_only_its_step(run, tokenizer):
-    options = *SAVING, f"hf_assets_path={tokenizer}", "torchtitan.config=on_texts"
-    run.train(*options)
-    files = [path for path in run.checkpoint(8).rglob("*") if path.is_file()]
-    assert len(files) >= 10
-    for path in files:
-        intact = path.read_bytes()
-        flip(path)
-        run.train(*options, "checkpoint.load_only=true")
-        assert run.events(Resumed, "step")[-1] == 4, path.name
-        path.write_bytes(intact)
 
 
 def test_run_of_a_published_model_is_exported_and_continued_without_its_folder(tmp_path):

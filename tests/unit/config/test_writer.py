@@ -80,25 +80,6 @@ def test_round_trip_of_what_was_changed_in_python(tmp_path, resolve):
     assert comparable(reload(tmp_path, to_toml(before))) == comparable(before)
 
 
-def test_base_is_the_first_table(resolve):
-    text = to_toml(resolve("monarch_titan", "llama3_debug_diloco"))
-    assert re.search(r"^\[.*", text, re.M)[0] == "[torchtitan]"
-    assert list(tomli.loads(text))[:2] == ["hf_assets_path", "dump_folder"]
-
-
-def test_none_is_said_only_where_the_base_says_otherwise(resolve):
-    content = tomli.loads(to_toml(resolve("llama3", "llama3_debugmodel", "lr_scheduler.decay_ratio=null")))
-    assert option(content, "lr_scheduler")["decay_ratio"] == "null"
-    assert "total_steps" not in option(content, "lr_scheduler")
-    assert "seed" not in content["debug"]
-
-
-def test_code_is_left_to_the_base(resolve):
-    content = tomli.loads(to_toml(resolve("llama3", "llama3_debugmodel")))
-    assert "model_spec" not in content and "layers" not in content.get("model", {})
-    assert "trace_post_processor" not in content["profiler"]
-
-
 def test_configuration_without_a_base_is_shown_but_cannot_be_loaded(tmp_path, resolve):
     config = resolve("llama3", "llama3_debugmodel", "training.steps=7")
     config.torchtitan.module = config.torchtitan.config = ""

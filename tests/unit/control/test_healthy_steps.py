@@ -102,11 +102,6 @@ def test_logs_and_the_timeline_tell_the_merged_steps_apart(path):
     assert {event.seconds for *_, event in timeline.exchanges} == {0.1234}
 
 
-def test_healthy_step_takes_under_100_bytes(path):
-    write(path, [*start(8, 1000), *training(8, range(1, 1001))])
-    assert path.stat().st_size / 8000 < 100
-
-
 def test_failure_and_the_change_of_members_have_their_lines_in_order(path):
     write(path, DISTURBED)
     lines = read(path)

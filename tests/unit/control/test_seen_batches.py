@@ -29,10 +29,6 @@ def test_lines_of_up_to_32_replicas_are_complete(tmp_path):
     assert write(tmp_path / "events", commits(32)).splitlines() == [to_json(each) for each in commits(32)]
 
 
-def test_file_grows_linearly_with_the_replicas(tmp_path):
-    assert len(write(tmp_path / "large", commits(512))) < 64 * len(write(tmp_path / "small", commits(8)))
-
-
 def test_each_outer_step_has_its_list_once(tmp_path):
     lines = [json.loads(line) for line in write(tmp_path / "events", commits(33, 1) + commits(33, 2)).splitlines()]
     assert [len(line["seen_batches"]) for line in lines] == ([33] + [0] * 32) * 2

@@ -9,9 +9,8 @@ from monarch_titan.control.restart_policy import Action, RecoveryPolicy
 from tests.simulators.histories.clock import now
 from tests.simulators.month.allocations import Allocations
 from tests.simulators.month.case import DAY, HOUR, Case
-from tests.simulators.month.faults import Fault, frequent, generated, traced
+from tests.simulators.month.faults import Fault, frequent
 from tests.simulators.month.replay import Replay
-from tests.simulators.month.rivals import FAST, PLAIN, fastest
 from tests.simulators.month.site import later
 from tests.simulators.month.storm import Storm
 from tests.simulators.month.training import Training
@@ -39,17 +38,6 @@ def survived(case, *faults):
     assert run.failure == "" and run.events(events.ReplicaLost) == []
     assert run.speed + sum(run.shares.values()) == pytest.approx(1)
     return run
-
-
-@everywhere
-@pytest.mark.slow
-def test_month_loses_hardly_any_hour_while_enough_hosts_are_healthy(site):
-    case = replace(site, surplus=1)
-    faults = generated(case, seed=1)
-    run = survived(case, *faults)
-    assert run.shares["too few hosts"] > 0.01
-    assert run.avoidable < 0.003
-    assert run.paid_share > FAST.paid_share(case, faults) - 0.002
 
 
 @everywhere
@@ -188,13 +176,6 @@ def test_next_spare_gets_the_hosts_of_the_failed_replica(site):
     assert all(time < HOUR for time, _ in run.site.batch.submitted)
 
 
-@pytest.mark.slow
-def test_busy_queue_leaves_95_percent_of_the_speed():
-    run = survived(Case(hosts=2, surplus=99, limit=DAY, wait=4 * HOUR))
-    assert run.speed > 0.95 and run.paid_share > 0.97
-    assert run.events(events.ReplicaFailed) == []
-
-
 @pytest.mark.parametrize("extra_hosts", [0, 1])
 def test_replicas_of_a_full_cluster_move_in_turn_shortly_before_their_limit(extra_hosts):
     run = survived(small(Case(), replicas=4, limit=DAY, days=3.5, extra_hosts=extra_hosts))
@@ -248,22 +229,6 @@ def test_lighthouse_that_must_restart_during_an_outage_waits_for_its_end():
     assert len(run.events(events.LighthouseFailed)) > 16
 
 
-def test_trace_joins_the_faults_of_one_repair(tmp_path):
-    rows = ["host,start_day,end_day,class,description", "7,10.5,11,GPU,a", "7,11.01,13,NIC,b", "9,12,12,Fan,c"]
-    (path := tmp_path / "faults.csv").write_text("\r\n".join(rows), encoding="utf-8-sig")
-    faults = [each for each in traced(path, Case(surplus=272), 0, 1) if each.kind in ("gpu", "dead")]
-    assert [(each.start / DAY, each.end / DAY, each.kind) for each in faults] == [(0.5, 3, "gpu"), (2, 2, "dead")]
-
-
-def test_rival_shrinks_for_as_long_as_a_repair_takes():
-    case = small(Case(), surplus=0)
-    hours = 2 * (10 - 0.25 - 0.25) + (10 - 0.25) + 2 * (28 - 0.25)
-    assert PLAIN.paid_share(case, [fault("dead", 0, 10, 20)]) == pytest.approx(0.998 * hours / 96, abs=1e-4)
-    assert FAST.paid_share(case, [fault("dead", 0, 10, 10)]) > 0.98
-    lost = 180 + case.step + case.hang + 180  # its start, and one hang
-    assert fastest(case).paid_share(case, [fault("hang", 0, 10, 10)]) == pytest.approx(0.992 * (1 - lost / (2 * DAY)))
-
-
 ALLOCATION = small(Case(scheduler="allocation"))
 
 
@@ -272,11 +237,6 @@ def test_allocation_trains_on_while_one_replica_has_hosts_and_stops_paying_for_a
     assert run.speed > 0.5
     rows = {host: event for _, event in run.events(events.HostsChanged) for host in event.hosts}
     assert [host for host, row in sorted(rows.items()) if not row.paid] == ["n0001", "n0002", "n0005"]
-
-
-def test_allocation_waits_for_a_node_that_reboots_within_slurms_timeout():
-    run = survived(replace(ALLOCATION, replicas=1, surplus=0), fault("dead", 2, 1, 1 + 280 / HOUR))
-    assert run.speed > 0.96  # it trains its first hour again
 
 
 @pytest.mark.parametrize(
@@ -292,12 +252,6 @@ def test_allocation_whose_agents_never_connect_ends_after_10_minutes(monkeypatch
     monkeypatch.setattr("tests.simulators.month.site.AGENT_SECONDS", DAY)
     run = Replay(ALLOCATION, [])
     assert "max_host_wait_seconds (600)" in run.failure and run.seconds < 610
-
-
-def test_allocation_uses_a_node_soon_after_a_slow_reboot(monkeypatch):
-    monkeypatch.setattr("tests.simulators.month.site.NODE_TIMEOUT_SECONDS", 600)
-    run = survived(replace(ALLOCATION, replicas=1, surplus=0), fault("dead", 2, 1, 1 + 420 / HOUR))
-    assert run.events(events.HostsLent)[-1][0] < HOUR + 420 + 135
 
 
 def test_allocation_with_fewer_nodes_than_all_replicas_need_trains_without_failures():

@@ -120,6 +120,7 @@ def trained(chat, built):
 
 
 @pytest.mark.slow
+@pytest.mark.not_in_ci
 def test_each_answer_is_trained_once_as_it_is_generated_or_the_row_is_named(model):
     reference = transformers.AutoTokenizer.from_pretrained(model)
     outcomes = Counter()

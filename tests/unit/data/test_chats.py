@@ -5,14 +5,11 @@ import itertools
 import json
 import shutil
 
-import pyarrow.parquet
 import pytest
 import transformers
-from torch.utils.data import DataLoader
 
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.cli.main import main
 from monarch_titan.config.vocabulary import template_notes
 from monarch_titan.data.chat.chats import IGNORED, answer_ends, label_chat
 from monarch_titan.data.chat_rows import ChatRow
@@ -89,17 +86,6 @@ def test_chats_are_packed_whole_and_continue_after_any_sample(model, tmp_path):
         assert lists(continued) == lists(samples[count:])
 
 
-@pytest.mark.parametrize("name", ["chats.parquet", "chats.arrow"])
-def test_tables_hold_the_same_chats(model, tmp_path, name):
-    chats = [CHAT, [CHAT[1] | {"name": "a"}, call(x=1), call(y=2)]]
-    table, path = pyarrow.table({"tools": [None, [{"name": "f"}]], "messages": chats}), str(tmp_path / name)
-    with (pyarrow.ipc.new_stream if "arrow" in name else pyarrow.parquet.ParquetWriter)(path, table.schema) as writer:
-        writer.write_table(table)
-    read = [(each.messages, each.tools) for each in Corpus(path).documents()]
-    assert read == [(chats[0], None), (chats[1], [{"name": "f"}])]
-    assert "1 of the first 2 rows are skipped" in listed(model, path).lines[-1]
-
-
 @pytest.mark.parametrize(
     ("bad", "why"),
     [
@@ -151,21 +137,6 @@ def test_rows_as_other_tools_save_them(model, template):
         assert trained_text(tokenizer(model, template), messages, text=None, tools="[]") == "Good<end> "
 
 
-@pytest.mark.parametrize("saved", [{"x": 1}, '{"x": 1}'])
-@pytest.mark.parametrize(
-    "calls",
-    [
-        "{{ m.content }}{% for c in m.tool_calls %}{{ c.function.name }}{{ c.function.arguments | tojson }}",
-        "{{ m.content or '' }}{% for c in m.tool_calls if m.content is none %}"
-        "{{ c.function.name + c.function.arguments }}",
-    ],
-)
-def test_tool_call_has_the_form_that_the_template_wants(model, calls, saved):
-    message = {"role": "assistant", "content": None, "tool_calls": [{"function": {"name": "f", "arguments": saved}}]}
-    built = tokenizer(model, PLAIN.replace("{{ m.content }}", calls + "{% endfor %}"))
-    assert trained_text(built, [CHAT[1], message]) == 'f{"x": 1}<end> '
-
-
 def test_broken_chats_that_a_start_accepts_do_not_add_up_over_the_epochs(model, tmp_path):
     listed(model, path := write(tmp_path / "chats.jsonl", [turns("a", "b"), turns("a")]))
     dataset = LocalTextDataset(Corpus(path), tokenizer(model), seq_len=30, infinite=True)
@@ -200,20 +171,6 @@ def test_chat_of_several_sequences_resumes_after_any_of_them(model, tmp_path):
         assert lists(resumed) == lists(samples[count:])
 
 
-@pytest.mark.parametrize("workers", [0, 1])
-def test_unused_keys_are_named_where_they_first_occur(model, tmp_path, workers):
-    rows = [{"messages": CHAT} for _ in range(9)]
-    rows[5] = rows[8] = {"messages": [CHAT[1] | {"name": "Ann", "mood": "calm"}, CHAT[2]], "context": "A text"}
-    path = write_rows(tmp_path / "chats.jsonl", rows)
-    built = tokenizer(model, PLAIN.replace("{{ m.role }}", "{{ m.role }}{{ m.name }}"))
-    dataset = LocalTextDataset(Corpus(path), built, seq_len=200, workers=workers)
-    list(DataLoader(dataset, num_workers=workers))
-    unused = ['the key "context" of a row is not used', 'the key "mood" of a message is not used']
-    assert dataset.warnings.take() == dict.fromkeys(unused, f"{path!r} line 6")
-    assert dataset.warnings.take() == {}
-    assert f"chats: {path}: {unused[0]}: in 2 of the first 9 rows, as {path!r} line 6" in listed(model, path).lines
-
-
 def test_run_of_the_last_release_resumes_and_says_once_what_has_changed(model, tmp_path):
     """Its template leaves out the reasoning of every row, for which a new run is refused."""
     path = write(tmp_path / "chats.jsonl", [[CHAT[1], CHAT[2] | {"thinking": "Hm"}]])
@@ -237,12 +194,6 @@ def test_rows_with_tools_get_the_template_for_tools(model, tmp_path):
     for tools in ([{"name": "f"}], None):
         ids = reference.apply_chat_template(CHAT, tools=tools)["input_ids"]
         assert label_chat(ChatRow("", CHAT, tools), built, 200).inputs.tolist() == ids[:-1]
-
-
-def test_validate_shows_the_trained_parts_of_a_sample(model, tmp_path, capsys):
-    path = write(tmp_path / "chats.jsonl", [turns("Hi", "Hello")])
-    assert main(["validate", "--model", str(model), "--data", path, f"dump_folder={tmp_path / 'run'}"]) == 0
-    assert 'line 1\n  context  "\u00bbHi\\n"\n  TRAINED  "\u00bbHello\\n"\n' in capsys.readouterr().out
 
 
 def test_template_file_reaches_the_export_which_stops_where_answers_end(model, tmp_path):

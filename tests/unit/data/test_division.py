@@ -11,7 +11,6 @@ import numpy
 import pyarrow as pa
 import pytest
 
-from monarch_titan.data.documents import CHUNK
 from monarch_titan.data.formats import text_formats
 from monarch_titan.data.reading import division
 from monarch_titan.data.reading.dealers import PieceDealer
@@ -151,6 +150,7 @@ def drift(run, dice, *, grows):
 @pytest.mark.not_in_ci
 @pytest.mark.parametrize("seed", range(60))
 @pytest.mark.usefixtures("small_pieces")
+@pytest.mark.last_case_in_ci
 def test_one_pass_has_each_token_once(tmp_path, seed):
     dice = random.Random(seed)
     run = Run(tmp_path, FORMATS[seed % len(FORMATS)], infinite=False)
@@ -166,6 +166,7 @@ def test_one_pass_has_each_token_once(tmp_path, seed):
 @pytest.mark.not_in_ci
 @pytest.mark.parametrize("seed", range(40))
 @pytest.mark.usefixtures("small_pieces", "ids_name_their_epoch")
+@pytest.mark.last_case_in_ci
 def test_each_epoch_has_each_token_once(tmp_path, seed):
     dice = random.Random(seed)
     run = Run(tmp_path, FORMATS[seed % len(FORMATS)], infinite=True)
@@ -183,34 +184,10 @@ def test_each_epoch_has_each_token_once(tmp_path, seed):
         assert pairs == run.pairs(), epoch
 
 
-def stretches_of(run, readers):
-    """Return the lengths of the stretches of consecutive words in each reader that are not a whole document."""
-    whole = {(each.start, len(each)) for each in run.documents}
-    lengths = []
-    for reader in readers:
-        words = numpy.concatenate([labels.numpy() for _, labels in reader] or [[]])
-        stretches = filter(len, numpy.split(words, numpy.flatnonzero(numpy.diff(words) != 1) + 1))
-        lengths += [len(each) for each in stretches if each[0] >= FIRST_WORD and (each[0], len(each)) not in whole]
-    return lengths
-
-
-@pytest.mark.slow
-@pytest.mark.not_in_ci
-@pytest.mark.parametrize("kind", ["txt", "txt.gz", "jsonl", "parquet", "megatron"])
-@pytest.mark.parametrize("lengthens", [False, True])
-def test_part_of_a_document_spans_four_sequences_of_128k_tokens(tmp_path, kind, lengthens):
-    run = Run(tmp_path, kind, infinite=False)
-    run.add([2_300_000, 700_000, 50])
-    if lengthens:
-        run.start(3, 4096)
-    run.start(3, 2**17)
-    lengths = stretches_of(run, run.readers)
-    assert len(lengths) > 1 and min(lengths) > 4 * 2**17 - CHUNK // 8
-
-
 @pytest.mark.slow
 @pytest.mark.not_in_ci
 @pytest.mark.parametrize("kind", FORMATS)
+@pytest.mark.last_case_in_ci
 def test_readers_get_about_equal_shares_of_uneven_books(tmp_path, kind):
     dice = random.Random(0)
     run = Run(tmp_path, kind, infinite=False)

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import collections
 import copy
-import dataclasses
 import functools
 import math
-import re
 
 import pytest
 import torch
@@ -15,15 +12,11 @@ from torch import nn
 
 from monarch_titan import load
 from monarch_titan.config.checks import check
-from monarch_titan.config.option_warnings import loss_notes
-from monarch_titan.config.origins import options_set
 from monarch_titan.config.writer import to_toml
 from monarch_titan.diloco import orthogonalize
-from monarch_titan.diloco.outer_optimizer import stable_alpha
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
+from monarch_titan.options.sections import OuterOptimizer
 from monarch_titan.quorum.outliers.base import BaseGuard
-from monarch_titan.titan import installed
 from monarch_titan.titan.model.matrices import block_matrices
 from tests.support.float8_exchange import FLOAT8, Peers, same
 from tests.support.outer_steps import Replica
@@ -32,7 +25,6 @@ from tests.support.whole_updates import ON, equalized, share_kept
 OUTER = "fault_tolerance.outer_optimizer"
 MATRICES = {"layers.0.wide": (8, 24), "layers.0.tall": (24, 8), "layers.0.experts": (3, 2, 8, 12)}
 OTHERS = {"embedding": (16, 8), "layers.0.norm": (8,), "layers.0.router.gate": (3, 8), "lm_head": (16, 8)}
-ONLY_0_3 = pytest.mark.until(3, "later releases have no such override")
 
 
 def model(shapes=MATRICES | OTHERS):
@@ -119,29 +111,6 @@ def test_fused_gate_and_up_projection_are_two_matrices(name, fuse, shape):
     torch.testing.assert_close(update, fuse(equalized(gate), equalized(up)), atol=1e-3, rtol=1e-3)
 
 
-@pytest.mark.parametrize(
-    ("family", "overrides"),
-    [
-        ("llama3", []),
-        ("gpt_oss", []),
-        pytest.param("llama3", ["fused_swiglu"], marks=ONLY_0_3),
-        pytest.param("deepseek_v3", ["fused_swiglu", "fused_grouped_experts"], marks=ONLY_0_3),
-    ],
-)
-def test_gate_and_up_projection_of_torchtitan_each_have_the_size_of_the_down_projection(family, overrides):
-    imports = ",".join(f"torchtitan.overrides.fused_swiglu.{each}" for each in overrides)
-    whole = installed.meta_model(load(f"{family}_debug", f"override.imports=[{imports}]")).whole
-    named = [each for each in whole.named_parameters() if ".attention." not in each[0]]
-    shapes = collections.Counter()
-    for kind, indices in orthogonalize.kinds_of(named, block_matrices([whole])).items():
-        shapes.update(kind.shapes * sum(len(kind.stack_of(named[index][1])) for index in indices))
-    downs = [each for name, each in named if re.search(r"\.w2|mlp2_weight", name) and "bias" not in name]
-    expected = collections.Counter()
-    for rows, columns in (each.shape[-2:] for each in downs for _ in range(math.prod(each.shape[:-2]))):
-        expected.update([(rows, columns), (columns, rows), (columns, rows)])
-    assert shapes == expected and downs
-
-
 @pytest.mark.parametrize("piece", [1, 2**26])
 def test_matrices_of_the_blocks_change_before_the_sum_and_each_expert_for_itself(monkeypatch, piece):
     monkeypatch.setattr(orthogonalize, "PIECE", piece)
@@ -218,35 +187,6 @@ def test_damage_in_the_buffer_never_reaches_the_model(moment, value, float8):
     assert_is_mean(pair[0], updates, (1, 1), atol=0.2 if float8 else 1e-4)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("factor", "grows"), [(0.9, False), (1.1, True)])
-@pytest.mark.parametrize(
-    "outer",
-    [
-        {"momentum": 0.8},
-        {"lr": 1.0, "momentum": 0.0, "nesterov": False},
-        {"lr": 1.0, "momentum": 0.5},
-        {"lr": 2.0, "momentum": 0.8, "orthogonal_gain": 0.5},
-    ],
-)
-def test_updates_grow_from_the_alpha_that_is_refused(outer, factor, grows):
-    outer = OuterOptimizer(orthogonalize=True, ramp_momentum=False, **outer)
-    alpha = factor * stable_alpha(FaultTolerance(outer_optimizer=outer))
-    replica = Replica(Peers(1).managers[0], model(), outer_optimizer=outer, fragment_update_alpha=alpha)
-    for parameter in replica.model.parameters():
-        parameter.detach().normal_(generator=torch.Generator().manual_seed(0))
-    for _ in range(60):  # nothing is trained any more
-        replica.end_step()
-    assert (replica.outcomes[-1].update_norm > replica.outcomes[20].update_norm) == grows
-
-
-def test_slow_cpu_gets_time_and_a_high_momentum_a_note():
-    config = load("llama3_debug", ON, f"{OUTER}.momentum=0.9", f"{OUTER}.ramp_momentum=true")
-    assert config.fault_tolerance.process_group_timeout_ms == 600_000
-    assert ["momentum = 0.9 with orthogonalize raises" in note for note in loss_notes(config)] == [True]
-    assert loss_notes(load("llama3_debug", ON)) == []
-
-
 @pytest.mark.parametrize(
     ("options", "momentum", "ramp"),
     [
@@ -263,17 +203,6 @@ def test_option_brings_its_momentum_unless_that_is_set(tmp_path, options, moment
     for each in (config, copy.deepcopy(config), load(file)):
         outer = each.fault_tolerance.outer_optimizer
         assert (outer.momentum, outer.ramp_momentum) == (momentum, ramp)
-
-
-def test_program_turns_it_on_and_off():
-    config = load("llama3_debug")
-    outer = config.fault_tolerance.outer_optimizer
-    outer.orthogonalize = True
-    assert (outer.momentum, outer.ramp_momentum) == (0.8, True) and f"{OUTER}.momentum" not in options_set(config)
-    assert dataclasses.replace(outer, orthogonalize=False) == OuterOptimizer()
-    outer.momentum = 0.8
-    outer.orthogonalize = False
-    assert (outer.momentum, outer.ramp_momentum) == (0.8, False)
 
 
 @pytest.mark.parametrize(

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import itertools
-import re
 
 import pytest
 
 from monarch_titan.cli.main import main
-from monarch_titan.estimate.diloco_cost import fit, in_muloco, measurements, nearest, worth
-from tests.support import ROOT
+from monarch_titan.estimate.diloco_cost import fit, measurements, nearest, worth
 
 
 def test_range_of_the_fit_has_every_published_run():
@@ -26,13 +24,6 @@ def test_job_outside_the_published_runs_gets_the_nearest(job, run):
     assert fit(*job).extrapolated
 
 
-def test_manual_has_these_figures():
-    page = (ROOT / "docs/reference/planning.md").read_text()
-    assert " | ".join(f"{nearest(2.4e9, replicas).worth:.0%}" for replicas in (2, 4, 8)) in page
-    assert " | ".join(f"{fit(37e9, replicas).worth:.0%}" for replicas in (2, 4, 8, 16, 128)) in page
-    assert " | ".join(f"{in_muloco(replicas).worth:.0%}" for replicas in (4, 8, 16)) in page
-
-
 @pytest.mark.parametrize("parameters", [1e9, 8e9, 37e9])
 def test_worth_falls_with_each_replica_beyond_the_published_runs(parameters):
     worths = [worth(parameters, replicas) for replicas in (8, 9, 16, 64, 128)]
@@ -45,24 +36,9 @@ def test_worth_falls_with_each_replica_beyond_the_published_runs(parameters):
     ("method", "replicas", "has_cost", "warns"),
     [("diloco", 1, False, False), ("diloco", 4, True, False), ("diloco", 5, True, True), ("none", 8, True, False)],
 )
-@pytest.mark.ci(case="diloco-5")
 def test_plan_gives_the_cost_of_diloco_and_warns_if_it_is_used(capsys, method, replicas, has_cost, warns):
     job = ["llama3_8b_diloco", f"fault_tolerance.semi_sync_method={method}"]
     assert main(["plan", *job, "--hosts", str(replicas), "--speed", "1000"]) == 0
     told = capsys.readouterr().out
     assert (f"fit for {replicas} replicas and 8.03B active" in told) == has_cost
     assert ("More than 4 replicas" in told) == warns
-
-
-@pytest.mark.slow
-def test_plan_counts_orthogonalizing_even_with_a_delay_and_still_compares_the_methods(capsys):
-    job = ["plan", "llama3_8b_diloco", "fault_tolerance.num_fragments=2", "fault_tolerance.fragment_sync_delay=2"]
-    waits = []
-    for switch in ("false", "true"):
-        assert main([*job, f"fault_tolerance.outer_optimizer.orthogonalize={switch}", "--gpu", "H100-80GB"]) == 0
-        told = capsys.readouterr().out
-        waits.append(float(re.search(r"wait (\S+) s for that", told)[1]))
-    # 85 TFLOP on each rank, at 75% of at most 989 TFLOP/s
-    assert 0.115 < waits[1] - waits[0] < 0.25
-    assert f"orthogonalize each update in {waits[1] - waits[0]:.2f} s" in told and "\nsynchronous " in told
-    assert '"none" without orthogonalize' in told

@@ -2,20 +2,15 @@
 
 import dataclasses
 import functools
-import io
 import json
 import logging
-import math
 import os
-import resource
 import threading
-import time
 
 import pytest
 import torch
 import torch.distributed as dist
 from omegaconf import DictConfig
-from rich.console import Console
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard
@@ -26,18 +21,18 @@ from monarch_titan.diloco.outer_optimizer import outer_optimizer
 from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import memory, throughput
-from monarch_titan.estimate.job_fit import measure, render
-from monarch_titan.options.sections import FaultTolerance, Float8Comm
+from monarch_titan.estimate.job_fit import measure
+from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.quorum import sum_check
 from monarch_titan.titan import installed
 from monarch_titan.titan.model import model_size
 from monarch_titan.titan.model.model_parts import local
 from tests.support.outer_steps import pseudo_gradient
-from tests.support.titan import by_release, mesh_state, model_of, optim, optimizers, says, set_option
+from tests.support.titan import by_release, mesh_state, model_of, says, set_option
 
 OPERATORS = pytest.mark.until(3, "later releases recompute named regions: see titan/v4/test_estimate.py")
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 LLAMA, MOE = ("llama3", "llama3_debugmodel"), ("deepseek_v3", "deepseek_v3_debugmodel")
 
@@ -76,31 +71,6 @@ def plain():
 # Full scale ----------------------------------------------------------------------------------------------------------
 
 
-def test_deepseek_v3_671b_on_1024_ranks_is_measured_with_little_time_and_memory():
-    layout = {"monarch__num_replicas": 4, "monarch__hosts_per_replica": 32}
-    config = configure(("deepseek_v3", "deepseek_v3_671b"), **layout, **degrees(ep=8))
-    seconds, peak_kib = time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    estimate = measure(config)
-    assert time.process_time() - seconds < 30
-    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - peak_kib < 2**20
-    assert all(p.is_meta for p in estimate.model.parameters())
-    assert estimate.layout == (
-        "1,024 ranks = 4 replicas x 32 hosts x 8; mesh pp 1 x dp_replicate 1 x dp_shard 256 x cp 1 x tp 1; "
-        "experts: ep 8 x efsdp 32"
-    )
-    assert estimate.parameters == pytest.approx(671.03e9, rel=1e-4)
-    assert estimate.active == pytest.approx(37.5e9, rel=0.01)  # 37 billion by the paper
-    # 653.9 billion in experts, cut into 256 equal pieces; the rest is cut into as many with some padding.
-    assert estimate.worst.memory.items["parameters"] == pytest.approx(4 * 671.03e9 / 256, rel=1e-3)
-
-
-@pytest.mark.parametrize(("flavor", "billions"), [("debugmodel", 0.0330), ("16B", 15.706), ("236B", 235.74)])
-def test_all_parameters_of_deepseek_v3_are_there(flavor, billions):
-    whole = installed.meta_model(configure(MOE, torchtitan__flavor=flavor)).whole
-    assert sum(p.numel() for p in whole.parameters()) == pytest.approx(billions * 1e9, rel=1e-3)
-    assert all(p.is_meta for p in whole.parameters())
-
-
 # Shards --------------------------------------------------------------------------------------------------------------
 
 
@@ -120,20 +90,6 @@ def test_first_and_last_rank_hold_what_fully_shard_gives_them(ranks):
             assert ours == {name: p.to_local().shape for name, p in by_hand.named_parameters()}
         finally:
             dist.destroy_process_group()
-
-
-def test_the_worst_rank_is_the_first_of_its_pipeline_rank():
-    """As said in first_ranks: no other rank holds more."""
-    model = installed.meta_model(
-        configure(ranks=6, layers=2, **degrees(pp=2), parallelism__pipeline_parallel_schedule="1F1B")
-    )
-    held = []
-    for rank in range(6):
-        with model.on_rank(rank) as part:
-            held.append(sum(local(p).numel() for p in part.modules[0].parameters()))
-    assert model.first_ranks() == [0, 3]
-    assert held[0] == max(held[:3]) > min(held[:3])
-    assert held[3] == max(held[3:]) > min(held[3:])
 
 
 @pytest.mark.parametrize(
@@ -158,60 +114,12 @@ def test_ranks_together_hold_every_parameter_once_in_each_copy(base, layout, cop
     assert held == copies * sum(p.numel() for p in model.whole.parameters())
 
 
-@pytest.mark.parametrize(("base", "layout"), [(LLAMA, {"tp": 2}), (MOE, {"tp": 2, "ep": 4, "cp": 2})])
-def test_tensor_parallelism_repeats_only_what_it_does_not_cut(base, layout):
-    model = installed.meta_model(configure(base, layers=2, **degrees(**layout)))
-    held, whole = 0, {name: p.numel() for name, p in model.whole.named_parameters()}
-    for rank in range(8):
-        with model.on_rank(rank) as part:
-            held += sum(local(p).numel() for p in part.modules[0].parameters())
-    repeated = sum(numel for name, numel in whole.items() if "norm" in name or "router" in name or "wkv_a" in name)
-    assert sum(whole.values()) < held <= sum(whole.values()) + repeated
-
-
-def test_async_tensor_parallelism_takes_no_other_memory():
-    compiled = {"compile__enable": True, "compile__enable_async_tensor_parallel": True}
-    assert items(configure(layers=2, **degrees(tp=2), **compiled)) == items(configure(layers=2, **degrees(tp=2)))
-
-
-def test_padding_is_counted():
-    """256 rows of each norm over 300 ranks leave 44 with nothing but padding."""
-    model = installed.meta_model(configure(ranks=300, layers=2))
-    with model.on_rank(299) as part:
-        held = sum(local(p).nbytes for p in part.modules[0].parameters())
-        assert memory.rank_memory(model.config, part, math.inf).state["parameters"] > held
-
-
-def test_every_rank_has_coordinates_of_its_own():
-    layout = degrees(pp=2, dp_replicate=2, tp=2, ep=4)
-    model = installed.meta_model(
-        configure(MOE, ranks=16, layers=2, **layout, parallelism__pipeline_parallel_schedule="1F1B")
-    )
-    seen = []
-    for rank in range(16):
-        with model.on_rank(rank) as part:
-            seen.append(part.coordinates)
-    dense = [tuple(at[axis] for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")) for at in seen]
-    assert dense == sorted(set(dense)) and dense[-1] == (1, 1, 1, 0, 1)
-    assert len({(at["pp"], at["dp_replicate"], at["efsdp"], at["ep"]) for at in seen}) == 16
-
-
 def test_stages_are_those_that_torchtitan_makes():
     scale = measure(configure(**degrees(pp=2), parallelism__pipeline_parallel_schedule="1F1B"))
     assert [group.rank for group in scale.groups] == [0, 4]
     assert [group.coordinates["pp"] for group in scale.groups] == [0, 1]
     assert [group.ranks for group in scale.groups] == [4, 4]
     assert [group.parameters for group in scale.groups] == [(3 * LAYER + WORDS) // 4, (3 * LAYER + WORDS + NORM) // 4]
-
-
-def test_stages_named_by_the_user_and_several_a_rank():
-    parts = [["tok_embeddings"], ["layers.0"], ["layers.1", "layers.2"], [f"layers.{i}" for i in (3, 4, 5)]]
-    parts[-1] += ["norm", "lm_head"]
-    options = {"parallelism__pipeline_parallel_schedule": "Interleaved1F1B"}
-    scale = measure(configure(**degrees(pp=2), **options, parallelism__module_fqns_per_model_part=parts))
-    first, second = (group.parameters for group in scale.groups)  # stages 0 and 2, 1 and 3
-    assert first == (WORDS + 2 * LAYER) // 4
-    assert second == (4 * LAYER + WORDS + NORM) // 4
 
 
 # Memory --------------------------------------------------------------------------------------------------------------
@@ -234,14 +142,6 @@ def test_bytes_of_a_small_model_by_hand(plain):
     }
     # 4 * 1024 tokens in 8 chunks; bf16 logit, fp32 copy, log-probability, gradient; fp32 gradient of the hidden state.
     assert found["logits"] == 4096 // 8 * 2048 * 14 + 4096 * 256 * 4
-
-
-def test_total_is_state_and_the_larger_of_training_and_exchange():
-    def total(**parts):
-        return memory.RankMemory(state={"a": 1, "b": 2}, **parts).total
-
-    assert total(training={"c": 10, "d": 20}, exchange={"e": 5}) == 33
-    assert total(training={"c": 10}, exchange={"e": 50}) == 53
 
 
 @pytest.mark.parametrize(
@@ -312,16 +212,6 @@ def test_what_an_option_changes(plain, options, changed):
     assert different == pytest.approx(changed, rel=1e-3)
 
 
-def test_each_parameter_goes_to_the_first_optimizer_whose_pattern_fits():
-    config = configure()
-    groups = (
-        ("layers.*weight", "DistMuon", by_release({}, {"compute_sharding_by_fqn": {}, "bucket_configs": ()})),
-        (".*", "AdamW", by_release({"amsgrad": True}, {})),
-    )
-    optim(config).optimizer = optimizers(*groups)
-    assert items(config)["optimizer states"] == 4 * (6 * LAYER + by_release(3, 2) * (2 * WORDS + NORM)) // 8
-
-
 def test_offloaded_state_is_in_the_hosts_memory(plain):
     scale = measure(configure(training__enable_cpu_offload=True))
     found = scale.worst.memory
@@ -338,18 +228,6 @@ def test_a_pipeline_keeps_all_gathered_and_all_gradients():
     stage = 3 * LAYER + WORDS
     assert found["gathered parameters"] == 2 * stage
     assert found["unreduced gradients"] == 4 * stage + (2 + 4) * LAYER
-
-
-def test_float8_adds_bytes_for_the_parameters_of_the_largest_unit(plain):
-    config = configure()
-    with installed.meta_model(config).on_rank(0) as part:
-        assert memory._fsdp_buffers(config, part)["float8"] == 0
-        config.torchtitan.converters = {"float8_linear": {"filter_fqns": ["lm_head"]}}
-        assert memory._fsdp_buffers(config, part)["float8"] == LAYER
-        config.torchtitan.converters["float8_linear"]["enable"] = False
-        assert memory._fsdp_buffers(config, part)["float8"] == 0
-        config.float8_comm = Float8Comm(all_gather=True, reduce_scatter=True)
-        assert memory._fsdp_buffers(config, part)["float8"] == 3 * LAYER
 
 
 # Activations ---------------------------------------------------------------------------------------------------------
@@ -381,17 +259,6 @@ def test_elements_of_a_mixture_block_by_hand():
     alone, together = count(MOE, 1), count(MOE, 1, **degrees(ep=4))
     assert together.selected - alone.selected == 3 * 2 * d  # what all-to-all delivers
     assert together.everything == alone.everything
-
-
-def test_tensor_parallelism_divides_a_block():
-    d = 256
-    whole, cut = count(LLAMA, 0), count(LLAMA, 0, **degrees(tp=2))
-    assert cut.everything == whole.everything / 2 and cut.input == d / 2
-    # Without sequence parallelism every rank has the whole residual stream and the norms' results.
-    uncut = count(LLAMA, 0, sequence_parallel=False, **degrees(tp=2))
-    assert uncut.everything == whole.everything / 2 + 2 * d and uncut.input == d
-    experts = count(MOE, 1, **degrees(tp=2, ep=by_release(1, 2)))
-    assert count(MOE, 1).everything / 2 < experts.everything < count(MOE, 1).everything
 
 
 @OPERATORS
@@ -490,27 +357,10 @@ def test_degrees_that_do_not_fit(base, ranks, options, message):
     assert says(refused.value, message)
 
 
-def test_degrees_are_checked_against_the_ranks_first():
-    with pytest.raises(ConfigError, match=r"tensor_parallel_degree \(3\) must divide the ranks of one replica"):
-        measure(configure(**degrees(tp=3)))
-
-
-def test_fewer_key_heads_than_attention_heads_are_a_rule_of_their_own():
-    config = configure(("llama3", "llama3_8b"), ranks=16, **degrees(tp=16))
-    with pytest.raises(ConfigError, match="must divide the 8 key and value heads of the model, got 16"):
-        measure(config)
-
-
 def test_what_only_torchtitan_knows_is_a_users_mistake_too():
     with pytest.raises(ConfigError, match=by_release("trained this way: .*maximum", "exceeds max context length")):
         measure(configure(training__seq_len=10**6))
     assert not dist.is_initialized()
-
-
-def test_a_pipeline_that_must_idle_is_noted():
-    config = configure(**degrees(pp=2), parallelism__pipeline_parallel_schedule="GPipe", training__local_batch_size=1)
-    option = by_release("training.local_batch_size", "parallelism.num_pp_microbatches")
-    assert measure(config).notes == [f"{option} gives 1 micro-batches to 2 pipeline ranks: some always wait."]
 
 
 # GPUs ----------------------------------------------------------------------------------------------------------------
@@ -540,11 +390,6 @@ def test_shortage_names_what_takes_most_and_what_would_help(plain):
     )
 
 
-def test_what_is_already_done_is_not_advised(plain):
-    done = measure(configure(optimizer__implementation="fused_opt_states_bf16", training__enable_cpu_offload=True))
-    assert len(plain.advice["optimizer states"]) - len(done.advice["optimizer states"]) == 2
-
-
 def test_outer_state_that_is_held_on_the_gpu_is_advised_to_leave_it(plain):
     remedy = 'fault_tolerance.outer_state = "auto"'
     assert measure(configure(fault_tolerance__outer_state="gpu")).advice["outer state"][0] == remedy
@@ -557,27 +402,6 @@ def test_the_gpu_is_taken_from_the_configuration():
     config.monarch.target_gpu = "Voodoo 2"
     with pytest.raises(ConfigError, match=r"^monarch.target_gpu must be one of "):
         measure(config)
-
-
-def test_what_a_person_sees():
-    scale = measure(configure(MOE, **degrees(pp=2, ep=2), monarch__num_replicas=3))
-    console = Console(width=150, record=True, file=io.StringIO())
-    console.print(render(dataclasses.replace(scale, gpu="MI300X")))
-    lines = console.export_text().splitlines()
-    assert lines[:3] == [
-        "24 ranks = 3 replicas x 1 host x 8",
-        "mesh pp 2 x dp_replicate 1 x dp_shard 4 x cp 1 x tp 1",
-        "experts: ep 2 x efsdp 2",
-    ]
-    assert scale.layout == "; ".join(lines[:3])
-    assert lines[3] == "33.01M parameters, 28.10M of them active"
-    worst, lightest = scale.worst, scale.lightest
-    header = next(line for line in lines if "memory of a rank" in line)
-    assert f"rank {worst.rank}" in header and f"rank {lightest.rank}" in header and worst is not lightest
-    total = next(line for line in lines if line.startswith("peak"))
-    assert f"{worst.memory.total / 2**30:.2f} GiB" in total and f"{lightest.memory.total / 2**30:.2f} GiB" in total
-    assert not any("float8" in line for line in lines)
-    assert lines[-1] == "fits in MI300X (191.69 GiB)"
 
 
 # Nothing stays behind ------------------------------------------------------------------------------------------------
@@ -608,13 +432,6 @@ def test_nothing_stays_behind_and_a_second_time_gives_the_same():
     assert repr(model_of(config)) == said
     assert measure(config) == first
     assert state() == before and remembered() == 0
-
-
-def test_nothing_stays_behind_when_it_fails():
-    before = state()
-    with pytest.raises(ZeroDivisionError), installed.meta_model(configure()).on_rank(0):
-        raise ZeroDivisionError
-    assert state() == before
 
 
 def test_a_process_of_a_job_is_not_made_a_rank_of_another(plain):

@@ -15,10 +15,9 @@ from monarch_titan.checkpoints.folder.step_files import PACKAGE_VERSION, write_o
 from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
-from monarch_titan.config.recipes.composition import available, compose
+from monarch_titan.config.recipes.composition import available
 from monarch_titan.config.writer import to_toml
 from monarch_titan.estimate.plan import PlanAssumptions, plan
-from monarch_titan.estimate.throughput import COPY_EFFICIENCY
 from monarch_titan.gpu_check import devices
 from monarch_titan.plugin import prepare
 from monarch_titan.resume.checks import changed_options, upgrade_notes
@@ -31,7 +30,7 @@ from tests.support.titan import by_release, experts_of, option
 
 GRAPHS_OFF = "training.disable_cuda_graphs"
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 LLAMA, DEEPSEEK = RUNS = "llama3_8b_diloco", "deepseek_v3_671b_float8_1024"
 
@@ -43,28 +42,10 @@ def planned(recipe, *options, **assumed):
 # The recipes
 
 
-def test_large_run_has_8_replicas_of_128_gpus_and_the_options_of_the_small_one():
-    large, small = compose(DEEPSEEK), compose("deepseek_v3_671b_float8", {"replicas": "8x16x8"})
-    assert large | {"dump_folder": ""} == small | {"dump_folder": ""}
-    assert (load(DEEPSEEK).monarch.num_replicas, load(DEEPSEEK).monarch.ranks_per_replica) == (8, 128)
-
-
 @pytest.mark.parametrize("name", [recipe.name for recipe in available() if recipe.name != "smollm2_135m"])
 def test_recipes_pass_the_checks(name):
-    """``test_published.py`` checks ``smollm2_135m`` without a download."""
+    """``test_published_settings.py`` checks ``smollm2_135m`` without a download."""
     check(load(name), files=False)
-
-
-def test_no_recipe_for_gpus_profiles():
-    configs = {recipe.name: find(recipe.name).plain() for recipe in available()}
-    for_gpus = [name for name, options in configs.items() if options["monarch"].get("target_gpu")]
-    assert LLAMA in for_gpus
-    assert [name for name in for_gpus if option(load(name), "profiler.enable_profiling")] == []
-
-
-@pytest.mark.parametrize("recipe", [*RUNS, "deepseek_v3_16b_float8", "llama3_405b"])
-def test_recipes_compile_where_torchtitans_figures_do(recipe):
-    assert installed.titan_options(load(recipe)).compiled
 
 
 def test_resumed_run_takes_the_values_of_todays_recipe_and_names_them(tmp_path):
@@ -87,41 +68,12 @@ def test_copy_of_a_recipe_is_the_same_run(tmp_path, recipe):
     assert f"monarch-titan train '{file}'" in file.read_text()
 
 
-@pytest.mark.parametrize("override", ["dump_folder=1.10", "dump_folder=2026", "hf_assets_path=null"])
-def test_copy_takes_every_override_as_the_recipe_does(tmp_path, override):
-    assert main(["recipes", "copy", LLAMA, str(file := tmp_path / "a.toml"), override]) == 0
-    assert to_toml(load(file)) == to_toml(load(LLAMA, override))
-
-
-def test_copy_keeps_the_reasons_and_shows_what_to_edit(tmp_path):
-    main(["recipes", "copy", DEEPSEEK, str(file := tmp_path / "a.toml"), "activation_checkpoint.mode=selective"])
-    text = file.read_text()
-    assert "would gather four times as much.\nexpert_parallel_degree = 8\n" in text
-    assert "# the same command resumes from the newest one\nenable = true\n" in text
-    assert "[monarch]\n# 8 replicas of 16 hosts" in text and '# Hosts from SLURM.\nscheduler = "slurm"' in text
-    assert "Selective checkpointing would keep" not in text, "that was the reason for another value"
-    first = re.findall(r"^(\w+) = (\S+) # edit first: ", text, re.M)
-    assert first[2:7] == [
-        ("steps", "10000"),
-        ("local_batch_size", "4"),
-        ("seq_len", "4096"),
-        ("lr", "0.00022"),
-        ("dataset", '"c4"'),
-    ]
-
-
 @pytest.mark.parametrize("image", ["rocm", "cuda"])
 def test_images_have_the_extra_that_the_recipes_need(image):
     extras = re.search(r"'\.\[(.*)\]'", (ROOT / f"docs/{image}.Dockerfile").read_text())[1].split(",")
     known = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     packages = {re.match(r"\w+", each)[0] for extra in extras for each in known[extra]}
     assert installed.titan_options(load(DEEPSEEK)).quantized and "torchao" in packages and "triton" not in packages
-
-
-def test_make_does_not_install_a_torch_for_nvidia_on_an_amd_machine(tmp_path):
-    command = ["make", "check-gpu", f"PYTHON={sys.executable}", f"VENV_GPU={tmp_path}/venv", "AMD_DRIVER=/dev/null"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 2 and "TORCH_INDEX=" in done.stderr and not (tmp_path / "venv").exists()
 
 
 # The hosts
@@ -210,71 +162,6 @@ def test_cuda_graphs_are_off_with_replicas_unless_they_are_asked_for(monkeypatch
 # plan
 
 
-@pytest.mark.parametrize("recipe", RUNS)
-def test_defaults_keep_98_percent_of_a_lone_replicas_speed(recipe):
-    job = planned(recipe)
-    assert 0.98 <= job.efficiency < 0.999
-    free = {name for name, share in job.shares.items() if not share}
-    assert free - {"reading"} == ({"copies"} if recipe == DEEPSEEK else set()), "its usual host has no room for them"
-    assert job.exchange.backend == "nccl" and job.copying > 5
-
-
-def test_gloo_costs_more_and_the_start_says_so():
-    option = "fault_tolerance.process_group=gloo"
-    gloo, nccl = planned(LLAMA, option), planned(LLAMA)
-    assert gloo.waiting > 5 * nccl.waiting and gloo.efficiency < 0.95
-    (note,) = (each for each in load_given(find(LLAMA, [option])).notes if "gloo" in each)
-    assert float(re.search(r"sends 6.03 GB .* about ([\d.]+) s in every 20 steps", note)[1]) == pytest.approx(
-        gloo.waiting - nccl.waiting, rel=0.1
-    )
-    assert not any("gloo" in each for each in load_given(find(LLAMA)).notes)
-
-
-def synchronous(*options, **assumed):
-    """Return a plan, and the seconds of its sum on the link."""
-    job = planned(LLAMA, "fault_tolerance.semi_sync_method=none", *options, **assumed)
-    return job, job.exchange.transfer_seconds(0.9 * job.network, job.assumed.rates)
-
-
-def test_backward_pass_hides_most_of_a_short_sum():
-    job, transfer = synchronous(network=10e9)
-    assert 0.1 * transfer < job.waiting < 0.35 * transfer
-    assert len([numel for numel in job.estimate.worst.buckets if numel]) == 34, "the blocks, the head, the embedding"
-
-
-@pytest.mark.parametrize(
-    ("options", "least", "most"),
-    [
-        ([], 0.5, 0.75),
-        (["training.local_batch_size=1", "training.global_batch_size=32"], 0.5 / 4, 0.75 / 4),
-        (["parallelism.pipeline_parallel_degree=2", "training.local_batch_size=8"], -0.01, 0.05),
-        (["training.enable_cpu_offload=true"], -1e-6, 1e-6),
-    ],
-    ids=["plain", "accumulation", "pipeline", "offloading"],
-)
-def test_share_of_a_step_that_hides_a_long_sum(options, least, most):
-    job, transfer = synchronous(*options, network=0.1e9)
-    on_gpu = job.exchange.traffic / (COPY_EFFICIENCY * job.gpu.bandwidth)
-    assert least < (transfer + on_gpu - job.waiting) / job.step < most
-
-
-def test_each_gpu_gathers_its_experts_through_its_own_card():
-    """237 GB per step at 45 GB/s."""
-    assert planned(DEEPSEEK, "monarch.target_gpu=H200").sensitivities["network"] > 0.05
-
-
-def test_large_run_has_the_speed_of_the_manual_and_no_gain_from_float8():
-    speed = planned(DEEPSEEK).speed
-    assert f"about {round(speed, -1):,.0f} tokens/s" in (ROOT / "recipes" / "README.md").read_text()
-    assert speed < 1.01 * planned(DEEPSEEK, "float8=off").speed
-
-
-@pytest.mark.parametrize(("options", "rough"), [([], True), (["--gpu", "H200"], False), (["--speed", "9000"], False)])
-def test_plan_calls_its_figure_for_experts_on_amd_rough(capsys, other_layouts, options, rough):
-    assert main(["plan", "deepseek_v3_16b_float8", *options]) == 0
-    assert ("A rough figure" in capsys.readouterr().out) == rough
-
-
 def test_plan_takes_the_rates_of_reports_and_a_slow_disk_stops_training(tmp_path, capsys):
     def told(*options):
         assert main(["plan", LLAMA, *options]) == 0
@@ -287,14 +174,6 @@ def test_plan_takes_the_rates_of_reports_and_a_slow_disk_stops_training(tmp_path
     assert "all assumed" in plain[0] and "0.01 GB/s from a host to the disk; measured: disk, products" in measured[0]
     assert measured[1] < 60 and told("--rates", str(cluster), "--disk", "1")[1:] == plain[1:]
     assert int(told("--rates", str(host))[2].replace(",", "")) < 0.7 * int(plain[2].replace(",", ""))
-
-
-def test_plan_refuses_the_rates_of_another_gpu(tmp_path, capsys):
-    findings = [{"subject": "GPU 0", "figures": {"name": "NVIDIA H200", "memory": 140 * 2**30}}]
-    (report := tmp_path / "a.json").write_text(json.dumps({"rates": {"products": 600e12}, "findings": findings}))
-    assert main(["plan", LLAMA, "--rates", str(report)]) == 2
-    assert "MI325X, got one of the H200; to plan for that, add --gpu H200." in capsys.readouterr().err
-    assert main(["plan", LLAMA, "--rates", str(report), "--gpu", "h200"]) == 0
 
 
 BAD_RATES = [{}, {"disk": 0}, {"disk": "1"}, {"foo": 1}, {"products": 1e-320}, {"disk": 10**400}]

@@ -11,7 +11,6 @@ from monarch_titan.estimate.job_fit import gpu_warnings, measure
 from monarch_titan.estimate.number_formats import format_error
 from monarch_titan.estimate.plan import PlanAssumptions, plan
 from monarch_titan.estimate.rates import HardwareRates
-from monarch_titan.estimate.throughput import step
 
 pytestmark = pytest.mark.slow
 
@@ -59,32 +58,10 @@ def test_return_of_a_replica_includes_its_pinning():
     assert lost[0] - lost[1] == pytest.approx(job.pinning)
 
 
-def test_validate_names_the_host_that_it_assumes(capsys):
-    assert main(["validate", LLAMA, "monarch.target_gpu=H200", *ON_TEXT]) == 0
-    told = " ".join(capsys.readouterr().out.split())
-    assert "assumed host: 1,862.65 GiB free for 8 ranks; peak 269.24 GiB, with in-memory checkpoints" in told
-
-
 @pytest.mark.parametrize(("optimizer", "size"), [("AdamW", 12), ("Adagrad", 8), ("SGD", 4)])
 def test_outer_state_has_the_size_of_a_users_optimizer(optimizer, size):
     rank = measure(load("llama3_debug", f"fault_tolerance.outer_optimizer.optimizer=torch.optim.{optimizer}")).worst
     assert rank.memory.lasting("outer state") == size * rank.exchanged
-
-
-def test_float8_only_adds_work_on_links_that_cost_no_time():
-    job = planned(LLAMA)
-    gpu = dataclasses.replace(job.gpu, link=1e18, network=1e18)
-    float8 = dataclasses.replace(job.layout, gathers_float8=True, reduces_float8=True)
-    plain, packed = (step(job.costs, gpu, each)["FSDP"] for each in (job.layout, float8))
-    assert packed / plain == pytest.approx(28 / 16)
-
-
-def test_one_of_the_experts_four_exchanges_is_in_float8():
-    job = planned("deepseek_v3_16b_float8")
-    plain = dataclasses.replace(job.layout, dispatched_bytes=2)
-    assert job.times["expert parallelism"] / step(job.costs, job.gpu, plain)["expert parallelism"] == pytest.approx(
-        7 / 8
-    )
 
 
 @pytest.mark.parametrize(

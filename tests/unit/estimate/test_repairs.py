@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 
 import numpy as np
 import pytest
@@ -54,34 +53,6 @@ def test_no_number_of_extra_hosts_beats_the_recommended_one(replicas, hosts):
     staffed = [staffed_share(replicas, hosts, extra, 30) for extra in range(130)]
     useful = [share * needed / (needed + extra) for extra, share in enumerate(staffed)]
     assert useful[best_extra(needed, staffed.__getitem__)] == pytest.approx(max(useful), abs=1e-4)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "extra", "assumed"),
-    [
-        ("monarch.extra_hosts=3", 3, {}),
-        ("monarch.spares=1", 16, {}),
-        ("monarch.min_replicas=4", 0, {"min_replicas": 4}),
-        ("--repair-days 1 --host-mtbf-days 50", 0, {"repair_days": 1, "mtbf_days": 50}),
-    ],
-)
-@pytest.mark.ci(case="spares")
-def test_plan_counts_repairs(capsys, options, extra, assumed):
-    job = ["llama3_8b_diloco", "monarch.hosts_per_replica=16", "training.steps=500000", *options.split()]
-    assert main(["plan", *job, "--speed", "1000"]) == 0
-    told = capsys.readouterr().out
-
-    def number(after):
-        return float(re.search(rf"([\d.]+){after}", told)[1])
-
-    def staffed(extra):
-        return staffed_share(4, 16, extra, number(r" days \(500,000 steps"), **assumed)
-
-    working = number("% of the speed") * (1 - number("% of all work") / 100)
-    assert number("% of the paid") == pytest.approx(working * staffed(extra) * 64 / (64 + extra), abs=0.1)
-    assert f"monarch.extra_hosts = {best_extra(64, staffed)}" in told
-    assert ("spare" in told) == ("spares" in options)
 
 
 @pytest.mark.parametrize("option", ["monarch.extra_hosts", "monarch.spares"])

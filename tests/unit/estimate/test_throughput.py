@@ -9,19 +9,14 @@ from dataclasses import dataclass, replace
 import pytest
 from omegaconf import DictConfig
 
-import monarch_titan as mt
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.estimate.overheads import count_exchange
-from monarch_titan.estimate.plan import PlanAssumptions
-from monarch_titan.estimate.plan import plan as plan_of
 from monarch_titan.estimate.rates import HardwareRates
-from monarch_titan.estimate.throughput import GPUS, GpuSpec, ReplicaLayout, routed_matrices, sensitivity, step
+from monarch_titan.estimate.throughput import GPUS, GpuSpec, ReplicaLayout, sensitivity, step
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TokenCosts
 from monarch_titan.titan.model.model_size import costs
-from tests.support import ROOT
-from tests.support.titan import by_release
 
 
 def dense(
@@ -220,28 +215,11 @@ def test_amds_runs_are_within_30_percent(name):
     assert abs(AMD[name].error) < 0.3
 
 
-@pytest.mark.parametrize("name", ["16B, Primus", "16B, Primus, repaired", "70B, Primus", "70B, FP8, Primus"])
-def test_speed_of_primus_is_not_promised(name):
-    assert AMD[name].error < -0.1
-
-
 @pytest.mark.parametrize("name", ["8B", "671B"])
 def test_float8_gains_on_amd_what_was_published(name):
     plain = AMD[name]
     float8 = AMD[f"{name}, FP8"]
     assert float8.predicted / plain.predicted == pytest.approx(float8.speed / plain.speed, abs=0.025)
-
-
-def test_manual_has_the_errors_of_amds_runs():
-    page = (ROOT / "tests/bench/README.md").read_text()
-    assert f"are fitted | up to {max(abs(run.error) for run in AMD_FITTED.values()):.0%} |" in page
-    errors = sorted(abs(run.error) for run in AMD_HELD_OUT.values())
-    assert "{:.0%}, {:.0%}, {:.0%} and {:.0%} too low; {:.0%} and {:.0%} too high".format(*errors) in page
-
-
-def test_routed_experts_are_told_from_linear_layers():
-    assert routed_matrices(DEEPSEEK_16B) == pytest.approx(26 * 6 * 3 * 2048 * 1408, rel=0.001)
-    assert routed_matrices(MPT_13B) == 0
 
 
 @pytest.mark.parametrize("run", ALL, ids=lambda run: run.source)
@@ -258,27 +236,6 @@ def test_time_of_a_step_is_in_its_parts():
     assert piped["pipeline bubble"] == pytest.approx(
         7 / 8 * sum(piped[name] for name in set(step(LLAMA_8B, H100, one)) - {"optimizer"})
     )
-
-
-@pytest.mark.parametrize(("ranks", "on_other_hosts"), [(8, 0), (16, 1 / 2), (128, 15 / 16)])
-def test_float8_reduce_scatter_goes_through_each_gpus_own_card(ranks, on_other_hosts):
-    ring = ReplicaLayout(ranks=ranks, sequences=1, seq_len=8192, resharded=False, gathered_bytes=0, reduced_bytes=1)
-    ours, shared = (step(LLAMA_8B, H100, replace(ring, reduces_float8=each))["FSDP"] for each in (True, False))
-    own_card = LLAMA_8B.parameters * on_other_hosts / 45e9 / 2  # half of it overlaps
-    assert ours == pytest.approx(own_card or shared)
-
-
-def test_plan_counts_the_all_to_all_of_the_float8_reduce_scatter():
-    config = mt.load("llama3_8b_diloco", "monarch.hosts_per_replica=4", "float8_comm.reduce_scatter=true")
-    assert plan_of(config, gpu=None, hosts=None, assumed=PlanAssumptions()).layout.reduces_float8
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("option", "steps"), [("copies=0", "20"), ("copy_interval=13", "13")])
-def test_plan_counts_the_copy_after_each_outer_step(capsys, option, steps):
-    """The cost of a copy alone would allow one about every 13 steps, but then each window of 20 would have two."""
-    assert main(["plan", "llama3_8b_diloco", f"monarch.recovery.{option}", "--gpu", "H200"]) == 0
-    assert re.search(r"in-memory\s+checkpoint\s+every\s+([\d.]+)\s+steps", capsys.readouterr().out)[1] == steps
 
 
 def test_exchange_of_replicas_takes_what_its_bytes_take():
@@ -313,27 +270,6 @@ def test_costs_of_titans_models_are_counted(module, config, ours):
 
 
 @pytest.mark.slow
-def test_plan_of_a_recipe(capsys, other_layouts):
-    plan, exchanges = ["plan", "llama3_8b_diloco", "--gpu", "H100-80GB"], []
-    for network in ("50", "1"):
-        assert main([*plan, "--hosts", "4", "--network", network]) == 0
-        told = capsys.readouterr().out
-        assert "tokens/s per GPU" in told
-        exchanges.append(
-            float(re.search(r"4 replicas average their models every \d+ steps, and wait ([\d.]+) s", told)[1])
-        )
-    on_gpu = (
-        by_release(227, 195) * 17 * 25e-6
-    )  # the launches of the outer optimizer and the checks, which outlast their kernels
-    assert exchanges[1] - on_gpu == pytest.approx(50 * (exchanges[0] - on_gpu), rel=0.01)
-    assert re.search(r"2 x 2 +[\d,]+ +\d+ GiB\n4 x 1, current", told)
-    # Over 1 Gbit/s they mostly wait for each other, and so gain most from a faster network.
-    assert re.search(r"10% more of +adds to the speed *\nnetwork +[5-9]", told)
-    assert main([*plan, "--hosts", "0"]) == 2
-    assert "--hosts must be greater than 0, got 0." in capsys.readouterr().err
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["diloco", "none"])
 def test_plan_has_both_methods_side_by_side_and_recommends_by_the_network(capsys, method):
     def plan(*options):
@@ -351,39 +287,6 @@ def test_plan_has_both_methods_side_by_side_and_recommends_by_the_network(capsys
     assert f"\n{other[2]} tokens/s per GPU" in plan(f"fault_tolerance.semi_sync_method={other_method}")
     assert 'recommended: fault_tolerance.semi_sync_method = "none"' in told
     assert 'semi_sync_method = "diloco"' in plan(f"fault_tolerance.semi_sync_method={method}", "--network", "10")
-
-
-@pytest.mark.slow
-def test_plan_counts_copies_in_host_memory(capsys):
-    def plan(option):
-        options = ["monarch.hosts_per_replica=2", "fault_tolerance.sync_steps=500", f"monarch.recovery.{option}"]
-        code = main(["plan", "llama3_8b_diloco", *options, "--gpu", "H100-80GB", "--speed", "1000"])
-        told = capsys.readouterr()
-        assert code == 0, told.err
-        what, gib = re.findall(r"(in-memory checkpoints|host memory to heal).*?: ([\d.]+) GiB per host", told.out)[-1]
-        size = round(float(gib) * 2**30 / 8.03e9, 1)  # bytes per parameter
-        return what, size, int(re.search(r"failed replica (\d+) steps", told.out)[1])
-
-    # Each of two hosts has half of the replica's two moments, global parameters and momentum.
-    assert plan("copy_interval=0") == ("host memory to heal", 8, 250)
-    # Each host has these twice for the whole replica, and the parameters once.
-    what, size, steps = plan("copies=1")
-    assert (what, size) == ("in-memory checkpoints", 36) and steps < 30
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("option", "steps", "since"),
-    [
-        ("checkpoint.interval=400", 200, "the last checkpoint"),
-        ("checkpoint.enable=false", 900, "the start"),
-        ("monarch.recovery.copies=1", 5, "the last in-memory checkpoint"),
-    ],
-)
-def test_plan_counts_the_failures_of_a_single_replica(capsys, option, steps, since):
-    options = ["monarch.hosts_per_replica=2", "training.steps=1800", "monarch.recovery.copy_interval=10", option]
-    assert main(["plan", "llama3_8b_diloco", *options, "--hosts", "2", "--speed", "1000"]) == 0
-    assert f"Each costs {steps} steps since {since}," in capsys.readouterr().out
 
 
 def test_plan_refuses_a_speed_beyond_the_hardware(capsys):

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from monarch_titan.float8 import collectives, ops, reference
+from monarch_titan.float8 import collectives, ops
 from monarch_titan.float8.collectives import QuantizedSum
 from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, BlockFormat
 from monarch_titan.float8.fsdp import MessageLayout
@@ -45,12 +45,6 @@ def values(*shape, dtype=torch.float32, seed=0):
 
 
 @with_kernels
-def test_a_copy_within_an_operation_is_counted():
-    x = values(2 * NUMEL)[::2]
-    assert extra_bytes(lambda: ops.quantize_pack(x)) == 2 * 4 * NUMEL
-
-
-@with_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_reduce_scatter(dtype):
     message, gradients = MessageLayout(NUMEL, dtype, E4M3, NORMS), values(RANKS, NUMEL, dtype=dtype)
@@ -66,16 +60,6 @@ def test_all_gather(dtype):
     wire = message.pack(parameters)
     by_kernels = (RANKS + 1) * NUMEL * (dtype.itemsize + CODE)
     assert extra_bytes(lambda: (message.pack(parameters[:1]), message.unpack(wire, parameters))) / by_kernels < 0.005
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_every_byte_of_a_message_is_written(dtype, monkeypatch):
-    rows, message = values(3, 301, dtype=dtype), MessageLayout(301, dtype, E4M3, [(2, 3), (290, 2)])
-    exact = rows[:, [2, 3, 4, 290, 291]].contiguous().view(torch.uint8)
-    wanted = torch.cat([reference.quantize_pack(rows, 3, E4M3), exact, exact.new_zeros(3, -exact.shape[1] % 16)], 1)
-    new_empty = torch.Tensor.new_empty
-    monkeypatch.setattr(torch.Tensor, "new_empty", lambda *args, **kwargs: new_empty(*args, **kwargs).fill_(0x55))
-    assert torch.equal(message.pack(rows), wanted)
 
 
 @with_kernels

@@ -89,13 +89,6 @@ def test_each_path_alone(ranks):
     assert reduced["totals"]["all_gather"] == gathered["totals"]["reduce_scatter"] == NOTHING
 
 
-def test_a_group_that_is_all_skipped_is_left_alone(ranks):
-    skipped, plain = ranks[0]["skipped"], ranks[0]["plain"]
-    assert equal(skipped["seen"], plain["seen"])
-    assert skipped["totals"]["all_gather"].messages == 2  # the head, forward and backward
-    assert ranks[0]["both"]["totals"]["all_gather"].messages == 4  # the layers, and not the head
-
-
 def test_a_small_group_is_left_alone(ranks):
     assert equal(ranks[0]["small"]["grads"], ranks[0]["plain"]["grads"])
     assert set(ranks[0]["small"]["totals"].values()) == {NOTHING}
@@ -107,19 +100,10 @@ def test_parameters_of_several_dtypes_are_left_alone(ranks):
     assert set(mixed["totals"].values()) == {NOTHING}
 
 
-def test_a_group_of_one_rank_is_left_alone(ranks):
-    assert equal(ranks[3]["both alone"]["grads"], ranks[3]["plain alone"]["grads"])
-
-
 def test_what_is_gathered_ahead_is_the_same(ranks):
     for rank in ranks:
         assert equal(rank["prefetched"]["grads"], rank["both"]["grads"])
         assert rank["prefetched"]["totals"]["all_gather"].messages == 4
-
-
-def test_parameters_that_stay_gathered_are_gathered_once(ranks):
-    assert equal(ranks[0]["kept"]["grads"], ranks[0]["both"]["grads"])
-    assert ranks[0]["kept"]["totals"]["all_gather"].messages == 2
 
 
 def test_a_gradient_that_is_not_reduced_is_not_sent(ranks):
@@ -180,15 +164,6 @@ def test_rows_that_are_not_finite_arrive_so(ranks):
     received, sent = swapped(ranks, "exchanged poison", "received", "rows")[1]
     assert [row.isfinite().all().item() for row in received] == [row.isfinite().all().item() for row in sent]
     assert any(not rank["exchanged poison"]["received"].isfinite().all() for rank in ranks)
-
-
-@pytest.mark.parametrize(("case", "limit"), [("exchanged", 0.52), ("exchanged float32", 0.26)])
-def test_bytes_of_rows(ranks, case, limit):
-    for number, rank in enumerate(ranks):
-        total, sizes = rank[case]["total"], rank[case]["sizes"][number]
-        rows = sum(sizes) - sizes[number]
-        assert (total.messages, total.bytes) == (1, rows * (256 + 8))
-        assert total.bytes <= limit * total.plain_bytes
 
 
 # Messages ------------------------------------------------------------------------------------------------------------

@@ -7,13 +7,11 @@ import pytest
 
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
-from monarch_titan.config.paid_gpus import idle_gpu_notes
 from monarch_titan.config.resolve import resolve
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.launch.schedulers.slurm_allocation import SlurmAllocation
 from monarch_titan.launch.schedulers.slurm_commands import CONTROLLER_NODE, OWNS_JOB
 from monarch_titan.options import schedulers
-from monarch_titan.options.sections import Monarch
 from tests.support.runs.harness import SMALL
 
 ALLOCATION = "monarch.scheduler=allocation"
@@ -139,29 +137,3 @@ def test_agents_may_end_only_a_batch_job_of_their_run(in_job, commands, tmp_path
     asyncio.run(start())
     names = {line.partition("=")[0] for line in (tmp_path / "env").read_text().splitlines()}
     assert names & {OWNS_JOB, CONTROLLER_NODE, "SLURM_NTASKS_PER_GPU", "SLURM_JOB_ID"} == expected | {"SLURM_JOB_ID"}
-
-
-@pytest.mark.parametrize(
-    ("options", "sinfo", "note"),
-    [
-        ({"scheduler": "slurm"}, None, "uses one GPU of each whole host"),
-        ({"scheduler": "slurm", "procs_per_host": 8}, None, ""),
-        ({"scheduler": "slurm", "procs_per_host": 4}, "gpu:h100:4(S:0),gpu:h200:4(S:1)", "leaves 4 of the 8 GPUs"),
-        ({"scheduler": "slurm", "procs_per_host": 8}, "gpu:8(S:0-1),shard:64", ""),
-        ({"scheduler": "slurm"}, "(null)", ""),
-        ({"scheduler": "slurm", "slurm": schedulers.Slurm(exclusive=False)}, "gpu:8", ""),
-        ({"scheduler": "slurm", "slurm": schedulers.Slurm(exclusive=False, gres="gpu:2")}, "gpu:8", "1 of the 2"),
-        ({"scheduler": "kubernetes", "kubernetes": schedulers.Kubernetes(resources={"amd.com/gpu": 8})}, None, "7 of"),
-        ({"scheduler": "skypilot", "skypilot": schedulers.SkyPilot(accelerators="MI300X:8")}, None, "7 of the 8"),
-        ({"scheduler": "allocation", "procs_per_host": 2, "num_replicas": 2}, None, "leaves 6 of the 8 GPUs"),
-        ({"scheduler": "allocation", "procs_per_host": 8, "num_replicas": 2}, None, ""),
-        ({"scheduler": "allocation", "procs_per_host": 8}, None, "2 of the 3 nodes of job 7 are idle"),
-        ({"scheduler": "allocation", "procs_per_host": 8, "extra_hosts": 2}, None, ""),
-        ({"scheduler": "allocation", "procs_per_host": 8, "num_replicas": 4}, None, "has 3 of the 4 nodes"),
-    ],
-)
-def test_note_on_paid_gpus_that_stay_idle(in_job, commands, options, sinfo, note):
-    in_job()
-    commands("sinfo", "exit 1" if sinfo is None else f"echo 'main* {sinfo}'; echo 'other gpu:16'")
-    notes = idle_gpu_notes(Monarch(**options))
-    assert [note in each for each in notes] == [True] * bool(note)

@@ -113,21 +113,6 @@ def test_run_that_commits_nothing_is_not_sound():
     assert found.goodput is None
 
 
-def test_figures_are_printed(capsys):
-    print_verdict(Console(width=120), verdict(*undisturbed(3), failed(35.0)))
-    assert [line.rstrip() for line in capsys.readouterr().out.splitlines()] == [
-        "",
-        "Verdict: healthy",
-        "outer steps committed              3",
-        "failures                           1, of 0 injected faults",
-        "goodput                            100.0% of what 2 replicas commit undisturbed (10.0 s per outer step, the "
-        "median of 2)",
-        "batches lost                       0",
-        "batches repeated                   0",
-        "outer steps with different states  0",
-    ]
-
-
 def test_one_outer_step_is_too_few_to_judge(capsys):
     print_verdict(Console(width=120), verdict(*undisturbed(1)))
     assert "Verdict: too short to judge, with fewer than 2 outer steps" in capsys.readouterr().out

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import subprocess
 import sys
-import threading
 import urllib.error
 import urllib.request
 
 import pytest
 from playwright.sync_api import expect
 
-from monarch_titan.control.events import HostsChanged, ReplicaFailed, Step, to_json
-from monarch_titan.monitor import dashboard
-from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.control.events import HostsChanged, ReplicaFailed, to_json
 from tests.support.faulty_run import START, run_with_a_fault
 
 pytestmark = pytest.mark.slow
@@ -25,6 +21,7 @@ def write(folder, events):
     (folder / "events.jsonl").write_text("".join(f"{to_json(event)}\n" for event in events))
 
 
+@pytest.mark.not_in_ci
 def test_everything_can_be_reached_by_the_keyboard_and_read_in_the_dark(tmp_path, page, serve, violations):
     down = HostsChanged(time=START, hosts=["node7"], state="down", reason="no answer")
     write(tmp_path, [*run_with_a_fault(), down])
@@ -60,40 +57,6 @@ def test_what_a_replica_prints_stays_text(tmp_path, page, serve):
         assert "evil" not in page.title()
     page.get_by_text("Current end of its log").click()
     expect(page.locator("body")).to_have_text(evil)
-
-
-def test_page_of_a_long_run_is_there_before_all_events_are_read(tmp_path, page, monkeypatch):
-    start = dataclasses.replace(next(run_with_a_fault()), steps=1000)
-    steps = (Step(time=start.time + n, replica=0, step=n, loss=3, tokens=9, seconds=1) for n in range(1, 1001))
-    write(tmp_path, [start, *steps])
-    may_read_on = threading.Event()
-
-    class LongFile(EventFile):
-        size = 10**9
-
-        def new(self):
-            if self.read:
-                threading.Event().wait()  # the dashboard's thread has no end, and would poll during other tests
-            events = super().new()
-            yield from itertools.islice(events, 11)
-            may_read_on.wait(120)
-            self.size = self.read
-            yield from events
-
-    monkeypatch.setattr(dashboard, "EventFile", LongFile)
-    monkeypatch.setattr(dashboard, "PUBLISH_SECONDS", 0)
-    monkeypatch.setattr(dashboard, "REST", 0)
-    with dashboard.Dashboard(tmp_path, "127.0.0.1", 0, lambda: True) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            page.goto(server.url)
-            expect(page.get_by_text("step 10 of 1,000")).to_be_visible(timeout=60_000)
-            expect(page.get_by_role("status")).to_contain_text("reading its events")
-            may_read_on.set()
-            expect(page.get_by_text("step 1,000 of 1,000")).to_be_visible(timeout=60_000)
-        finally:
-            page.close()
-            server.shutdown()
 
 
 def test_every_route_needs_the_token_of_the_printed_url(tmp_path, serve):

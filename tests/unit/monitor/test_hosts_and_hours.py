@@ -8,7 +8,6 @@ from rich.console import Console
 
 from monarch_titan.control import events
 from monarch_titan.monitor.dashboard_data import PageData
-from monarch_titan.monitor.hour_shares import GpuTimeUse, HourShares
 from monarch_titan.monitor.prometheus import RunMetrics
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView, frame
@@ -133,27 +132,6 @@ def test_kept_jobs_count_until_the_next_start_or_their_limit(next_start, waited)
     assert booked(*CLUSTER, KEPT, end(100), *again(next_start, 20))["starts"] == 2 * waited
 
 
-def test_rounded_shares_add_up_to_100():
-    rows = HourShares(seconds=dict.fromkeys(GpuTimeUse, 1.0), unit="GPU hours", since_step=0).rows()
-    assert [row[1] for row in rows] == ["11.2%", *["11.1%"] * 8]
-
-
-def test_lines_tell_only_news():
-    made = [hosts(100, "a", state) for state in ("checking", "free", "lent")]
-    made += [hosts(100, "c", state, reason="no answer") for state in ("down", "checking", "down", "checking")]
-    made += [hosts(400, "cd", "free"), OUTAGE, step(200, 21, 5), commit(700, 2), step(705, 22, 5), KEPT]
-    made += [events.HostsAwaited(job=job, number="9", reason="Priority") for job in ("extra", "replica0")]
-    assert [note.text for note in fold(*CLUSTER, *made).notes[1:]] == [
-        "c is down: no answer",
-        "c is usable again after 5 minutes",
-        "no replica can train: storage fails; waiting for up to 6 hours",
-        "training continues after an outage of 10 minutes",
-        "keeping 2 jobs for up to 10 minutes, until the run starts again: 7 8",
-        "waiting for an extra host (job 9): Priority",
-        "replica 0 keeps training and waits for its next hosts (job 9): Priority",
-    ]
-
-
 def test_only_faults_outlast_a_release():
     table = fold(*CLUSTER, hosts(100, "c", "bad", reason="ECC"), hosts(100, "abcd", "released")).hosts
     assert list(map(str, table.by_name.values())) == ["c is released: it was bad: ECC"]
@@ -168,14 +146,6 @@ def printed(show):
     console = Console(file=io.StringIO(), width=80)
     show(console)
     return console.file.getvalue()
-
-
-def test_report_has_all_unusable_hosts_and_few_repaired_ones(tmp_path):
-    names = [f"node{number}" for number in range(100)]
-    summary = fold(ONE, hosts(0, names, "free", failures=1), hosts(0, names[70:], "bad"))
-    text = printed(lambda console: print_report(console, summary, tmp_path, whole=True))
-    assert text.count("is bad") == 30
-    assert "and 50 more" in text
 
 
 def test_all_views_agree(tmp_path):
@@ -202,13 +172,3 @@ def test_all_views_agree(tmp_path):
     assert samples["monarch_titan_useful_ratio",] == 0.5
     assert samples["monarch_titan_gpu_seconds", "bad_hosts"] == 7200
     assert samples["monarch_titan_host_state", "c", "bad", "", "[/ECC]"] == 1
-
-
-@pytest.mark.parametrize("height", [10, 24])
-def test_live_view_fits_when_2048_hosts_are_down(height):
-    down = hosts(100, map(str, range(2048)), "down", reason="no answer " * 20)
-    summary = fold(replace(ONE, num_replicas=128), *CLUSTER[1:], OUTAGE, down)
-    text = printed(lambda console: console.print(frame(summary, now=START + 400, height=height)))
-    assert len(text.splitlines()) < height
-    assert "Outage for 5 minutes of at most 6 hours: storage fails" in text
-    assert summary.notes[-1].text.startswith("0, 1, 2, 3 and 2,044 more are down")

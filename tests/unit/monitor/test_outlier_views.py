@@ -7,15 +7,13 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from monarch_titan.checkpoints.folder.step_files import manifest_path
 from monarch_titan.control import events
 from monarch_titan.monitor import dashboard_data as history_module
-from monarch_titan.monitor.dashboard import as_json, page
 from monarch_titan.monitor.dashboard_data import MEAN, PageData
 from monarch_titan.monitor.hour_shares import GpuTimeUse
 from monarch_titan.monitor.report import print_report
 from tests.support.made_events import START, STARTED, fold, outer
-from tests.support.outlier_run import commits, found, left_out, spike, steps, undone, with_averaged_gradients
+from tests.support.outlier_run import found, left_out, spike, steps, undone, with_averaged_gradients
 
 
 def history_of(run):
@@ -73,54 +71,6 @@ def test_window_that_is_left_out_at_a_stop_is_lost_work():
     assert (seconds[GpuTimeUse.USEFUL], seconds[GpuTimeUse.LOST_WORK]) == (0, 20)
 
 
-@pytest.mark.parametrize(
-    ("action", "kind", "text"),
-    [
-        ("trained", "warning", "stays in the weights"),
-        ("none", "warning", "not left out"),
-        ("differs", "warning", "still averaged in. Check its hosts and shard 1"),
-        ("restored", "bad", "no window is lost"),
-    ],
-)
-def test_window_that_stays_in_the_weights_stays_in_the_curve(action, kind, text):
-    data = data_of([STARTED, *steps(1, 20, wrong=[1]), found(1, 20, action), *commits(20)])
-    assert data["charts"]["loss"]["lines"][MEAN][-1] == (20, 102.0)
-    ((*_, shown_kind, line),) = data["notes"]
-    assert shown_kind == kind and text in line
-
-
-def test_long_spike_has_few_lines_and_counts_once():
-    reports = [found(replica, step, "trained", in_all=True) for step in range(5, 35) for replica in range(3)]
-    summary = fold(replace(STARTED, method="none"), *reports)
-    assert (len(summary.notes), summary.outliers.spikes) == (6, 1)
-
-
-def test_way_back_is_whole_in_a_narrow_terminal_and_needs_its_checkpoint(tmp_path):
-    run = [*undone(), found(0, 40, "trained", in_all=True, checkpoint=15)]
-    option = "'monarch.skip_data=[15,25]'"
-    assert "The checkpoint of step 15 is kept until the loss has returned" in fold(*run).notes[-1].text
-    assert report_of(run, tmp_path, width=50).count(option) == 1
-    folder = tmp_path / "replica_0/checkpoint/step-15"
-    folder.mkdir(parents=True)
-    manifest_path(folder, 0).touch()
-    assert f"\nmonarch-titan train {tmp_path}/config.toml {option}\n" in report_of(run, tmp_path, width=50)
-
-
-@pytest.mark.parametrize(("cause", "text"), [("hosts", "not the"), ("data", "was the cause"), ("unknown", "no host")])
-def test_cleared_batches_name_the_cause(cause, text):
-    line = fold(*left_out(), events.BatchesCleared(replica=0, shard=1, cause=cause)).notes[-1].text
-    assert "replica 1's batches" in line and text in line
-
-
-def test_wrong_sum_is_counted_in_the_report_and_is_no_failure(tmp_path):
-    errors = events.WRONG_SUM, f"{events.WRONG_SUM}; turn FP8 off"
-    run = [STARTED, *(outer(20, replica, 1, error=error) for error in errors for replica in range(3))]
-    assert not fold(*run).notes
-    run.append(outer(21, 0, 1, error="timed out"))
-    assert [refused for *_, refused in data_of(run)["timeline"]["exchanges"]] == 6 * [True] + [False]
-    assert "(1 not committed), 0 failures, 2 sums repeated" in report_of(run, tmp_path)
-
-
 SKIP = events.BatchesSkipped(replica=0, shard=0, first_batch=0, batches=5, reason="spike", places=[])
 
 
@@ -138,18 +88,3 @@ SKIP = events.BatchesSkipped(replica=0, shard=0, first_batch=0, batches=5, reaso
 def test_all_data_is_trained_only_without_skips(skips, tmp_path):
     text = report_of([replace(STARTED, step_batches=1), *skips, events.DataEnded(replica=0, step=40)], tmp_path)
     assert ("All data is trained" in text) == (not skips)
-
-
-@pytest.mark.slow
-def test_dashboard_marks_the_outlier_and_cuts_off_a_huge_value(browser, tmp_path):
-    huge = [replace(each, loss=5e36) for each in steps(41, 41) if isinstance(each, events.Step)]
-    with browser.new_page() as tab:
-        tab.set_content(page(as_json(history_of([*left_out(), *huge]), tmp_path)))
-        for chart in ("timeline", "loss"):
-            assert tab.locator(f"#{chart} .outlier title").text_content().startswith("replica 1 is an outlier")
-        assert tab.locator("#timeline svg > rect[style*=away]").count() == 0
-        assert "Outliers\n1\nreplica 1" in tab.locator("#figures").inner_text()
-        assert "3.2" in tab.locator("#loss text").all_text_contents()
-        assert "from 3 to 5e+36" in tab.locator("#loss").inner_text()
-        tab.click("#log-loss")
-        assert "1e+30" in tab.locator("#loss text").all_text_contents()

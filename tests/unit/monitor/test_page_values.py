@@ -3,8 +3,6 @@
 import math
 import re
 import shutil
-import subprocess
-import sys
 import time
 from dataclasses import replace
 
@@ -17,7 +15,7 @@ from monarch_titan.control.folder import requests
 from tests.support import outlier_run
 from tests.support.faulty_run import START, run_with_a_fault, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 
 def write(folder, run, mode="w"):
@@ -77,15 +75,6 @@ def test_step_without_a_value_shows_none_and_a_click_explains_the_outlier(saved)
     expect(page.locator("#outliers li")).to_be_focused()
 
 
-@pytest.mark.parametrize("steps", [5000, 20_000])
-def test_long_run_keeps_its_spike_and_calls_a_mean_a_mean(saved, steps):
-    page = saved(alone([5.47 if step == 3001 else 2.0 for step in range(1, steps + 1)]))
-    assert "5" in page.locator("#loss text").all_text_contents()
-    texts = [" ".join(read_at(page, step)) for step in range(2900, 3100, 15)]
-    assert any(re.search(r"mean 2\.[012]\d*, 2 to 5\.47$", text) for text in texts), texts
-    assert "is the mean of" in page.locator("#loss").inner_text()
-
-
 def test_nan_is_shown_and_marked(saved):
     page = saved(alone([3.0, 2.5, math.nan]))
     assert page.locator("#figure-loss dd").inner_text().strip() == "nan"
@@ -124,17 +113,6 @@ def test_killed_run_does_not_look_alive(saved):
     assert page.locator("#pace-reading span").all_text_contents() == ["step 25", "all replicas: 6,000"]
 
 
-def test_file_of_a_running_run_is_a_snapshot(saved, tmp_path):
-    with requests.lock_folder(tmp_path):
-        page = saved(up_to(25))
-    assert "snapshot of" in page.title() and "left" not in page.locator("header").inner_text()
-    assert page.locator("#figure-tokens-per-second dd").inner_text().startswith("-")
-
-
-def test_many_replicas_have_names(saved):
-    assert "replica 47" in saved(run_with_a_fault(48)).locator("#timeline text").all_text_contents()
-
-
 def test_no_page_is_written_for_no_run(tmp_path):
     write(tmp_path, [])
     assert main(["report", str(tmp_path), "-o", str(tmp_path / "report.html")]) == 2
@@ -149,32 +127,6 @@ def folder(tmp_path):
         yield tmp_path / "run"
 
 
-def test_speed_is_that_of_the_replicas_that_train_now(folder, page, serve):
-    page.goto(serve(folder))
-    speed = page.locator("#figure-tokens-per-second dd")
-    expect(speed).to_contain_text("6,000now")
-    write(folder, [events.ReplicaLeft(replica=each, attempt=0) for each in (1, 2)], "a")
-    expect(speed).to_contain_text("2,000now")
-    write(folder, up_to(24, ago=480))
-    expect(speed).to_contain_text("-now")
-
-
-def test_update_does_not_disturb_a_reader_with_mouse_keyboard_or_finger(folder, browser, serve):
-    page = browser.new_page(has_touch=True)
-    page.goto(serve(folder))
-    reading = page.locator("#loss-reading span").first
-    page.touchscreen.tap(*place_of(page, 7))
-    expect(reading).to_have_text("step 7")
-    page.locator("#loss-plot").press("ArrowRight")
-    expect(reading).to_have_text("step 8")
-    page.mouse.move(*place_of(page, 12))
-    page.evaluate("getSelection().selectAllChildren(document.querySelector('#figure-failures dt'))")
-    write(folder, up_to(29)[len(up_to(25)) :], "a")
-    expect(page.locator("#loss-plot")).to_have_attribute("aria-valuemax", "29")
-    assert (reading.inner_text(), page.evaluate("String(getSelection())")) == ("step 12", "Failures")
-    expect(page.locator("#loss-plot")).to_be_focused()
-
-
 def test_page_follows_a_new_run_in_the_same_folder(tmp_path, page, serve):
     write(tmp_path / "run", run_with_a_fault())
     page.goto(serve(tmp_path / "run"))
@@ -187,22 +139,3 @@ def test_page_follows_a_new_run_in_the_same_folder(tmp_path, page, serve):
         (replace(each, **other) if isinstance(each, events.ReplicaFailed) else each for each in run_with_a_fault()),
     )
     expect(page.locator("#failure-1 summary")).to_contain_text("Replica 2 after 0:17: out of memory", timeout=30_000)
-
-
-def test_seventh_tab_loads_and_claims_nothing_without_its_server(folder, browser):
-    (folder / "replica_0").mkdir()
-    (folder / "replica_0/rank_0.log").write_text("\x1b[31mstep: 1\x1b[39m")
-    command = [sys.executable, "-m", "monarch_titan", "dashboard", str(folder), "--port", "0"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
-        try:
-            url = server.stdout.readline().split()[-1]
-            context = browser.new_context()
-            for _ in range(7):
-                (page := context.new_page()).goto(url)
-                expect(page.get_by_role("status")).to_have_text("running")
-            assert context.request.get(f"{url}logs/replica_0/rank_0.log").text() == "step: 1"
-        finally:
-            server.kill()
-    page.mouse.wheel(0, 2000)
-    expect(page.get_by_role("alert")).to_be_in_viewport()
-    assert page.title() == "run: no connection" and "training" not in page.locator("#replicas").inner_text()

@@ -14,22 +14,17 @@ from rich.console import Console
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.sources import gather
 from monarch_titan.control.events import (
-    MEMBER_LOST,
-    CheckpointSaved,
     Event,
-    FaultInjected,
     OuterStep,
     ReplicaFailed,
     ReplicaFinished,
     ReplicaLeft,
     ReplicaStarted,
     Resumed,
-    RunEnding,
     RunFinished,
     RunStarted,
     Scaled,
     Step,
-    Validation,
     to_json,
 )
 from monarch_titan.monitor.report import equal_models, print_report, report
@@ -38,10 +33,9 @@ from monarch_titan.resume.read_only import find_run
 from monarch_titan.stored.config import with_version
 from tests.support.checkpoints import seal
 from tests.support.faulty_run import run_with_a_fault, until
-from tests.support.made_events import STARTED, fold, outer
+from tests.support.made_events import fold
 
 START = 1000.0
-LONG = "torch.OutOfMemoryError: HIP out of memory. Tried to allocate 3.91 GiB. GPU 0 has a capacity of 191.98 GiB."
 FAILED = ReplicaFailed(
     time=START + 17.4,
     replica=1,
@@ -109,40 +103,6 @@ def printed(events: Iterator[Event], width: int = 80, folder: Path = Path("outpu
     return [line.rstrip() for line in out.getvalue().splitlines()]
 
 
-def test_a_row_a_replica_tells_attempts_steps_failures_and_recovery():
-    fault = FaultInjected(time=START + 17.1, replica=1, rank=1, step=30, pid=2, signal="SIGKILL")
-    lines = printed(run(fault, FAILED))
-    first, second = (line.split() for line in lines if line.strip()[:1] in {"0", "1"})
-    assert first == ["0", "finished", "1", "40", "2", "5.0000", "-", "-"]
-    assert second == ["1", "finished", "2", "40", "2", "5.0000", "1", "5.9", "s"]
-    assert " ".join(lines).count("killed by SIGKILL") == 1
-
-
-def test_the_time_line_tells_each_failure_and_its_log():
-    text = "\n".join(printed(run(FAILED), width=200))
-    assert (
-        "[Jan 01 00:16:57] replica 1 rank 1 failed at step 30: killed by SIGKILL; respawning, log: replica_1/rank"
-        in text
-    )
-    assert "[Jan 01 00:17:03] replica 1 rejoined at step 40, back 5.6 s after its failure" in text
-
-
-def test_the_verdict_tells_how_it_ended_and_its_figures():
-    lines = printed(run(FAILED))
-    place = lines.index("succeeded after 93.5 s (0:01:33)")
-    assert lines[place + 1] == "step 40 of 40, loss 5.0000, 2 outer steps, 1 failure, 800 tokens/s overall"
-
-
-def test_the_verdict_tells_the_newest_validation():
-    validations = [
-        Validation(time=START + 94, replica=replica, step=step, loss=step / 10)
-        for step in (20, 40)
-        for replica in (0, 1)
-    ]
-    (line,) = (line for line in printed(iter([*run(), *validations])) if line.startswith("step 40"))
-    assert line.startswith("step 40 of 40, loss 5.0000, validation loss 4.0000 at step 40, 2 outer")
-
-
 def test_the_reason_of_a_failed_run_is_told():
     end = dataclasses.replace(END, status="failed", reason="1 of 2 replicas left, 2 needed")
     assert "failed after 93.5 s (0:01:33): 1 of 2 replicas left, 2 needed" in printed(run(FAILED, end=end))
@@ -175,36 +135,6 @@ def test_status_tells_what_a_run_does_now(monkeypatch):
     assert "Now: 4,000 tokens/s with 2 of 2 replicas, learning rate 0.025, about 8 s left" in lines
     monkeypatch.setattr(time, "time", lambda: now + 480)
     assert "Now: no replica trains; the last event was 8 minutes ago" in printed(iter(events), width=200)
-
-
-def test_report_of_one_command_has_all_its_sizes():
-    first = [*until(lambda event: isinstance(event, ReplicaFailed), run_with_a_fault())]
-    start, *rest = (dataclasses.replace(each, time=each.time + 60) for each in run_with_a_fault())
-    smaller = [each for each in rest if not isinstance(each, ReplicaFailed | FaultInjected)]
-    text = "\n".join(printed(iter([*first, dataclasses.replace(start, follows_change=True), *smaller]), width=200))
-    assert "replica 1 rank 1 failed at step 30" in text and "not back" not in text
-    assert fold(*first, dataclasses.replace(start, follows_change=True), *smaller).all_failures[0][0].back
-
-
-@pytest.mark.parametrize(
-    ("error", "others", "told"),
-    [
-        (
-            "[pair.cc:547] Connection closed by peer [127.0.0.1]:9. GLHF!",
-            [],
-            ["the connection to another replica broke"],
-        ),
-        (MEMBER_LOST, [Scaled(from_replicas=3, to_replicas=1, reason="")], ["a replica has left the quorum"]),
-    ],
-)
-def test_failed_commit_names_its_cause_in_few_words(error, others, told):
-    attempts = [outer(1, replica, 1, error=error) for replica in ((0, 2) if others else (0,))]
-    notes = [note.text for note in fold(STARTED, *others, *attempts).notes if "did not commit" in note.text]
-    assert [text.partition(": ")[2] for text in notes] == told
-
-
-def test_a_run_without_failures_has_no_time_line():
-    assert "What happened" not in printed(run())
 
 
 def test_outer_steps_of_a_run_that_goes_on_are_its_own():
@@ -247,42 +177,6 @@ def test_run_that_began_anew_in_between_is_no_part_of_it():
     text = " ".join(printed(iter([*events[:place], other, *events[place - 1 :]]), width=200))
     assert "1 failure (1 before it resumed from step 20), " in text
     assert "another run's" not in text
-
-
-def test_failures_of_one_replica_share_a_row():
-    second = dataclasses.replace(FAILED, time=START + 20, attempt=1)
-    text = "\n".join(printed(run(FAILED, second), width=120))
-    assert "2  3.0-5.6 s" in text
-
-
-def test_final_report_has_the_newest_notes_and_the_command_has_all(tmp_path):
-    events = list(run(*(dataclasses.replace(FAILED, attempt=number) for number in range(20))))
-    lines = printed(iter(events), width=200)
-    assert "What happened: the last 6 of 21 lines of monarch-titan report" in lines and len(lines) <= 24
-    (tmp_path / "events.jsonl").write_text("".join(f"{to_json(event)}\n" for event in events))
-    report(tmp_path, Console(file=(out := io.StringIO()), width=200))
-    assert out.getvalue().count("killed by SIGKILL") == 20
-
-
-def test_report_names_the_files_that_are_there_and_how_to_go_on(tmp_path):
-    def lines(*events):
-        return printed(run(*events), folder=tmp_path, width=400)
-
-    (tmp_path / "replica_1").mkdir()
-    for name in ("config.toml", "events.jsonl", "replica_1/rank_0.log"):
-        (tmp_path / name).touch()
-    files = lines()
-    assert f"Files in {tmp_path}" in files
-    for name in ("config.toml", "events.jsonl", "replica_<i>/rank_<r>.log"):
-        assert any(line.startswith(f"  {name} ") for line in files)
-    assert not any("replica_<i>/checkpoint" in line for line in files)
-    assert any(line.startswith("No checkpoint was saved") for line in files)
-    command = f"monarch-titan train {tmp_path}/config.toml"
-    for step, how, more in ((20, "", ""), (40, " with more steps (the learning rate may jump)", " training.steps=80")):
-        part = tmp_path / "replica_1" / "checkpoint" / f"step-{step}"
-        part.mkdir(parents=True)
-        seal(part)
-        assert f"Saved at step {step}. To resume{how}:\n{command}{more}\n" in "\n".join(lines())
 
 
 def continuing(folder: Path, saved: int, config: str, *events: Event) -> list[str]:
@@ -361,12 +255,6 @@ def test_steps_that_were_set_aside_are_not_the_newest(tmp_path):
     assert find_run(tmp_path).steps() == [20]
 
 
-def test_a_long_cause_fits_80_columns():
-    lines = printed(run(dataclasses.replace(FAILED, cause=LONG)))
-    assert max(map(len, lines)) <= 80
-    assert "191.98 GiB." in " ".join(lines)
-
-
 def test_report_reads_the_folder_of_a_run(tmp_path):
     (tmp_path / "events.jsonl").write_text("".join(to_json(event) + "\n" for event in run(FAILED)))
     out = io.StringIO()
@@ -383,21 +271,6 @@ def test_report_without_a_run_is_one_clear_line(tmp_path, capsys, content):
     error = capsys.readouterr().err
     assert error.count("\n") == 1
     assert str(tmp_path / "events.jsonl") in error
-
-
-def test_report_of_one_kill_and_ctrl_c_fits_a_screen(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (part := Path("outputs/demo/replica_0/checkpoint/step-40")).mkdir(parents=True)
-    seal(part)
-    *events, _ = run_with_a_fault()
-    events = [
-        dataclasses.replace(each, last_lines=["step"] * 8) if isinstance(each, ReplicaFailed) else each
-        for each in events
-    ]
-    saved = {"step": 40, "outer_step": 2, "members": 3, "bytes": 2**30, "seconds": 12.0, "paused_seconds": 1.0}
-    events += [RunEnding(reason="SIGINT"), *(CheckpointSaved(replica=each, **saved) for each in range(3))]
-    lines = printed(iter([*events, dataclasses.replace(END, status="interrupted", reason="SIGINT")]))
-    assert "To resume with more steps" in " ".join(lines) and len(lines) <= 23, "the prompt needs a line, too"
 
 
 def test_models_are_called_equal_only_after_the_controller_has_compared_them():

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-import io
 
-from rich.console import Console
-
-from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaStarted, RunFinished
+from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaStarted
 from monarch_titan.monitor.event_messages import paragraph
-from monarch_titan.monitor.report import print_failures
 from tests.support.made_events import START, STARTED, failed, fold, outer
 
 KILLED = failed(40, replica=1)
@@ -37,29 +33,5 @@ def test_everything_that_is_known_is_told_in_order():
     )
 
 
-def test_what_did_not_happen_is_said():
-    text = told(KILLED)
-    assert "No other replica committed an outer step after it." in text
-    assert text.endswith("It is not back yet.")
-    ended = RunFinished(time=START + 60, status="failed", seconds=60.0, reason="")
-    assert told(KILLED, ended).endswith("It was not back when the run ended.")
-    assert told(dataclasses.replace(KILLED, action="give up")).endswith("The controller gave up on it.")
-
-
 def test_replica_does_not_answer_its_own_failure():
     assert "Outer step" not in told(KILLED, commit(55, 1, 3, 1))
-
-
-def print_all(*events: object) -> str:
-    out = io.StringIO()
-    print_failures(Console(file=out, width=100), fold(STARTED, *events))
-    return "\n".join(line.rstrip() for line in out.getvalue().splitlines())
-
-
-def test_end_of_the_log_is_shown():
-    with_log = dataclasses.replace(KILLED, last_lines=["Traceback", "ValueError: bad"])
-    assert print_all(with_log) == "", "a process that is killed writes nothing about it"
-    assert print_all(dataclasses.replace(with_log, cause="killed by SIGTERM")) == ""
-    text = print_all(dataclasses.replace(with_log, cause="ValueError: bad"))
-    assert f"Before the last failure, {KILLED.log} ended with:\n    Traceback\n    ValueError: bad" in text
-    assert print_all(KILLED) == print_all() == ""

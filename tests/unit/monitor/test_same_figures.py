@@ -23,7 +23,7 @@ from tests.simulators.histories.play import play
 from tests.support.made_events import fold
 from tests.support.trackers import configured, curves
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci, pytest.mark.usefixtures("one_rank", "one_core")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank", "one_core")]
 
 BATCH_TOKENS = 2
 SEEDS = {
@@ -70,6 +70,7 @@ def page_of(events, folder):
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *MORE])
+@pytest.mark.last_case_in_ci
 def test_views_agree_with_each_other_and_with_the_weights(seed, tmp_path, monkeypatch):
     result = play(draw(seed))
     assert result.broken == {}

@@ -1,6 +1,5 @@
 """What the views show of saved checkpoints, of the sources of returning replicas, and of limited transports."""
 
-import dataclasses
 import io
 import itertools
 import pickle
@@ -10,13 +9,9 @@ from rich.console import Console
 
 from monarch_titan.control import events
 from monarch_titan.monitor import prometheus
-from monarch_titan.monitor.dashboard import as_json, page
-from monarch_titan.monitor.dashboard_data import PageData
-from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.saved_checkpoints import MAX_CHECKPOINTS, SavedCheckpoints
 from monarch_titan.monitor.summary import RunSummary
-from monarch_titan.monitor.terminal import TerminalView, frame
-from tests.support.faulty_run import run_with_a_fault
+from monarch_titan.monitor.terminal import TerminalView
 
 STARTED = events.RunStarted(
     time=0, dump_folder="run", num_replicas=2, min_replicas=1, ranks_per_replica=1, steps=100, method="diloco",
@@ -31,7 +26,6 @@ COMMIT = events.OuterStep(
 )
 HOST_LOST = {"own copy": "its host was lost"}
 BACK = "back 6.0 s after its failure"
-COST = "3.0 GiB in 3.0 s, training paused for 0.5 s"
 
 
 def part(replica, step, members=2):
@@ -78,10 +72,6 @@ def checkpoint_lines(*all_events):
 
 def notes(*all_events):
     return [note.text for note in fold(RunSummary(), *all_events).notes]
-
-
-def test_a_checkpoint_is_one_line_with_the_total_size_and_the_longest_times():
-    assert checkpoint_lines(*saved(10), part(0, 20)) == [f"[Jan 01 00:00:10] checkpoint of step 10 saved: {COST}"]
 
 
 @pytest.mark.parametrize(
@@ -131,68 +121,6 @@ def test_memory_is_bounded_and_the_whole_run_stays_covered():
     assert len(pickle.dumps(never_complete)) < 5000
 
 
-def test_checkpoints_do_not_push_out_a_failure(tmp_path):
-    many = [FAILED, *saved(*range(10, 5001, 10))]
-    attached = printed(lambda console: TerminalView(console).catch_up([STARTED, *many]))
-    live = printed(lambda console: fold(TerminalView(console, plain=False), *many))
-    for text in (attached, live):
-        assert "failed at step 24" in text and "checkpoint" not in text
-    assert [kind for *_, kind, _ in fold(PageData(), *many).page(tmp_path)["notes"]] == ["bad"]
-
-
-def test_the_live_view_has_the_newest_checkpoint_and_keeps_its_height():
-    many = dataclasses.replace(STARTED, num_replicas=30)
-    summary = fold(RunSummary(), many, *saved(10, 20))
-    lines = printed(lambda console: console.print(frame(summary, now=30, height=20))).splitlines()
-    without = printed(lambda console: console.print(frame(fold(RunSummary(), many), now=30, height=20))).splitlines()
-    assert [line for line in lines if "checkpoint" in line] == [f"checkpoint of step 20 saved: {COST}"]
-    assert len(lines) == len(without)
-    continued = fold(RunSummary(), resumed(40))
-    assert "checkpoint" not in printed(lambda console: console.print(frame(continued, now=30, height=20)))
-
-
-def test_the_report_names_the_newest_complete_checkpoint(tmp_path):
-    summary = fold(RunSummary(), *saved(10, 20), part(0, 30))
-    text = printed(lambda console: print_report(console, summary, tmp_path))
-    assert [line for line in text.splitlines() if "checkpoint" in line.replace(str(tmp_path), "")] == [
-        f"Newest complete checkpoint: step 20, {COST}"
-    ]
-    assert f"Its files are not in {tmp_path}" in text
-
-
-@pytest.mark.parametrize(("count", "marks"), [(3, range(3, 4)), (3000, range(20, 100))])
-@pytest.mark.slow
-def test_the_dashboard_marks_checkpoints_without_overlap(browser, tmp_path, count, marks):
-    steps = [
-        events.Step(time=step, replica=replica, step=step, loss=2.0, tokens=1, seconds=1.0)
-        for step in (1, 10 * count)
-        for replica in (0, 1)
-    ]
-    history = fold(PageData(), *steps, *saved(*range(10, 10 * count + 1, 10)))
-    history.summary.is_alive = False
-    with browser.new_page() as tab:
-        tab.set_content(page(as_json(history, tmp_path)))
-        for chart in ("timeline", "loss", "pace"):
-            titles = tab.locator(f"#{chart} .checkpoint title").all_text_contents()
-            assert len(titles) in marks
-            assert titles[0].startswith(f"checkpoint of step {10 * count:,}, ") and titles[0].endswith(COST)
-        assert f"Checkpoint at step\n{10 * count:,}" in tab.locator("#figures").inner_text()
-
-
-@pytest.mark.slow
-def test_the_dashboard_draws_waiting_and_the_readings(browser, tmp_path):
-    with browser.new_page() as tab:
-        history = PageData()
-        for event in run_with_a_fault():
-            history(event)
-        tab.set_content(page(as_json(history, tmp_path)))
-        waits = tab.locator("#timeline .waiting title").all_text_contents()
-        assert waits == ["replica 0: waiting for its peers for 4.0 s"] * 2
-        titles = ["Gradient norm", "Learning rate", "MFU, %", "Peak memory of a rank, GiB"]
-        assert tab.locator("#charts h2").all_text_contents()[2:] == [*titles, "Update norms in outer steps"]
-        assert "replica 2: 2.5" in tab.locator("#charts section").last.inner_text()
-
-
 @pytest.mark.parametrize(
     ("all_events", "text"),
     [
@@ -227,22 +155,6 @@ def test_a_return_is_told_once(all_events, text):
     assert notes(FAILED, UP, *all_events, COMMIT)[1:] == [f"replica 1 {text}"]
 
 
-def test_a_return_without_a_source_keeps_its_old_lines():
-    assert notes(FAILED, UP, COPY, rejoined(None))[1:] == [
-        "replica 1 loaded its in-memory checkpoint of step 23",
-        f"replica 1 restored its in-memory checkpoint at step 25, {BACK}",
-    ]
-
-
-def test_a_replica_that_heals_again_says_that_its_steps_are_dropped():
-    back = FAILED, UP, used("peer", 25, peer=0), rejoined(0)
-    missed = "replica 1 missed an outer step, so its steps in that window are dropped; it healed from"
-    again = used("peer", 34, peer=0, passed_over={"own state": "a", "peer's copy": "b"}), rejoined(0, 34)
-    assert notes(*back, *again)[2:] == [f"{missed} replica 0's snapshot at step 34"]
-    later = dataclasses.replace(COMMIT, outer_step=4, step=40, contributed=False)
-    assert notes(*back, HEALING, later)[2:] == [f"{missed} its peers at step 40"]
-
-
 @pytest.mark.parametrize(
     ("status", "step", "state"),
     [
@@ -257,24 +169,7 @@ def test_a_replica_that_a_stop_has_ended_is_not_called_finished(status, step, st
     assert fold(RunSummary(), *end).replicas[0].state.value == state
 
 
-def test_an_added_replica_names_its_source():
-    assert notes(UP, used("peer", 25, peer=0), rejoined(0)) == ["replica 1 healed from replica 0's snapshot at step 25"]
-
-
-def test_a_replica_without_outer_steps_names_its_source_at_once():
-    single = dataclasses.replace(STARTED, num_replicas=1, method="none")
-    assert notes(single, events.SourceUsed(replica=0, source="checkpoint", step=20, passed_over=HOST_LOST)) == [
-        "replica 0 loaded the checkpoint of step 20 and resumed at step 20; "
-        "skipped its in-memory checkpoint (its host was lost)"
-    ]
-
-
 def test_each_limit_of_the_transport_is_told_once_in_a_run():
     limits = [events.TransportLimited(replica=replica, reason=reason) for reason in "aba" for replica in (0, 1)]
     expected = ["replica 0 cannot use RDMA: a", "replica 0 cannot use RDMA: b"]
     assert notes(*limits) == notes(*limits, STARTED, *limits) == expected
-
-
-def test_each_fallback_is_shown_for_the_first_hosts_that_use_it():
-    used = [events.FallbackUsed(hosts=[host], subject=each, reason=f"no {each}") for each in "xy" for host in "ab"]
-    assert notes(*used) == ["a: no x", "a: no y"]

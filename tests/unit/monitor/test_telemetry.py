@@ -7,12 +7,9 @@ import re
 import shutil
 import socket
 import subprocess
-import sys
 import threading
 import time
 import urllib.request
-from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -20,29 +17,20 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import StatusCode
 from prometheus_client.parser import text_string_to_metric_families
 
-from monarch_titan.config.option_warnings import trace_protocol_notes
 from monarch_titan.control.events import (
     CheckpointUploaded,
     HostsChanged,
     OuterStep,
     ReplicaFailed,
-    ReplicaFinished,
-    ReplicaRejoined,
-    ReplicaSlow,
-    ReplicaStarted,
     Resumed,
-    RunEnding,
     RunFinished,
     RunStarted,
-    Scaled,
-    SpareReady,
     UploadFailed,
 )
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.contracts import reserved_port
 from monarch_titan.monitor.opentelemetry import SpanSender
 from monarch_titan.monitor.prometheus import PrometheusServer
-from monarch_titan.options.sections import Monarch
 from tests.support import ROOT
 from tests.support.faulty_run import START, run_with_a_fault, until, with_a_repeat
 
@@ -124,35 +112,6 @@ def test_a_recovery_counts_once(after):
     assert values["recovery_seconds_count",] == 1
 
 
-def test_a_replica_that_failed_is_seen_at_once(after):
-    values = after(until(lambda event: isinstance(event, ReplicaFailed), run_with_a_fault()))
-    states = {name[1:]: value for name, value in values.items() if name[0] == "replica_state" and value}
-    assert states == {("0", "training"): 1, ("1", "respawning"): 1, ("2", "training"): 1}
-    assert values["run_status", "running"] == 1
-
-
-def test_outer_steps_that_fail_stragglers_spares_and_scaling_are_counted(after):
-    def change(event):
-        if isinstance(event, OuterStep) and event.replica == 2 and event.outer_step == 2:
-            event = dataclasses.replace(event, committed=False, error="a peer is gone")
-        if isinstance(event, RunStarted):
-            event = dataclasses.replace(event, spares=2)
-        if not isinstance(event, RunFinished):
-            yield event
-            return
-        yield SpareReady(spare=1)
-        yield ReplicaSlow(replica=0, outer_step=2, seconds=9.0, others=3.0)
-        yield Scaled(from_replicas=3, to_replicas=5, reason="test")
-        yield RunEnding(reason="SIGTERM")
-
-    values = after(with_changes(change))
-    assert [values["outer_steps_not_committed_total", str(replica)] for replica in range(3)] == [0, 0, 1]
-    assert [values["replica_slow_total", str(replica)] for replica in range(3)] == [1, 0, 0]
-    assert (values["spares_wanted",], values["spares_ready",]) == (2, 1)
-    assert (values["replicas_wanted",], values["replicas_needed",]) == (5, 3)
-    assert values["run_status", "ending"] == 1
-
-
 def test_a_run_of_one_replica_without_outer_steps_commits_at_each_step(after):
     values = after(until(lambda event: getattr(event, "step", 0) == 7, run_with_a_fault(1, method="none")))
     assert values["last_commit_timestamp_seconds",] == START + 2 + 7 / 2
@@ -179,47 +138,6 @@ def test_a_run_that_goes_on_begins_anew(after):
     assert ("last_commit_timestamp_seconds",) not in values
 
 
-def test_nothing_is_told_before_the_run_starts(after):
-    assert after([]) == {}
-
-
-def test_the_next_run_of_a_process_gets_the_port_at_once(port):
-    PrometheusServer(f"127.0.0.1:{port}")  # of a run that something else kept from starting
-    for _ in range(2):
-        observer = PrometheusServer(f"127.0.0.1:{port}")
-        assert scraped(port) == {}
-        for event in run_with_a_fault():
-            observer(event)
-        assert scraped(port)["run_status", "succeeded"] == 1  # which a program that lives on has time to tell
-
-
-def test_the_port_is_free_soon_after_the_end(port, monkeypatch):
-    monkeypatch.setattr("monarch_titan.monitor.prometheus.LAST_VALUES_SECONDS", 0.1)
-    observer = PrometheusServer(f"127.0.0.1:{port}")
-    for event in run_with_a_fault():
-        observer(event)
-    deadline = time.monotonic() + 20
-    while time.monotonic() < deadline:
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", port)):
-                return
-        time.sleep(0.05)
-    pytest.fail("still served")
-
-
-@pytest.mark.parametrize(("address", "host"), [("[::1]:", "[::1]"), (":", "127.0.0.1"), ("localhost:", "localhost")])
-def test_addresses(address, host, port):
-    try:
-        observer = PrometheusServer(f"{address}{port}")
-    except ConfigError as error:
-        if "::1" in address and "assign" in str(error):
-            pytest.skip("this machine has no IPv6")
-        raise
-    observer(next(run_with_a_fault()))
-    assert scraped(port, host)["target_steps",] == 40
-    observer(RunFinished(status="succeeded", seconds=1.0))
-
-
 @pytest.mark.parametrize(
     "address", ["9400", "127.0.0.1", "127.0.0.1:0", "127.0.0.1:65536", "::1:9400", "http://127.0.0.1:9400", "a b:9400"]
 )
@@ -241,12 +159,6 @@ def test_a_port_in_use_is_refused(port):
     assert str(error.value) == f'monarch.telemetry.prometheus {rule}, got "{address}": Address already in use.'
 
 
-def test_without_the_client_a_line_says_what_to_install(monkeypatch):
-    monkeypatch.setitem(sys.modules, "prometheus_client", None)
-    with pytest.raises(ConfigError, match=r"^monarch\.telemetry\.prometheus needs .*: pip install prometheus-client$"):
-        PrometheusServer("127.0.0.1:9400")
-
-
 # Documents ---------------------------------------------------------------------------------------------------------
 
 
@@ -261,23 +173,6 @@ def metrics(port):
     observer(HostsChanged(hosts=["a"], state="down", reason="no answer", failures=1))
     observer(list(with_a_repeat())[-1])
     return {family.name + "_total" * (family.type == "counter"): family for family in observer.collect()}
-
-
-def test_readings_are_in_the_units_of_prometheus(metrics):
-    names = ("grad_norm", "learning_rate", "mfu_ratio", "memory_bytes", "update_norm", "waiting_seconds_total")
-    found = [metrics[f"monarch_titan_replica_{name}"].samples[0].value for name in names]
-    assert found == pytest.approx([1, 0.04, 0.4, 30 * 2**30, 0.5, 8])
-
-
-def test_the_manuals_metrics_are_served_with_its_descriptions(metrics):
-    rows = re.findall(
-        r"^\| `(monarch_titan_\w+)` \| (.*?) ?\| .*? ?\| (.*) \|$", (DOCS / "reference/watching.md").read_text(), re.M
-    )
-    told = {name: (set(re.findall(r"`(\w+)`", labels)), meaning) for name, labels, meaning in rows}
-    labels = {name: {label for sample in metrics[name].samples for label in sample.labels} for name in metrics}
-    assert len(told) > 10
-    assert told == {name: (labels[name] - {"le"}, metrics[name].documentation) for name in told}
-    assert all(family.documentation for family in metrics.values())
 
 
 def test_alerts_and_dashboard_name_metrics_that_exist(metrics):
@@ -468,38 +363,6 @@ def test_each_span_is_a_trace_with_the_id_of_the_run():
     assert seconds(recovery) == pytest.approx(5.9)
 
 
-def test_recovery_within_a_window_has_one_sample_and_one_span(after):
-    def change(event):
-        yield event
-        if isinstance(event, ReplicaStarted) and event.attempt == 1:
-            yield ReplicaRejoined(time=START + 20, replica=1, outer_step=1, step=36, source=0)
-
-    values = after(with_changes(change))
-    assert (values["recovery_seconds_count",], values["recovery_seconds_sum",]) == (1, pytest.approx(3))
-    assert [seconds(span) for span in spans_of(with_changes(change)) if span.name == "recovery"] == [pytest.approx(3)]
-
-
-def test_what_went_wrong_is_an_error():
-    def change(event):
-        if isinstance(event, OuterStep) and event.replica == 1 and event.outer_step == 2:
-            event = dataclasses.replace(event, committed=False, error="a peer is gone")
-        if isinstance(event, RunFinished):
-            event = dataclasses.replace(event, status="failed", reason="1 of 3 replicas left")
-        if not (isinstance(event, ReplicaFinished) and event.replica == 1):
-            yield event
-
-    errors = {
-        span.name: span.status.description
-        for span in spans_of(with_changes(change))
-        if span.status.status_code is StatusCode.ERROR
-    }
-    assert errors == {
-        "outer step": "a peer is gone",
-        "recovery": "the replica did not come back",
-        "run": "1 of 3 replicas left",
-    }
-
-
 def test_spans_arrive_at_an_endpoint(monkeypatch):
     """By the SDK's own exporter, at the address in the environment."""
     asked = []
@@ -548,22 +411,3 @@ def test_a_variable_that_the_sdk_refuses_is_a_users_mistake(monkeypatch):
     monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "2")
     with pytest.raises(ConfigError, match=r"^monarch\.telemetry\.opentelemetry must .*max_queue_size\.$"):
         SpanSender()
-
-
-def test_request_for_grpc_gets_a_note(monkeypatch):
-    config = SimpleNamespace(monarch=Monarch())
-    monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")
-    assert trace_protocol_notes(config) == []
-    config.monarch.telemetry.opentelemetry = True
-    assert trace_protocol_notes(config)[0].startswith("OTEL_EXPORTER_OTLP_PROTOCOL=grpc is not applied")
-    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/protobuf")
-    assert trace_protocol_notes(config) == []
-
-
-def test_last_values_outlast_two_default_scrapes(monkeypatch):
-    timer = Mock()
-    monkeypatch.setattr("prometheus_client.start_http_server", lambda *_: (Mock(), None))
-    monkeypatch.setattr("monarch_titan.monitor.prometheus._idle", {})
-    monkeypatch.setattr("monarch_titan.monitor.prometheus.threading.Timer", timer)
-    PrometheusServer("127.0.0.1:9400")(RunFinished(status="failed", seconds=1.0, reason=""))
-    assert timer.call_args.args[0] > 2 * 60

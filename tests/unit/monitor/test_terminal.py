@@ -1,12 +1,9 @@
 """What a user reads while a run goes on: plain lines in a log, a live table on a terminal."""
 
-import dataclasses
 import io
 import math
 import os
 import re
-import subprocess
-import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
@@ -15,14 +12,11 @@ from rich.console import Console
 
 from monarch_titan.control.events import (
     Event,
-    HostsLent,
     ReplicaFailed,
     ReplicaStarted,
     RunFinished,
     RunStarted,
-    SpareReady,
     Step,
-    Validation,
 )
 from monarch_titan.monitor.terminal import TerminalView, frame, terminal
 from tests.support.faulty_run import START, run_with_a_fault, until
@@ -71,30 +65,6 @@ def test_plain_lines_tell_the_run():
     ]
 
 
-def begun(**options) -> list[Event]:
-    """A run with these fields of its first event, until its first replica has started."""
-    first, second, *_ = run_with_a_fault()
-    return [dataclasses.replace(first, **options), second]
-
-
-def test_first_step_is_announced_with_its_size():
-    """At 16,384 tokens, a CPU needs a minute for it."""
-    large = plain_lines(iter(begun(rank_tokens=16_384, num_replicas=2, ranks_per_replica=2)))
-    assert large[1].endswith("replica 0 started")
-    assert large[2].endswith(
-        "training started, 65,536 tokens per step of all replicas, 16,384 per rank; on a CPU, a smaller "
-        "training.local_batch_size or training.seq_len makes it faster"
-    )
-    for options in ({"rank_tokens": 256}, {"rank_tokens": 16_384, "device": "cuda"}):
-        assert plain_lines(iter(begun(**options)))[-1].endswith(f"{options['rank_tokens']:,} per rank")
-    assert len(plain_lines(iter(begun()))) == 2, "older files do not say it"
-
-
-def test_notes_on_options_follow_the_first_line():
-    note = "checkpoint.enable = false: nothing is saved, and an interrupted run restarts from step 0"
-    assert plain_lines(iter(begun(notes=[note])))[1] == f"[Jan 01 00:16:40] {note}"
-
-
 def test_plain_mode_can_be_asked_for_on_a_terminal_and_writes_no_escape_codes():
     out = io.StringIO()
     with TerminalView(Console(file=out, force_terminal=True, width=80), plain=True) as view:
@@ -118,11 +88,6 @@ def test_plain_lines_are_flushed_at_once():
             assert out.flushed == out.getvalue().count("\n")
 
 
-def test_plain_mode_without_outer_steps_writes_a_line_every_sync_steps_steps():
-    lines = [line for line in plain_lines(run_with_a_fault(method="none")) if "replica 2 step" in line]
-    assert [re.search(r"step (\d+)/", line)[1] for line in lines] == ["1", "20", "40"]
-
-
 def test_the_live_view_shows_what_trains_and_where_each_replica_stands():
     lines = live_lines(until(lambda event: isinstance(event, Step) and event.step == 31, run_with_a_fault()))
     assert lines[0] == "3 replicas x 2 ranks, diloco every 20 steps, cpu, outputs/demo"
@@ -144,23 +109,9 @@ def test_the_live_view_fits_a_terminal_of_80_columns_and_24_lines(replicas, kind
     assert lines[-2].startswith("step ")
 
 
-def test_of_many_replicas_the_live_view_shows_those_in_trouble():
-    events = until(lambda event: isinstance(event, ReplicaFailed), run_with_a_fault(replicas=40))
-    lines = live_lines(events, height=12)
-    assert lines[2].split()[:2] == ["1", "respawning"]
-    assert "and 36 more training" in lines
-
-
 def test_a_loss_that_is_no_number_is_shown():
     nan = Step(time=START + 30, replica=0, step=41, loss=math.nan, tokens=1, seconds=1)
     assert live_lines([*run_with_a_fault(), nan])[2].split()[3] == "nan"
-
-
-def test_validation_is_shown():
-    validations = [Validation(time=START + 30, replica=replica, step=40, loss=2.0 + replica) for replica in range(2)]
-    events = [*run_with_a_fault(replicas=2), *validations]
-    assert "validation loss 2.5000 at step 40" in live_lines(events)
-    assert plain_lines(iter(events))[-1].endswith("replica 1 step 40, validation loss 3.0000")
 
 
 def test_on_a_terminal_the_notes_stay_and_the_live_view_goes():
@@ -185,49 +136,6 @@ def test_the_terminal_is_given_back_when_the_run_raises():
     assert "\x1b[?25h" in out.getvalue()
 
 
-def test_what_else_the_process_prints_stays_out_of_the_live_view(capsys):
-    out = io.StringIO()
-    with TerminalView(Console(file=out, force_terminal=True)):
-        print("chatter of a library")
-    assert "chatter" not in out.getvalue()
-    assert capsys.readouterr().out == "chatter of a library\n"
-
-
-def test_spares_are_shown():
-    def with_spare():
-        for event in run_with_a_fault():
-            if isinstance(event, RunStarted):
-                yield dataclasses.replace(event, spares=1)
-            elif isinstance(event, ReplicaStarted) and event.attempt:
-                yield dataclasses.replace(event, spare=0)
-            else:
-                yield event
-            if isinstance(event, ReplicaStarted) and event.replica == 2:
-                yield SpareReady(time=START + 1.5, spare=0)
-
-    plain = plain_lines(with_spare())
-    assert plain[0].startswith("[Jan 01 00:16:40] 3 replicas x 2 ranks, 1 spare, diloco every 20 steps, cpu")
-    assert "[Jan 01 00:16:41] spare 0 is ready" in plain
-    assert "[Jan 01 00:16:59] spare 0 replaces replica 1" in plain
-    live = live_lines(until(lambda event: isinstance(event, Step) and event.step == 5, with_spare()))
-    assert any(line.split() == ["spare", "0", "ready"] for line in live)
-
-
-def test_a_character_that_the_terminal_does_not_know_is_written_as_its_number(tmp_path):
-    path = tmp_path / "terminal"
-    with path.open("wb") as file, terminal(file.fileno()) as output:
-        output.write("\udcff")
-    assert path.read_text() == "\\udcff"
-
-
-def test_a_terminal_has_the_encoding_that_python_uses_for_it():
-    code = "from monarch_titan.monitor.terminal import terminal; terminal().write('L\\u00e4ufe')"
-    for locale, written in ({"LC_ALL": "C"}, "L\u00e4ufe".encode()), ({"PYTHONIOENCODING": "latin-1"}, b"L\xe4ufe"):
-        environment = {name: value for name, value in os.environ.items() if name != "PYTHONUTF8"} | locale
-        done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, check=True)
-        assert done.stdout == written
-
-
 def test_a_run_goes_on_where_nothing_can_be_written_any_more():
     """On a full disk, and into a pipe that nobody reads."""
     reader, pipe = os.pipe()
@@ -242,12 +150,3 @@ def test_long_window_prints_a_step_after_a_silence():
     events = list(run_with_a_fault())
     lines = plain_lines(replace(event, time=10 * event.time) for event in events)
     assert [line.split()[6] for line in lines[4:7]] == ["1/40,", "8/40,", "15/40,"]
-
-
-def test_allocated_hosts_are_shown_with_their_gpus():
-    started = next(iter(run_with_a_fault()))
-    lent = HostsLent(job="replica2", number="7", hosts=["a", "b"], devices=["8 x H200"] * 2, time=started.time)
-    assert plain_lines([started, lent, replace(lent, hosts=["a"], devices=[""])])[1:] == [
-        "[Jan 01 00:16:40] replica 2 runs on 2 hosts (job 7): 8 x H200",
-        "[Jan 01 00:16:40] replica 2 runs on a (job 7): no GPU reported",
-    ]

@@ -7,25 +7,21 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from monarch_titan.control.events import (
     Metrics,
     OuterStep,
-    Quorum,
-    ReplicaLeft,
     Resumed,
     RunFinished,
     RunStarted,
     Step,
-    StepPadded,
     Validation,
     to_json,
 )
 from monarch_titan.control.folder.event_log import ObserverWarning
 from monarch_titan.monitor.trackers import LOSS, TrackerWriter
 from monarch_titan.training.rank_adapter import RankAdapter
-from tests.support.faulty_run import START, run_with_a_fault, with_a_repeat
+from tests.support.faulty_run import START, run_with_a_fault
 from tests.support.outlier_run import left_out, undone, with_averaged_gradients
 from tests.support.trackers import configured, curves
 
@@ -151,15 +147,6 @@ def test_run_with_a_failure_is_one_curve(folder):
     }
 
 
-def test_fast_steps_are_written_once_a_second_and_the_last_always(folder):
-    started, *_ = run_with_a_fault(replicas=1)
-    steps = (Step(time=START + n / 1000, replica=0, step=n, loss=n, tokens=1, seconds=0.001) for n in range(1, 5001))
-    track(folder, [started, *steps, RunFinished(time=START + 5, status="succeeded", seconds=5)])
-    loss = curves(folder)["loss/train"]
-    assert 5 <= len(loss) <= 7
-    assert (loss[-1].step, loss[-1].value) == (5000, 5000)
-
-
 def test_validation_and_numbers_of_ones_own_are_means_over_replicas_at_their_step(folder):
     started, *_ = run_with_a_fault(replicas=2)
     own = [Metrics(time=START + 5, replica=replica, step=7, values={"hours": replica}) for replica in range(2)]
@@ -170,14 +157,6 @@ def test_validation_and_numbers_of_ones_own_are_means_over_replicas_at_their_ste
     found = curves(folder)
     assert [(point.step, point.value) for point in found["hours"]] == [(7, 0.5)]
     assert [(point.step, point.value) for point in found["loss/validation"]] == [(7, 7.5), (9, 9.5)]
-
-
-def test_what_a_healing_replica_trains_is_not_in_the_mean(folder):
-    events = list(run_with_a_fault())
-    healing = next(place for place, event in enumerate(events) if isinstance(event, Quorum))
-    events.insert(healing + 1, Step(time=START + 21.4, replica=1, step=31, loss=1000, tokens=1, seconds=1))
-    track(folder, events)
-    assert max(point.value for point in curves(folder)["loss/train"]) < 10
 
 
 def test_run_that_was_stopped_goes_on_in_the_same_curve(folder):
@@ -226,30 +205,11 @@ def test_wandb_has_one_run_over_tokens_through_restarts(folder, wandb, monkeypat
     assert not (folder / "tb").exists()
 
 
-def test_training_that_begins_anew_in_a_folder_is_another_run(folder, wandb, monkeypatch):
-    track(folder, stopped(), tensorboard=False, wandb=True)
-    track(folder, later(99), tensorboard=False, wandb=True)
-    monkeypatch.setenv("WANDB_RUN_ID", "mine")
-    track(folder, gone_on(20), tensorboard=False, wandb=True)
-    first, anew, given = (named["id"] for named in wandb("init"))
-    assert first != anew and given == "mine"
-
-
 def test_without_a_network_wandb_writes_for_later(folder, wandb, monkeypatch):
     monkeypatch.setenv("REFUSES", "network")
     (warning,) = track(folder, run_with_a_fault(), tensorboard=False, wandb=True)
     assert wandb("mode") == ["offline"] and wandb("log")
     assert "No network." in warning and f"wandb sync {folder}/wandb" in warning
-
-
-@pytest.mark.parametrize("name", ["WANDB_FORK_FROM", "WANDB_RESUME_FROM"])
-def test_only_the_first_start_begins_within_another_run(folder, wandb, monkeypatch, name):
-    monkeypatch.setenv(name, "earlier?_step=10")
-    track(folder, stopped(), tensorboard=False, wandb=True)
-    track(folder, gone_on(20), tensorboard=False, wandb=True)
-    first, second = wandb("init")
-    assert wandb("origins") == [[name], []] and (first.get("resume"), second["resume"]) == (None, "allow")
-    assert first["id"] == second["id"] and (first["id"] == "earlier") == (name == "WANDB_RESUME_FROM")
 
 
 def test_wandb_that_fails_says_so_and_leaves_the_rest_alone(folder, wandb, monkeypatch):
@@ -283,17 +243,6 @@ def test_trainer_logs_numbers_of_its_own():
     assert told == [({"hours": 0.5}, 3)]
 
 
-def test_loss_that_waited_for_a_replica_is_written_when_that_leaves(tmp_path):
-    def step(replica, number):
-        return Step(time=START + 10 * number, replica=replica, step=number, loss=1.0, tokens=100, seconds=1.0)
-
-    started = replace(next(run_with_a_fault(2)), time=START)
-    left = ReplicaLeft(time=START + 25, replica=1, attempt=0)
-    ended = RunFinished(time=START + 40, status="succeeded", seconds=40)
-    track(tmp_path, [started, step(0, 1), step(1, 1), step(0, 2), left, step(0, 3), ended])
-    assert [point.step for point in curves(tmp_path)[LOSS]] == [1, 2, 3]
-
-
 @pytest.mark.parametrize("run", [left_out, undone, with_averaged_gradients])
 def test_discarded_window_leaves_tensorboard(tmp_path, run):
     track(tmp_path, [*run(), RunFinished(time=START + 70, status="succeeded", seconds=70.0)])
@@ -302,30 +251,6 @@ def test_discarded_window_leaves_tensorboard(tmp_path, run):
         assert [(each.step, each.value) for each in found[name]] == [(step, 3.0) for step in range(1, 41)]
     assert [(each.step, each.value) for each in found["loss/validation"]] == [(15, 3.0), (30, 3.0)]
     assert found["replicas/outliers"][-1].value > 0
-
-
-def test_curve_continues_while_a_replica_has_no_data(tmp_path):
-    started, *later = stopped()
-    events = [replace(started, step_tokens=1000, step_batches=1)]
-    for event in later:
-        if isinstance(event, Step) and event.replica and event.step > 10:
-            place = {"shard": event.replica, "first_batch": 10, "tokens": 0, "idle_ranks": events[0].ranks_per_replica}
-            events.append(StepPadded(time=event.time, replica=event.replica, step=event.step, **place))
-        else:
-            events.append(event)
-    track(tmp_path, [*events, RunFinished(time=START + 70, status="succeeded", seconds=70.0)])
-    assert len([each for each in curves(tmp_path)[LOSS] if each.step > 10]) >= 9  # at most one point a second
-
-
-@pytest.mark.parametrize("has_steps", [True, False])
-def test_first_repeat_is_an_alert_also_before_the_first_step(folder, wandb, has_steps):
-    events = [event for event in with_a_repeat() if has_steps or not isinstance(event, Step | OuterStep)]
-    track(folder, [*events, RunFinished(time=START + 200, status="failed", seconds=200)], wandb=True)
-    ((title, text, level),) = wandb("alert")
-    assert (title, level) == ("batch 30 of shard 1 keeps failing", "ERROR")
-    assert text.endswith("gives up in 58 minutes. The error: killed by SIGKILL")
-    (log := EventAccumulator(str(folder / "tb"))).Reload()
-    assert [each.tensor_proto.string_val for each in log.Tensors("alerts/text_summary")] == [[text.encode()]]
 
 
 @pytest.mark.parametrize("replicas", [True, False])

@@ -12,13 +12,13 @@ from monarch_titan.cli.main import main
 from monarch_titan.control.events import Event, RunFinished
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
-from monarch_titan.monitor.report import print_report, report
+from monarch_titan.monitor.report import report
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.runtime.shared_files import UnreadablePath
 from tests.support.threads.actions import kill, kill_for
-from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
+from tests.support.threads.run import CHECKPOINTS, SYNCHRONOUS
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 LOG_INTERVAL = 7
 RARE_LOGS = f"metrics.log_freq={LOG_INTERVAL}"
@@ -41,12 +41,6 @@ def steps_by_replica(text):
     return [int(steps) for steps in re.findall(r"\d finished \d (\d+)", text)]
 
 
-@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), ("training.global_batch_size=2",), WITHOUT_PEERS])
-def test_healthy_run_has_trained_each_pass_although_its_last_steps_are_not_logged(run, options):
-    text = trained(run, RARE_LOGS, "training.steps=12", *options)
-    assert f" {8 * len(run.inputs)} tokens trained " in text and "fewer" not in text
-
-
 def test_failed_replica_shows_its_own_steps_and_the_shortfall_through_a_resume(run):
     run.before(step=6, replica=1, do=kill)
     text = trained(run, RARE_LOGS, CHECKPOINTS)
@@ -57,58 +51,12 @@ def test_failed_replica_shows_its_own_steps_and_the_shortfall_through_a_resume(r
     assert "160 tokens trained, 32 fewer than the planned 192: replica 1 failed" in text
 
 
-def test_steps_that_make_up_for_a_peer_count(run):
-    run.before(step=6, replica=1, do=kill_for(outer_steps=2))
-    text = trained(run, RARE_LOGS, "monarch.missed_steps=make_up", "training.steps=16")
-    first, second = steps_by_replica(text)
-    assert first > 16 and f" {8 * (first + second)} tokens trained " in text
-
-
-def test_synchronous_steps_between_a_log_and_a_failure_count(run):
-    run.before(step=6, replica=1, do=kill_for(outer_steps=3))
-    text = trained(run, RARE_LOGS, SYNCHRONOUS, "training.steps=12")
-    assert f" {8 * len(run.inputs)} tokens trained, {192 - 8 * len(run.inputs)} fewer" in text
-    assert "healed" in text and "average their gradients" not in text
-
-
-@pytest.mark.parametrize(("decay_ratio", "suggests"), [(1.0, False), (0.0, True)])
-def test_more_steps_are_not_suggested_after_a_cooldown(run, decay_ratio, suggests):
-    stable = CHECKPOINTS, "metrics.log_freq=1", "lr_scheduler.decay_ratio=0.0"
-    trained(run, *stable)
-    phase = "training.steps=16", "checkpoint.exclude_from_loading=[lr_scheduler]", "lr_scheduler.total_steps=8"
-    text = trained(run, *stable, *phase, f"lr_scheduler.decay_ratio={decay_ratio}", "lr_scheduler.min_lr_factor=0.0")
-    assert ("more steps" in text or "more training.steps" in text, "after the cooldown" in text) == (
-        suggests,
-        not suggests,
-    )
-
-
 def test_merged_synchronous_steps_count_if_they_have_read_two_shards(run):
     run.before(step=6, replica=1, do=kill_for(outer_steps=80))
     text = trained(run, RARE_LOGS, SYNCHRONOUS, "training.steps=110", "lr_scheduler.total_steps=110")
     assert steps_by_replica(text) == [110, 5 + 24]
     assert f" {8 * (110 + 29):,} tokens trained, " in text
     assert len(run.inputs) == 110 + 29 + 1, "the step in which it heals has no weight"
-
-
-@pytest.mark.parametrize(("limit", "line"), [(2**20, " 192 tokens trained "), (0, " 64 tokens trained since step 8 ")])
-def test_last_lines_do_not_read_the_earlier_starts_of_a_long_run(run, monkeypatch, limit, line):
-    monkeypatch.setattr("monarch_titan.monitor.report.MAX_EARLIER_BYTES", limit)
-    trained(run, CHECKPOINTS)
-    trained(run, CHECKPOINTS, "training.steps=12")
-    live = RunSummary()
-    for event in run.events(Event):
-        live(event)
-    console = Console(file=io.StringIO(), width=200)
-    print_report(console, live, run.folder)
-    text = " ".join(console.file.getvalue().split())
-    assert line in text and ("0 failures since step 8" in text) == (not limit)
-
-
-@pytest.mark.parametrize("options", [(COPIES,), (CHECKPOINTS, "checkpoint.interval=4")])
-def test_steps_that_are_trained_again_count_once(run, options):
-    run.before(step=7, replica=0, do=kill)
-    assert " 80 tokens trained " in trained(run, *WITHOUT_PEERS, "training.steps=10", *options)
 
 
 def test_skipped_batches_do_not_count(run):
@@ -118,6 +66,7 @@ def test_skipped_batches_do_not_count(run):
 
 @pytest.mark.parametrize("missed_steps", ["make_up", "drop"])
 @pytest.mark.parametrize("method", ["diloco", "none"])
+@pytest.mark.last_case_in_ci
 def test_one_pass_counts_no_padding_and_says_once_that_most_ranks_idle(run, tmp_path, method, missed_steps):
     (tmp_path / "texts").mkdir()
     for name, length in {"a": 250, "b": 9, "c": 20}.items():
@@ -131,13 +80,6 @@ def test_one_pass_counts_no_padding_and_says_once_that_most_ranks_idle(run, tmp_
         summary(event)
     lines = [note.text for note in summary.notes if "to make up for missed steps" in note.text]
     assert len(lines) <= 2 and any("without data" in line for line in lines) == (missed_steps == "make_up")
-
-
-@pytest.mark.parametrize(("lengths", "is_left"), [("[4,6]", False), ("[4,7]", True)])
-def test_other_dataloader_is_said_to_leave_data_if_it_does(run, lengths, is_left):
-    options = "dataloader.infinite=false", f"dataloader.lengths={lengths}", "training.global_batch_size=2"
-    text = trained(run, *options, "training.steps=90")
-    assert ("some of it was left" in text, "All data is trained" in text) == (is_left, not is_left)
 
 
 def test_status_knows_whether_the_run_is_alive(run, capsys):

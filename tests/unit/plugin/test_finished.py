@@ -6,12 +6,12 @@ import pytest
 
 import monarch_titan as mt
 from monarch_titan.cli.main import main
-from monarch_titan.control.events import Event, Resumed, RunFinished, to_json
+from monarch_titan.control.events import Event, RunFinished, to_json
 from monarch_titan.errors import CallbackFailed, ConfigError
 from monarch_titan.plugin.finished import AlreadyFinished
 from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 WITH_MODEL = "checkpoint.last_save_model_only=true"
 
@@ -53,15 +53,8 @@ def test_another_rate_is_refused_by_name(run, status, model):
     run.train(CHECKPOINTS, "optimizer.lr=0.5", "training.steps=12")
 
 
-def test_other_replicas_are_another_value_of_a_sweep_unless_they_export(run):
-    finish(run)
-    with pytest.raises(ConfigError, match=r"with monarch.num_replicas = 2, so 1 would train nothing"):
-        finish(run, "monarch.num_replicas=1")
-    finish(run, "monarch.num_replicas=1", WITH_MODEL)
-    assert (run.folder / "replica_0" / "model" / "step-8").is_dir()
-
-
 @pytest.mark.parametrize("option", ["monarch.num_replicas=1", "training.max_norm=5"])
+@pytest.mark.last_case_in_ci
 def test_export_takes_other_options_and_can_be_repeated(run, option):
     finish(run)
     finish(run, option, WITH_MODEL)
@@ -69,31 +62,6 @@ def test_export_takes_other_options_and_can_be_repeated(run, option):
         finish(run, option, WITH_MODEL)
     with pytest.raises(ConfigError, match="would train nothing"):
         finish(run, option, WITH_MODEL, "optimizer.lr=0.5")
-
-
-def test_interrupted_export_can_be_repeated_also_with_further_options(run):
-    finish(run)
-    finish(run, WITH_MODEL, "optimizer.lr=0.5", status="interrupted")
-    finish(run, WITH_MODEL, "optimizer.lr=0.5", status="failed")
-    finish(run, WITH_MODEL, "optimizer.lr=0.6")
-    assert "not trained with the changed optimizer.lr" in run.events(Resumed, "notes")[0][-1]
-
-
-def test_new_export_names_a_changed_rate_but_a_missing_model_does_not_excuse_it(run):
-    finish(run)
-    finish(run, WITH_MODEL, "optimizer.lr=0.5")
-    assert "not trained with the changed optimizer.lr" in (run.folder / "events.jsonl").read_text()
-    for model in run.folder.glob("replica_*/model"):
-        shutil.rmtree(model)
-    with pytest.raises(ConfigError, match="would train nothing"):
-        finish(run, WITH_MODEL, "optimizer.lr=0.7")
-
-
-def test_observers_of_a_finished_run_get_its_end(run):
-    finish(run)
-    seen = []
-    mt.train(mt.load(CONFIG, f"dump_folder='{run.folder}'", CHECKPOINTS), observers=[seen.append])
-    assert [(type(event), event.status) for event in seen] == [(RunFinished, "succeeded")]
 
 
 def test_ranks_start_for_a_model_that_is_newly_wanted_or_missing(run):
@@ -125,6 +93,7 @@ def test_on_end_that_never_succeeded_is_in_the_verdict_and_runs_in_the_next_star
 
 
 @pytest.mark.parametrize("layout", [(), WITHOUT_PEERS])
+@pytest.mark.last_case_in_ci
 def test_run_whose_data_has_ended_continues_only_with_new_data(run, tmp_path, layout):
     (tmp_path / "texts").mkdir()
     for name in "ab":

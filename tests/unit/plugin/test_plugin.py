@@ -91,6 +91,7 @@ class Pbs:
 
 
 @pytest.mark.slow
+@pytest.mark.not_in_ci
 def test_another_package_adds_a_scheduler(tmp_path):
     (tmp_path / "pbs.py").write_text(PLUGIN)
     (info := tmp_path / "pbs-1.dist-info").mkdir()

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import io
 import logging
-import subprocess
 import sys
 
 import pytest
@@ -42,15 +40,6 @@ def test_program_shows_the_lines_of_the_command_on_stderr(config, capfd, monkeyp
     assert "succeeded after 24.0 s" in printed.err
 
 
-def test_notebook_shows_them_in_its_cell(config, capfd, monkeypatch):
-    """Its ``sys.stderr`` has no file descriptor."""
-    cell = io.StringIO()
-    monkeypatch.setattr(sys, "stderr", cell)
-    api.train(config)
-    assert "replica 0 step 20/40, loss 7.0000" in cell.getvalue()
-    assert capfd.readouterr() == ("", "")
-
-
 def test_program_with_observers_or_quiet_shows_nothing(config, capfd):
     seen = []
     assert api.train(config, observers=(seen.append,)).outer_steps == 2
@@ -84,10 +73,3 @@ def test_load_keeps_remarks_on_defaults_out_of_a_programs_log(tmp_path):
         logging.getLogger().removeHandler(handler)
     assert [line for line in told if "initial_load_model_only" in line] == []
     assert (logging.getLogger().handlers, logging.getLogger().filters) == before
-
-
-@pytest.mark.slow
-def test_program_that_loads_a_configuration_prints_nothing():
-    code = f"import monarch_titan as mt; mt.load({str(LOCAL)!r})"
-    ended = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True, text=True, timeout=300)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "", "")

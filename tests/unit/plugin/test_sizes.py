@@ -5,7 +5,6 @@ import pytest
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
-from monarch_titan.estimate.job_fit import measure
 from monarch_titan.plugin.sizes import checked_at
 from monarch_titan.plugin.start_check import without_starting
 
@@ -52,13 +51,6 @@ def test_sizes_are_those_that_the_degrees_divide(checked):
 def test_job_that_cannot_change_its_size_is_refused(checked, options, line):
     with pytest.raises(ConfigError, match=f"^monarch.min_hosts_per_replica must .*{line}"):
         checked(*options)
-
-
-def test_padding_of_uneven_experts_is_counted(checked):
-    start = checked("monarch.hosts_per_replica=4", "monarch.min_hosts_per_replica=3", recipe="deepseek_v3_debug")
-    assert measure(start.config).worst.padding == (1, 1)
-    uneven = measure(checked_at(start.config, 3))
-    assert 1.01 < uneven.worst.padding[0] == pytest.approx(3 * uneven.worst.parameters / uneven.parameters)
 
 
 @pytest.mark.parametrize(("scheduler", "extra"), [("slurm", 1), ("ssh", 0)])

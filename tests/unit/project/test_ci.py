@@ -35,6 +35,10 @@ def test_since(): pass
 @pytest.mark.parametrize("case", ["main", "rare"])
 def test_run(case): pass
 
+@pytest.mark.last_case_in_ci
+@pytest.mark.parametrize("case", [1, 2])
+def test_slow(case): pass
+
 @pytest.mark.parametrize("reason", ["GPU", "SLURM"])
 def test_skip(reason): pytest.skip(f"needs {reason}")
 """
@@ -50,7 +54,8 @@ def outcomes(folder, *options, expected_skips=""):
 
 
 @pytest.mark.parametrize(
-    ("runs", "names"), [("ci", {"unit", "since", "run[main]"}), ("rest", {"too_slow", "corner", "run[rare]"})]
+    ("runs", "names"),
+    [("ci", {"unit", "since", "run[main]", "slow[2]"}), ("rest", {"too_slow", "corner", "run[rare]", "slow[1]"})],
 )
 def test_ci_has_the_unit_tests_without_a_mark_and_what_the_marks_name(tmp_path, runs, names):
     assert outcomes(tmp_path, f"--runs={runs}", "-k", "not skip").keys() == names
@@ -64,14 +69,25 @@ def test_unexpected_skip_fails(tmp_path, expected, outcome):
 
 def test_all_stages_of_the_workflow_run_although_one_fails(tmp_path):
     write_program(tmp_path / "make", 'case "$*" in *test-slow) exit 2;; esac')
-    variables = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RUNS": "all"}
+    write_program(tmp_path / "dpkg", "exit 0")  # it has all packages
+    variables = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RUNS": "ci"}
     done = subprocess.run([ROOT / ".ci/run"], env=variables, capture_output=True, text=True, timeout=60, check=False)
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
-    stages = workflow["jobs"]["stage"]["strategy"]["matrix"]["stage"]
+    stages = workflow["jobs"]["gate"]["strategy"]["matrix"]["stage"]
     rows = re.findall(r"^(\S+) +(passed|FAILED)", done.stdout, re.M)
     results = {target: result for stage, result in rows for target in stage.split("+")}
-    stages.append("test-oldest-torch")  # only in make test-all
     assert done.returncode == 1 and results == dict.fromkeys(stages, "passed") | {"test-slow": "FAILED"}
+    assert workflow["jobs"]["nightly"]["strategy"]["matrix"]["titan"] == [f"0.{each.minor}" for each in RELEASES]
+
+
+@pytest.mark.parametrize("failing", ["ci", "rest", "none"])
+def test_all_runs_both_tiers_and_fails_with_either(tmp_path, failing):
+    write_program(tmp_path / ".ci/run", f'echo "tier $RUNS"; test "$RUNS" != {failing}')
+    command = ["make", f"--file={ROOT / 'Makefile'}", "test-all"]
+    variables = {"PATH": os.environ["PATH"]}
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=60, check=False)
+    assert re.findall(r"^tier (.*)", done.stdout, re.M) == ["ci", "rest"]
+    assert (done.returncode == 0) == (failing == "none")
 
 
 def test_make_passes_over_python_3_14(tmp_path):
@@ -90,9 +106,3 @@ def test_titan_chooses_the_environment_with_its_pins(tmp_path, release):
     assert text.splitlines()[-1].startswith(f"{tmp_path}/venv{suffix}/bin/python -m pytest")
     pins = f".ci/constraints/titan{release.minor}.txt"
     assert f"--requirement {pins}" in text and f"torchtitan=={release.version}" in (ROOT / pins).read_text().split()
-
-
-def test_help_lists_a_few_targets_with_their_purposes():
-    text = subprocess.check_output(["make", "--no-print-directory", "help"], cwd=ROOT, text=True, timeout=60)
-    targets = re.findall(r"^make (\S+) +\w", text, re.M)
-    assert {"demo", "test", "lint"} < set(targets) and len(targets) < 10

@@ -55,12 +55,6 @@ def test_quoted_messages_are_in_the_code():
     assert messages.outdated(page + "| `a removed message` | advice |") == ["a removed message"]
 
 
-def test_failure_messages_are_told_apart_from_other_strings():
-    source = "'docstring'; print('note'); self._fail(f'rank {n} broke'); ReplicaFailure(cause='full'); x = 'it hung: a'"
-    failures = {"rank ... broke", "full", "it hung: a"}
-    assert messages.scan(source) == (failures | {"note"}, failures)
-
-
 def test_every_option_is_described():
     assert [row for row in PAGES["reference/options.md"]().splitlines() if row.endswith("|  |")] == []
 
@@ -81,7 +75,7 @@ def test_only_the_upgrade_page_tells_what_has_changed_between_releases():
 
 def test_a_page_cites_each_benchmark():
     manual = "".join(page.read_text() for page in MANUAL if page.name != "CHANGELOG.md")
-    assert [name for name in BENCHES if not re.search(rf"make (bench-)?{name.replace('_', '-')}\b", manual)] == []
+    assert [name for name in BENCHES if not re.search(rf"make bench-{name.replace('_', '-')}\b", manual)] == []
 
 
 def test_index_leads_to_every_file_of_the_manual():

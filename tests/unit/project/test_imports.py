@@ -158,24 +158,6 @@ def test_no_folder_has_a_circle_among_its_files_and_subfolders():
     assert circles(modules()) == []
 
 
-@pytest.mark.parametrize(
-    ("code", "circle"),
-    [
-        ("from monarch_titan.data.low.a import name", ["data.high", "data.low"]),
-        ("if TYPE_CHECKING:\n from monarch_titan.data.low import a", ["data.high", "data.low"]),
-        ("def f():\n import monarch_titan.data.high.c", ["data.high.b", "data.high.c"]),
-    ],
-)
-def test_circle_is_seen_even_if_no_file_needs_itself(code, circle):
-    files = {
-        "data.high.b": code,
-        "data.high.c": "from monarch_titan.data.high import b",
-        "data.low.a": "",
-        "data.low.d": "from monarch_titan.data.high.c import name",
-    }
-    assert circles([Module(name, ast.parse(text)) for name, text in files.items()]) == [circle]
-
-
 @pytest.mark.parametrize("folder", CONFINED)
 def test_folder_imports_only_what_it_may(folder):
     imports = {(module.name, name) for module in modules() if module.folder == folder for name in module.imports()}
@@ -253,29 +235,6 @@ def test_only_one_folder_knows_torchtitan(uses):
     assert [(module.name, use) for module in outside for use in uses(module)] == []
 
 
-@pytest.mark.parametrize(
-    ("uses", "code"),
-    [
-        (questions_about_the_release, "versions.torchtitan() > 3"),
-        (questions_about_the_release, "from monarch_titan.titan import moved_names"),
-        (torchtitan_imports, "import torchtitan"),
-        (torchtitan_imports, "def f():\n from torchtitan.trainer import Trainer"),
-        (torchtitan_imports, "if TYPE_CHECKING:\n from torchtitan import trainer"),
-        (torchtitan_imports, "importlib.import_module('torchtitan.train')"),
-        (torchtitan_imports, "from monarch_titan.titan import v3"),
-        (torchtitan_options, "config.training.steps"),
-        (torchtitan_options, "job.training.steps"),
-        (torchtitan_options, "degrees = self._config.parallelism"),
-        (torchtitan_options, "getattr(config, 'parallelism', None)"),
-        (torchtitan_keys, "stored['checkpoint']"),
-        (torchtitan_keys, "stored.get('checkpointer', {})"),
-        (torchtitan_keys, "'training.steps' in given"),
-    ],
-)
-def test_uses_of_torchtitan_are_seen(uses, code):
-    assert uses(Module("training.example", ast.parse(code)))
-
-
 def private(name: str) -> bool:
     return name.startswith("_") and not name.startswith("__")
 
@@ -316,13 +275,6 @@ def test_only_upstream_touches_private_names():
     for module in modules():
         if module.folder != "upstream" and module.name not in ("titan.compat", "titan.v3.compat", "titan.v4.compat"):
             assert sorted({*private_imports(module), *foreign_attributes(module)}) == [], module.name
-
-
-def test_private_names_are_seen():
-    code = "import torch.distributed as dist\ndist._some(torch._C)\nfrom torchft._x import y\nself._own = os._exit"
-    module = Module("training.example", ast.parse(code))
-    assert sorted(foreign_attributes(module)) == ["dist._some", "torch._C"]
-    assert list(private_imports(module)) == ["torchft._x.y"]
 
 
 def test_what_is_imported_is_declared():

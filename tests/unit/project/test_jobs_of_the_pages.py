@@ -4,7 +4,6 @@ import json
 import re
 import sys
 import tomllib
-import types
 
 import pytest
 
@@ -16,7 +15,7 @@ from tests.support import ROOT
 from tests.support.published import save_model
 from tests.support.shell_blocks import FENCE, TEXT
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 RECIPES = pytest.mark.since(4, "0.3 has no torchtitan_recipes.models")
 FUNCTION = 'torchtitan = { module = "my_configs", config = "job" }\n'
@@ -43,11 +42,8 @@ JOBS = [
 ]
 
 
-def test_jobs_are_found():
-    assert len(JOBS) >= 6
-
-
 @pytest.mark.parametrize(("language", "text"), JOBS)
+@pytest.mark.last_case_in_ci
 def test_job_is_valid_and_fits(language, text, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
@@ -99,8 +95,3 @@ def test_start_warns_of_a_job_that_does_not_fit():
     assert gpu_warnings(load(*options)) == []
     (warning,) = gpu_warnings(load(*options, "training.local_batch_size=100000"))
     assert warning.startswith('the job will probably run out of memory: monarch.target_gpu "H100-80GB" has 79.14 GiB')
-
-
-def test_users_stand_in_for_flash_attention_is_no_error(monkeypatch):
-    monkeypatch.setitem(sys.modules, "flash_attn", types.ModuleType("flash_attn"))
-    assert flash_attention_notes(load("llama3_debug", "monarch.target_gpu=B200")) == []

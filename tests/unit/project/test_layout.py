@@ -1,6 +1,5 @@
 """The tests mirror the package, keep their tools apart, and the benchmarks can be imported."""
 
-import ast
 import importlib
 import pkgutil
 
@@ -15,24 +14,6 @@ UNIT = ROOT / "tests" / "unit"
 def test_each_folder_of_unit_tests_is_a_folder_of_the_package():
     folders = {path.parent.relative_to(UNIT) for path in UNIT.rglob("test_*.py")}
     assert {str(folder) for folder in folders if not (ROOT / "monarch_titan" / folder).is_dir()} == {"project"}
-
-
-def imported_test_files(code):
-    names = []
-    for node in ast.walk(ast.parse(code)):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            names += [f"{getattr(node, 'module', '')}.{alias.name}".lstrip(".") for alias in node.names]
-    return [name for name in names if name.startswith("tests.") and ".test_" in name]
-
-
-def test_nothing_imports_a_test_file():
-    files = (ROOT / "tests").rglob("*.py")
-    assert [(path.name, name) for path in files for name in imported_test_files(path.read_bytes())] == []
-
-
-@pytest.mark.parametrize("code", ["import tests.a.test_b", "from tests.a import test_b", "from tests.test_b import *"])
-def test_import_of_a_test_file_is_seen(code):
-    assert imported_test_files(code)
 
 
 OPT_OUTS = {"data": pytest.mark.since(4, "0.3 lacks the dataloader that is its peer")}

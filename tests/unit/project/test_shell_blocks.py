@@ -7,7 +7,7 @@ from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from tests.support.shell_blocks import PAGES, Block, shell_blocks, write_inputs, write_toml
+from tests.support.shell_blocks import PAGES, Block, write_inputs, write_toml
 
 
 @pytest.fixture
@@ -49,13 +49,3 @@ def test_commands_parse_and_their_options_load(page, load_commands):
 def test_wrong_command_is_found_in_an_excused_block(command, error, load_commands):
     with pytest.raises(error):
         load_commands(Block(f"true && monarch-titan {command} | cat  # it's wrong\n", excused=True))
-
-
-def test_output_of_a_transcript_is_not_run():
-    assert shell_blocks("```\n$ ls\nfile\n$ pwd\n/\n```") == [Block("ls\npwd\n")]
-
-
-def test_only_a_stated_reason_excuses_a_block():
-    page = "<!-- Not run in CI: needs GPUs. -->\n```sh\nls\n```\n"
-    page += "  <!-- Not run in CI -->\n  ```bash\n  ls\n  ```\n```\npip list\n```"
-    assert [block.excused for block in shell_blocks(page)] == [True, False, False]

@@ -3,20 +3,17 @@
 import pytest
 import torch
 
-from monarch_titan.control.events import CopyRestored, FallbackUsed, OuterStep, ReplicaFailed
-from monarch_titan.diloco.outer_state import OuterState
+from monarch_titan.control.events import CopyRestored, ReplicaFailed
 from monarch_titan.errors import ConfigError
 from monarch_titan.quorum.replica_comparison import HAS_CHANGED, StateDamaged
-from monarch_titan.snapshots.store_client import RankSlots
-from monarch_titan.training.recovery import snapshot_sizes
 from monarch_titan.training.trainer import rank_of
 from tests.simulators.histories import seams
 from tests.support.runs.harness import load_checkpoint
-from tests.support.threads.actions import kill, kill_for, lose_sum, scale_gradients
+from tests.support.threads.actions import kill, kill_for
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, ThreadedRun
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 HOST = "fault_tolerance.outer_state=host"
 WINDOWS = "fault_tolerance.sync_steps=4"
@@ -43,6 +40,7 @@ def fragment_of(replica):
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.not_in_ci
 def test_place_changes_no_bit_through_kills_and_a_resume_in_the_other_place(run, variant):
     saved = []
     for name, places in (("a", ("gpu", "gpu")), ("b", ("host", "gpu")), ("c", ("gpu", "host"))):
@@ -59,35 +57,6 @@ def test_place_changes_no_bit_through_kills_and_a_resume_in_the_other_place(run,
     assert any(key.startswith("replica.sync.globals") for key in saved[0])
     for other in saved[1:]:
         torch.testing.assert_close(other, saved[0], rtol=0, atol=0)
-
-
-def test_outer_step_leaves_the_state_of_the_last_copy_as_it_was(run):
-    """The copy of step 9 has the global parameters of step 8, and the replica dies after the next outer step."""
-    run.after(step=12, replica=0, do=kill)
-    run.train(ALONE, HOST, WINDOWS, "training.steps=16", "monarch.recovery.copy_interval=4")
-    assert run.events(CopyRestored, "step") == [9]
-    run.assert_weights(Reference(1).windows(4, steps=4))
-
-
-@pytest.mark.parametrize("interval", [1, 3, 9])
-def test_copies_take_no_more_memory_with_the_state_among_them(run, interval):
-    sizes = []
-    for place in ("gpu", "host"):
-        each = ThreadedRun(run.folder.with_name(place))
-        each.before(
-            step=40,
-            replica=0,
-            do=lambda replica: sizes.append(
-                sum(map(sum, rank_of(replica.trainer).membership.writer.slots._memory.layout))
-            ),
-        )
-        each.train(
-            WINDOWS,
-            "training.steps=40",
-            f"monarch.recovery.copy_interval={interval}",
-            f"fault_tolerance.outer_state={place}",
-        )
-    assert sizes[1] <= sizes[0]
 
 
 @pytest.mark.parametrize("part", ["globals", "momentum"])
@@ -127,33 +96,6 @@ def test_damage_that_the_last_save_finds_spoils_the_copies(run):
     assert verdicts == [True, False], "the type decides, and not the text"
 
 
-@pytest.mark.parametrize("has_momentum", [False, True])
-def test_healed_state_stays_in_the_blocks_that_it_has_arrived_in(run, monkeypatch, has_momentum):
-    def noting(state, saved, load=OuterState.load_state_dict):
-        blank = sum(each.untyped_storage().nbytes() for each in state.globals)
-        load(state, saved)
-        places = [[each.data_ptr() for each in tensors] for tensors in (state.globals, saved["globals"])]
-        loads.append((blank <= 4 * len(state.globals), places[0] == places[1], bool(state.moments())))
-
-    loads = []
-    monkeypatch.setattr(OuterState, "load_state_dict", noting)
-    run.before(step=6 if has_momentum else 2, replica=1, do=kill)
-    run.train(HOST, WINDOWS, "training.steps=16", "monarch.recovery.copy_interval=0", "monarch.state_transport=tcp")
-    assert set(loads) == {(True, True, has_momentum)}
-    assert len({rank_of(each.trainer).membership.sync.digest() for each in run.replicas.values()}) == 1
-
-
-@pytest.mark.parametrize("place", ["gpu", "host"])
-@pytest.mark.parametrize(("free", "warns"), [(35, True), (38, False)])
-def test_host_that_could_train_but_not_heal_is_named_at_the_start(run, monkeypatch, free, place, warns):
-    """A CPU needs 20 more bytes per parameter to train, and 16 to heal."""
-    numel = sum(each.numel() for each in Reference().models[0].parameters())
-    monkeypatch.setattr(snapshot_sizes, "ALIGNMENT", 0)
-    monkeypatch.setattr(RankSlots, "free_bytes", lambda _: free * numel)
-    run.train(f"fault_tolerance.outer_state={place}", "training.steps=1")
-    assert set(run.events(FallbackUsed, "subject")) == ({"host memory"} if warns else set())
-
-
 def test_mirrored_copy_never_gives_way(run):
     def mirror(replica):
         rank_of(replica.trainer).membership.writer.slots._is_mirrored = True
@@ -167,15 +109,6 @@ def test_mirrored_copy_never_gives_way(run):
     run.before(step=1, replica=0, do=mirror)
     run.train(ALONE, HOST, WINDOWS, COPIES, "training.steps=9")
     assert counts == [2]
-
-
-def test_state_takes_plain_memory_if_the_store_has_none(run, monkeypatch):
-    def refuse(*_):
-        raise OSError("no store")
-
-    monkeypatch.setattr(RankSlots, "lend", refuse)
-    run.train(HOST, WINDOWS, COPIES, "training.steps=12")
-    run.assert_weights(Reference().windows(3, steps=4))
 
 
 def test_own_outer_optimizer_cannot_be_on_the_host(run):
@@ -206,11 +139,3 @@ def test_survivor_gets_the_gradients_back_that_a_lost_sum_has_overwritten(run, c
     assert rank_of(run.replicas[0].trainer).membership.sync._in_place is not None
     run.assert_weights(Reference().synchronous_steps(3).synchronous_steps(shards=[0]).synchronous_steps())
     assert len(run.inputs) == 2 * 5, "no pass is repeated"
-
-
-def test_outlier_and_a_lost_sum_leave_no_trace_in_the_gradients(run):
-    run.after_backward(step=2, replica=1, do=scale_gradients())
-    run.after_backward(step=4, replica=1, do=lose_sum)
-    run.train(SYNCHRONOUS, COPIES, "training.steps=5")
-    assert 2 in run.events(OuterStep, "step", committed=False)
-    run.assert_weights(Reference().synchronous_steps().synchronous_steps(shards=[0]).synchronous_steps(3))

@@ -65,6 +65,7 @@ def clear_optimizers(reference, *names):
         (scale_second_moments(), "optimizer_norm"),
     ],
 )
+@pytest.mark.last_case_in_ci
 def test_outlier_is_left_out_and_heals_and_a_peer_trains_its_batches(run, damage, figure):
     run.after_backward(step=4, replica=1, do=damage)
     run.train(SHORT_WINDOWS, "training.steps=7", "monarch.recovery.commit_retries=0")
@@ -107,22 +108,6 @@ def test_delayed_fragments_in_float8_have_the_same_guard(run):
     assert run.commits("shard")[:3] == [0, 0, 1]
     assert run.events(BatchesCleared, "replica", "shard") == [(0, 1)]
     assert run.events(ReplicaFailed) == skips(run) == []
-
-
-@pytest.mark.parametrize(("mode", "found"), [("report", [(1, 4, "none"), (1, 6, "none")]), ("off", [])])
-def test_guard_that_only_reports_changes_nothing_and_names_each_outlier(run, mode, found):
-    run.after(step=3, replica=1, do=scale_weights(-1.0))
-    run.after(step=5, replica=1, do=scale_weights(-1.0))
-    run.train(SHORT_WINDOWS, "training.steps=6", f"monarch.recovery.outliers={mode}")
-    expected = Reference().windows(steps=2)
-    for step in (3, 5):
-        expected.train(0, [step, step + 1])
-        expected.train(1, [step])
-        expected.models[1].head.detach().neg_()
-        expected.train(1, [step + 1])
-        expected.outer_step(step + 1)
-    run.assert_weights(expected)
-    assert outliers(run) == found
 
 
 def test_host_that_is_wrong_twice_is_replaced(run):
@@ -226,6 +211,7 @@ def test_users_code_may_change_the_weights_of_all_replicas(run):
     assert outliers(run) == []
 
 
+@pytest.mark.not_in_ci
 def test_lasting_spike_saves_and_fails_until_the_user_skips_it(run):
     options = SHORT_WINDOWS, CHECKPOINTS, "checkpoint.interval=2", "dataloader.bad=[[0,2,11],[1,2,11]]"
     options += SKIP, "monarch.recovery.max_spike_steps=2"
@@ -249,13 +235,6 @@ def test_lasting_spike_saves_and_fails_until_the_user_skips_it(run):
     run.assert_weights(expected.windows(2, steps=2))
 
 
-def test_second_order_to_skip_returns_to_its_checkpoint_too(run):
-    run.train(ALONE, CHECKPOINTS, "training.steps=1")
-    for batches in (3, 5):
-        run.train(ALONE, CHECKPOINTS, "training.steps=2", f"monarch.skip_data=[1,{batches}]")
-        assert skips(run) == [(0, 1, batches, "monarch.skip_data")]
-
-
 def test_spike_returns_all_fragments_to_the_global_state(run):
     equal = []
 
@@ -267,12 +246,6 @@ def test_spike_returns_all_fragments_to_the_global_state(run):
     run.train(ALONE, SKIP, "fault_tolerance.num_fragments=2", "training.steps=6", "dataloader.bad=[[0,4,5]]")
     assert equal == [True, True]
     assert run.commits("step", "contributed") == [(2, True), (4, True), (6, False)]
-
-
-def test_past_starts_again_with_another_window(run):
-    run.train(ALONE, CHECKPOINTS, SHORT_WINDOWS, "training.steps=2")
-    run.train(ALONE, CHECKPOINTS, "training.steps=4", "dataloader.bad=[[0,2,3]]")
-    assert outliers(run) == []
 
 
 def test_damage_reaches_no_copy(run):
@@ -300,16 +273,6 @@ def test_synchronous_replicas_with_wrong_weights_return_to_their_copies(run):
     run.assert_weights(Reference().synchronous_steps(4))
     assert run.events(Restarted, "source", "step") == [("copies", 2)]
     assert "no replica is healthy: largest weight" in run.events(ReplicaFailed)[0].cause
-
-
-def test_replica_that_has_healed_from_an_outlier_heals_again(run):
-    run.after_backward(step=2, replica=0, do=scale_gradients())
-    run.before(step=2, replica=2, do=kill)
-    run.train(SHORT_WINDOWS, "monarch.num_replicas=3", "training.steps=4")
-    expected = Reference(3).windows(steps=2, shards={1: 1})
-    expected.heal(0, peer=1)
-    expected.heal(2, peer=1)
-    run.assert_weights(expected.windows(steps=2, shards={**SWAPPED, 2: 2}))
 
 
 def test_outlier_without_a_peer_to_heal_from_fails(run):

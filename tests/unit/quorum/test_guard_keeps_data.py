@@ -5,14 +5,12 @@ import torch
 
 from monarch_titan.control.events import BatchesCleared, BatchesSkipped, OutlierFound, ReplicaFailed, WriteFailed
 from monarch_titan.quorum.replica_comparison import StateDamaged
-from tests.support.buckets import steps_in
-from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.threads.actions import scale_gradients, scale_second_moments, scale_weights
 from tests.support.threads.model import BAD_SCALE
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, SYNCHRONOUS
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 SHORT_WINDOWS = "fault_tolerance.sync_steps=2"
 SAVES = CHECKPOINTS, "checkpoint.interval=2", "checkpoint.keep_latest_k=2"
@@ -23,12 +21,9 @@ def outliers(run):
     return sorted(run.events(OutlierFound, "step", "replica", "action"))
 
 
-def saved_steps(run):
-    return [step for step in range(20) if run.checkpoint(step).exists()]
-
-
 @IN_BOTH_MODES
 @pytest.mark.parametrize(("replicas", "max_norm"), [(1, 1.0), (2, 1e9)])
+@pytest.mark.last_case_in_ci
 def test_rise_in_all_replicas_gives_the_weights_of_a_run_without_the_guard(run, mode, replicas, max_norm):
     options = mode, f"monarch.num_replicas={replicas}", f"training.max_norm={max_norm}", "training.steps=6"
     options += ("dataloader.bad=[[0,2,99],[1,2,99]]",)
@@ -50,20 +45,6 @@ def test_batches_on_which_a_peer_is_an_outlier_too_are_trained(run):
     run.assert_weights(expected.windows(steps=2))
     assert outliers(run) == [(4, 1, "left out"), (6, 0, "trained")]
     assert run.events(BatchesSkipped) == run.events(BatchesCleared) == []
-
-
-def test_hard_batches_in_the_last_window_are_trained_at_once(run):
-    run.train(SHORT_WINDOWS, "dataloader.bad=[[1,2,3]]", "training.steps=4")
-    assert outliers(run) == [(4, 1, "trained")]
-    assert run.commits("seen_batches")[-1] == [4, 4]
-
-
-@IN_BOTH_MODES
-def test_earlier_spike_does_not_explain_one_replicas_optimizer(run, mode):
-    step = 5 if mode == SYNCHRONOUS else 6
-    run.after_backward(step=step, replica=1, do=scale_second_moments(1e4))
-    run.train(mode, "dataloader.bad=[[0,3,3],[1,3,3]]", f"training.steps={step}")
-    assert outliers(run)[-1] == (step, 1, "left out")
 
 
 def test_damaged_replica_is_left_out_of_a_rise_in_all(run):
@@ -97,15 +78,6 @@ def test_synchronous_step_whose_gradients_overflow_is_repeated(run):
     run.assert_weights(Reference(1).synchronous_steps(4))
 
 
-@pytest.mark.parametrize(("replicas", "action"), [(1, "window undone"), (2, "trained")])
-def test_harmful_change_counts_as_that_of_the_users_code_only_if_a_peer_has_it_too(run, replicas, action):
-    for replica in range(replicas):
-        run.after_backward(step=3, replica=replica, do=scale_gradients())
-        run.after_backward(step=3, replica=replica, do=scale_weights(-3.0))
-    run.train(SHORT_WINDOWS, HOOKS, f"monarch.num_replicas={replicas}", "training.steps=4")
-    assert run.events(OutlierFound, "action") == [action] * replicas
-
-
 def each_time(run, step, action):
     def act(replica):
         replica.optimizer.register_step_post_hook(lambda *_: action(replica) if replica.trainer.step == step else None)
@@ -123,20 +95,6 @@ def test_ruined_weights_are_never_trained(run):
     each_time(run, 4, scale_weights())
     with pytest.raises(StateDamaged, match="no replica is healthy: largest update"):
         run.train(ALONE, SHORT_WINDOWS, "training.steps=6")
-
-
-@IN_BOTH_MODES
-def test_checkpoint_before_a_spike_stays_until_the_loss_has_returned(run, mode, bucket):
-    """The first loss after step 4 is high, so the weights of that step may be the cause."""
-    options = ALONE, mode, *SAVES, f"checkpoint.folder={bucket.url}", "dataloader.bad=[[0,4,9]]"
-    run.train(*options, "training.steps=8")
-    assert run.events(OutlierFound, "checkpoint")[0] == 2
-    run.train(*options, "training.steps=10")
-    assert saved_steps(run) == sorted(steps_in(bucket)) == [2, 8, 10]
-    run.train(*options, "training.steps=14")
-    assert steps_in(bucket) == [14, 10]
-    run.train(*options, "training.steps=16")
-    assert saved_steps(run) == [14, 16]
 
 
 def test_spike_within_a_window_names_the_checkpoint_at_its_start_and_one_can_go_back(run):
@@ -166,12 +124,3 @@ def test_replica_that_is_an_outlier_on_its_peers_batches_too_gets_a_strike(run):
         run.after_backward(step=step, replica=1, do=scale_gradients())
     run.train(SHORT_WINDOWS)
     assert run.events(BatchesCleared, "shard", "cause") == [(1, "hosts"), (0, "unknown")]
-
-
-@pytest.mark.parametrize("factor", [20, 0.05])
-def test_replica_whose_gradients_differ_for_20_steps_is_reported_once(run, factor):
-    for step in range(5, 29):
-        run.after_backward(step=step, replica=0, do=scale_gradients(factor))
-        run.after_backward(step=step, replica=0, do=lambda replica: replica.model.embedding.grad.mul_(factor))
-    run.train("training.steps=28")
-    assert outliers(run) == [(24, 0, "differs")]

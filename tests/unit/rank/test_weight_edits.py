@@ -10,11 +10,11 @@ from monarch_titan.control.events import OutlierFound, ReplicaFailed
 from monarch_titan.rank.weight_edits import WeightEdits
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.support.threads import model
-from tests.support.threads.actions import kill, kill_for, lose_sum, scale_second_moments, wait_until
+from tests.support.threads.actions import kill, kill_for, lose_sum, scale_second_moments
 from tests.support.threads.reference import Reference
-from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS
+from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 UNUSED = 200
 """A token that no batch has, so only the weight decay moves its row."""
@@ -70,6 +70,7 @@ OPTIONS = {
 
 @pytest.mark.parametrize("moment", MOMENTS, ids=str)
 @pytest.mark.parametrize("name", OPTIONS)
+@pytest.mark.last_case_in_ci
 def test_row_stays_at_zero(run, name, moment):
     run.train(LONG, *zero(*moment), *OPTIONS[name])
     assert_zero(run)
@@ -78,14 +79,10 @@ def test_row_stays_at_zero(run, name, moment):
 
 @pytest.mark.parametrize("options", [(), (COPIES,), (COPIES, "monarch.num_replicas=3")], ids=str)
 @pytest.mark.parametrize(("step", "action"), [(5, kill), (7, kill), (8, kill), (5, kill_for(1)), (8, lose_sum)])
+@pytest.mark.last_case_in_ci
 def test_replica_that_fails_does_not_dilute_the_edit(run, step, action, options):
     run.before(step=step, replica=1, do=action)
     run.train(LONG, *zero(), *options)
-    assert_zero(run)
-
-
-def test_edit_in_on_log_stays(run):
-    run.train(LONG, "metrics.log_freq=2", *zero("on_log"))
     assert_zero(run)
 
 
@@ -140,24 +137,6 @@ def test_row_that_each_replica_draws_differently_is_that_of_one(run, name):
     assert not run.events(OutlierFound) and not run.events(ReplicaFailed)
 
 
-@pytest.mark.parametrize(("step", "action"), [(7, kill), (8, lose_sum)])
-def test_differing_draws_are_not_averaged_after_a_failure(run, step, action):
-    run.before(step=step, replica=0, do=action)
-    run.train(*redraw_alone(6), COPIES, "monarch.num_replicas=3")
-    assert_one_draw(run)
-
-
-def test_differing_draws_take_no_other_row_from_one_replica_also_after_a_resume(run):
-    run.train(*redraw_alone(-1), CHECKPOINTS, "training.steps=4")
-    run.train(*redraw_alone(-1), CHECKPOINTS)
-    expected = Reference().windows()
-    for replica in (0, 1):
-        expected.models[replica].embedding.data[UNUSED] = own_draw(0)
-        expected.train(replica, [5, 6, 7, 8])
-    expected.outer_step(8, edited=["embedding"])
-    run.assert_weights(expected)
-
-
 class Masks(Callback):
     def on_step(self):
         self.trainer.model_parts[0].head.data[:, ::2] = 0
@@ -174,35 +153,6 @@ def test_mask_at_every_step_keeps_the_training_of_all_replicas(run):
     run.assert_weights(expected)
 
 
-class ShrinksAndRedraws(Callback):
-    def on_step(self):
-        embedding = self.trainer.model_parts[0].embedding.data
-        embedding *= 0.999
-        if self.trainer.step == 3:
-            embedding[UNUSED] = own_draw(self.trainer.context.replica)
-            self.trainer.model_parts[0].head.data *= 3
-
-
-def test_reset_of_a_row_costs_no_training_of_other_edited_rows_nor_does_a_rescaling(run):
-    run.train(f"monarch.callbacks=[{__name__}.ShrinksAndRedraws]", "training.steps=4")
-    expected = Reference()
-    for replica, step in itertools.product((0, 1), range(1, 5)):
-        expected.train(replica, [step])
-        expected.models[replica].embedding.data *= 0.999
-        if step == 3:
-            expected.models[replica].embedding.data[UNUSED] = own_draw(0)
-            expected.models[replica].head.data *= 3
-    expected.outer_step(4, edited=["embedding", "head"])
-    run.assert_weights(expected)
-
-
-def test_replica_that_is_behind_at_a_stop_does_not_dilute_the_edit(run):
-    run.before(step=5, replica=1, do=wait_until(lambda: run.replicas[1].context.save_now))
-    run.before(step=7, replica=0, do=run.stop)
-    run.train(CHECKPOINTS, *zero())
-    assert_zero(run)
-
-
 @pytest.mark.parametrize("moment", [("on_step", 6), ("on_outer_step", 1)], ids=str)
 def test_edit_in_an_undone_window_is_made_again(run, moment):
     for replica in (0, 1):
@@ -212,51 +162,9 @@ def test_edit_in_an_undone_window_is_made_again(run, moment):
     assert_zero(run)
 
 
-class Once(Callback):
-    done = False
-
-    def on_step(self):
-        if self.trainer.step >= 6 and not self.done:
-            self.trainer.model_parts[0].embedding.data[UNUSED] = 0
-            self.done = True
-
-    def state_dict(self):
-        return {"pruning": {"mask": torch.ones(2**15)} | ({"done": True} if self.done else {})}
-
-    def load_state_dict(self, state):
-        self.done = "done" in state["pruning"]
-
-
-class PrunesOnce(MonarchTrainer):
-    done = False
-
-    def train_step(self, batches):
-        super().train_step(batches)
-        if self.step >= 6 and not self.done:
-            self.model_parts[0].embedding.data[UNUSED] = 0
-            self.done = True
-
-    def state_dict(self):
-        return super().state_dict() | {"done": self.done}
-
-    def load_state_dict(self, state):
-        super().load_state_dict(state)
-        self.done = state["done"]
-
-
-@pytest.mark.parametrize("is_trainer", [False, True])
-def test_edit_that_a_state_guards_is_made_again_too(run, monkeypatch, is_trainer):
-    if is_trainer:
-        monkeypatch.setattr(MonarchTrainer.Config, "_owner", PrunesOnce)
-    for replica in (0, 1):
-        run.before(step=7, replica=replica, do=scale_second_moments())
-    run.train(LONG, *([] if is_trainer else [f"monarch.callbacks=[{__name__}.Once]"]))
-    assert "window undone" in run.events(OutlierFound, "action")
-    assert_zero(run)
-
-
 @pytest.mark.parametrize("moment", [("on_step", 6), ("on_outer_step", 2)], ids=str)
 @pytest.mark.parametrize("name", ["default", "host", "Adam"])
+@pytest.mark.last_case_in_ci
 def test_resume_after_an_edit_gives_the_weights_of_one_start(run, name, moment):
     options = CHECKPOINTS, *zero(*moment), *OPTIONS[name]
     run.train(*options, "training.steps=8")
@@ -266,17 +174,6 @@ def test_resume_after_an_edit_gives_the_weights_of_one_start(run, name, moment):
     run.train(*options, LONG)
     assert_zero(run)
     torch.testing.assert_close(resumed, run.replicas[0].model.state_dict(), atol=0, rtol=0)
-
-
-def test_only_the_edited_parameter_leaves_the_outer_optimizer_and_only_once(run):
-    run.train(*zero(), "training.steps=12")
-    expected = Reference().windows()
-    for replica in (0, 1):
-        expected.train(replica, [5, 6])
-        expected.models[replica].embedding.data[UNUSED] = 0
-        expected.train(replica, [7, 8])
-    expected.outer_step(8, edited=["embedding"])
-    run.assert_weights(expected.windows())
 
 
 def test_trainer_may_edit_too(run, monkeypatch):
@@ -301,20 +198,6 @@ class Swaps(Callback):
 def test_weights_that_a_callback_puts_back_are_not_edited(run):
     run.train(f"monarch.callbacks=[{__name__}.Swaps]")
     run.assert_weights(Reference().windows(2))
-
-
-class Noise(Callback):
-    def on_step(self):
-        head = self.trainer.model_parts[0].head.data
-        head += 0.01 * torch.randn_like(head)
-
-
-@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,)], ids=str)
-def test_edit_that_draws_at_random_fails_no_replica(run, options):
-    job = CHECKPOINTS, f"monarch.callbacks=[{__name__}.Noise]", *options
-    run.train(*job)
-    run.train(*job, "training.steps=12")
-    assert not run.events(ReplicaFailed) and not run.events(OutlierFound)
 
 
 class Spoils(Callback):

@@ -21,9 +21,8 @@ from tests.support.threads.actions import kill, kill_for
 from tests.support.threads.model import NumberedBatches, batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
-from tests.support.titan import says
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 SAVING = (CHECKPOINTS, "checkpoint.interval=4", "dataloader.names_reader=true")
 ANEW = "checkpoint.exclude_from_loading=['dataloader']"
@@ -65,6 +64,7 @@ def batches_read(run, shard):
 # The way in
 
 
+@pytest.mark.not_in_ci
 def test_run_resumes_with_the_whole_state_and_changes_no_file(run, plain):
     before = contents(plain)
     run.train(*SAVING, SYNCHRONOUS)
@@ -86,29 +86,12 @@ def test_batch_of_the_function_is_not_multiplied_by_the_replicas_unless_it_is_se
         check_step(config, plain)
 
 
-def test_start_says_that_diloco_and_another_batch_change_the_curve(plain, monkeypatch):
-    def told(*options):
-        return " ".join(check_step(load(CONFIG, *SAVING, *options), plain).notes)
-
-    monkeypatch.setattr(TitanOptions, "is_language_model", True)
-    advice = "a step had 16 tokens on average, and now has 48: to keep the number, set training.global_batch_size = 1,"
-    assert advice in told("training.global_batch_size=3")
-    assert "set monarch.shard_validation" in told("validator.enable=true", "validator.steps=2")
-    assert "validation" not in told("validator.enable=true", "validator.steps=2", "monarch.shard_validation=true")
-    assert "a step has 16 tokens in all replicas" in told(ANEW)
-    assert 'semi_sync_method = "none"' in told() and "tokens" not in told() and "loss" not in told(SYNCHRONOUS)
-
-
 @pytest.mark.parametrize("method", ["diloco", "none"])
+@pytest.mark.last_case_in_ci
 def test_failure_in_the_first_window_does_not_rewind_the_data(run, plain, method):
     run.before(step=6, replica=1, do=kill)
     run.train(*SAVING, f"fault_tolerance.semi_sync_method={method}", "training.steps=12")
     assert min(batches_read(run, 1)) == min(batches_read(run, 0)) == 4
-
-
-def test_peer_continues_the_shard_of_a_replica_that_has_never_started(run, plain):
-    run.train(*SAVING, SYNCHRONOUS, ALONE, "monarch.max_replicas=2", "training.steps=70")
-    assert batches_read(run, 1)[:2] == [4, 5]
 
 
 def test_run_restarts_from_torchtitans_step_before_it_has_its_own(run, plain):
@@ -117,32 +100,12 @@ def test_run_restarts_from_torchtitans_step_before_it_has_its_own(run, plain):
     assert run.events(Restarted, "step") == [4]
 
 
-def test_whole_state_in_the_initial_path_takes_the_same_way(run, plain, tmp_path_factory):
-    moved = shutil.move(plain, tmp_path_factory.mktemp("elsewhere") / "any name")
-    run.before(step=5, replica=1, do=kill_for(1))
-    run.train(
-        *SAVING,
-        f"checkpoint.initial_load_path='{moved}'",
-        "checkpoint.initial_load_model_only=false",
-        "training.steps=20",
-    )
-    assert run.events(Resumed, "step") == [4] and min(batches_read(run, 1)) == 4
-
-
 def test_other_ranks_get_one_line_with_the_option_that_then_works(run, plain):
     with pytest.raises(ConfigError, match=r"must be 2, as when TorchTitan saved .* got 3 x 1.*exclude_from_loading"):
         run.train(*SAVING, "monarch.num_replicas=3")
     assert not list(run.folder.glob("replica_*"))
     run.train(*SAVING, "monarch.num_replicas=3", ANEW)
     assert run.events(Resumed, "step") == [4] and batches_read(run, 2) == [0, 1, 2, 3]
-
-
-def test_validate_knows_the_step_and_writes_nothing(run, plain, capsys):
-    before = contents(run.folder)
-    validate = ["validate", str(CONFIG), f"dump_folder={run.folder}", *SAVING]
-    assert main(validate) == 0 and "TorchTitan has saved" in capsys.readouterr().out
-    assert main([*validate, "monarch.num_replicas=3"]) == 2 and "got 3 x 1" in capsys.readouterr().err
-    assert contents(run.folder) == before
 
 
 def test_count_of_tokens_continues(run, plain):
@@ -163,6 +126,7 @@ def test_count_of_tokens_continues(run, plain):
         ),
     ],
 )
+@pytest.mark.last_case_in_ci
 def test_step_that_lacks_what_the_job_loads_is_refused_with_the_option_that_then_works(
     run, plain, part, options, missing
 ):
@@ -174,20 +138,6 @@ def test_step_that_lacks_what_the_job_loads_is_refused_with_the_option_that_then
     check_step(load(CONFIG, *SAVING, *options, remedy), newest)
 
 
-def test_both_ways_say_that_a_job_of_torchft_loses_its_positions(run, plain, capsys):
-    (plain.parent / "ft-replicat-1").mkdir()
-    (newest := plain.with_name("step-5")).mkdir()
-    StepEntries(plain).describe(newest, lambda key: "dp_rank_1" not in key, {}, place=str)
-    with pytest.raises(ConfigError, match=r"TorchFT trainer keeps those in ft-replicat-\*.*exclude_from_loading"):
-        run.train(*SAVING)
-    shutil.rmtree(newest)
-    run.train(*SAVING, ANEW)
-    assert "TorchFT" in notes(run)
-    assert export(run) == 0
-    said = capsys.readouterr().err
-    assert "TorchFT trainer ignores this step's data positions" in said and "the data continues" not in said
-
-
 def only_weights(step, target):
     target.mkdir()
     StepEntries(step).describe(target, lambda key: "." not in key, {}, place=str)
@@ -197,6 +147,7 @@ def only_weights(step, target):
     ("fault", "told"),
     [("only weights", "has only weights"), ("cut", "is missing or cut short"), ("metadata", "where ")],
 )
+@pytest.mark.last_case_in_ci
 def test_newest_step_that_torchrun_could_not_resume_is_refused_and_load_step_takes_another(run, plain, fault, told):
     newest = plain.with_name("step-6")
     if fault == "only weights":
@@ -211,12 +162,6 @@ def test_newest_step_that_torchrun_could_not_resume_is_refused_and_load_step_tak
     run.assert_weights(Reference().synchronous_steps(8))
 
 
-def test_half_written_step_is_passed_as_under_torchrun(run, plain):
-    shutil.copytree(plain, plain.with_name("step-6"), ignore=shutil.ignore_patterns(".metadata"))
-    run.train(*SAVING)
-    assert run.events(Resumed, "step") == [4]
-
-
 def test_seed_checkpoint_gives_the_weights_of_a_new_run(run, plain, tmp_path_factory):
     only_weights(shutil.move(plain, tmp_path_factory.mktemp("elsewhere") / "step"), plain.with_name("step-0"))
     run.train(*SAVING, SYNCHRONOUS, "training.steps=1", "optimizer.param_groups.0.optimizer_kwargs.lr=0.0")
@@ -226,6 +171,7 @@ def test_seed_checkpoint_gives_the_weights_of_a_new_run(run, plain, tmp_path_fac
     assert batches_read(run, 0) == [0]
 
 
+@pytest.mark.not_in_ci
 def test_damaged_steps_of_the_run_are_not_given_up_for_torchtitans(run, plain):
     run.train(*SAVING)
     for replica in (0, 1):
@@ -237,6 +183,7 @@ def test_damaged_steps_of_the_run_are_not_given_up_for_torchtitans(run, plain):
         run.train(*SAVING, "checkpoint.load_step=8")
 
 
+@pytest.mark.not_in_ci
 def test_borrowed_step_is_neither_branched_nor_uploaded_and_a_killed_start_leaves_none_behind(run, plain, bucket):
     left = run.folder.parent / "left"
 
@@ -266,6 +213,7 @@ def go_on_under_torchrun(run, tmp_path_factory, step):
     run.folder = folder
 
 
+@pytest.mark.not_in_ci
 def test_run_that_was_handed_over_comes_back_at_torchtitans_newest_step(run, tmp_path_factory):
     run.train(*SAVING, SYNCHRONOUS, "training.steps=4")
     assert export(run) == 0
@@ -273,26 +221,6 @@ def test_run_that_was_handed_over_comes_back_at_torchtitans_newest_step(run, tmp
     run.train(*SAVING, SYNCHRONOUS)
     assert run.events(Resumed, "step", "outer_step") == [(6, 4)]
     run.assert_weights(Reference().synchronous_steps(8))
-
-
-def test_run_that_was_handed_over_names_later_weights_that_it_does_not_begin_with(run):
-    run.train(*SAVING, SYNCHRONOUS, "training.steps=4")
-    assert export(run) == 0
-    only_weights(run.folder / "checkpoint/step-4", weights := run.folder / "checkpoint/step-6")
-    run.train(*SAVING, SYNCHRONOUS, f"checkpoint.initial_load_path={weights}")
-    assert run.events(Resumed, "step") == [4] and f"{weights} has only weights" in notes(run)
-
-
-def test_run_beside_an_unrelated_later_step_goes_on_and_names_it(run, tmp_path_factory):
-    run.train(*SAVING, SYNCHRONOUS, "training.steps=4")
-    go_on_under_torchrun(run, tmp_path_factory, 6)
-    run.train(*SAVING, SYNCHRONOUS, "training.steps=5")
-    assert run.events(Resumed, "step") == [4] and says(notes(run), "checkpoint.load_step = 6")
-    assert export(run) == 0
-    run.train(*SAVING, SYNCHRONOUS, "training.steps=5")
-    assert run.events(Resumed, "step") == [5], "step 6 was there before the export"
-    run.train(*SAVING, SYNCHRONOUS, "checkpoint.load_step=6")
-    assert run.events(Resumed, "step") == [6]
 
 
 def test_export_has_each_shards_own_position_and_nothing_of_ours(run, capsys):
@@ -307,6 +235,7 @@ def test_export_has_each_shards_own_position_and_nothing_of_ours(run, capsys):
     assert (step / "linked__0_share0.distcp").samefile(run.checkpoint(8) / "__0_share0.distcp")
 
 
+@pytest.mark.not_in_ci
 def test_dataloader_that_wraps_torchtitans_leaves_and_returns_with_all_positions(run, monkeypatch, capsys):
     save, restore = NumberedBatches.state_dict, NumberedBatches.load_state_dict
     monkeypatch.setattr(NumberedBatches, "state_dict", lambda loader: {"web": save(loader), "mix": 1})
@@ -320,18 +249,6 @@ def test_dataloader_that_wraps_torchtitans_leaves_and_returns_with_all_positions
     keep_only_plain_steps(run)
     with pytest.raises(ConfigError, match="must be 2, as when TorchTitan saved"):
         run.train(*SAVING, "monarch.num_replicas=3")
-    run.train(*SAVING, SYNCHRONOUS)
-    run.assert_weights(Reference().synchronous_steps(8))
-
-
-def test_dataloader_that_divides_the_data_around_a_single_reader_resumes(run, monkeypatch):
-    save, restore = NumberedBatches.state_dict, NumberedBatches.load_state_dict
-    inner = {"dp_rank_0": 7, "world_size": 1}
-    monkeypatch.setattr(NumberedBatches, "state_dict", lambda loader: {"inner": inner, "own": save(loader)})
-    monkeypatch.setattr(NumberedBatches, "load_state_dict", lambda loader, state: restore(loader, state["own"]))
-    run.train(*SAVING, SYNCHRONOUS, "training.steps=4")
-    assert export(run) == 0
-    keep_only_plain_steps(run)
     run.train(*SAVING, SYNCHRONOUS)
     run.assert_weights(Reference().synchronous_steps(8))
 

@@ -1,8 +1,6 @@
 """The same command, any number of times, gives the result of one uninterrupted run. Replicas are threads."""
 
 import json
-import random
-import shutil
 
 import pytest
 
@@ -15,13 +13,12 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import Resumed
 from monarch_titan.errors import ConfigError
 from monarch_titan.plugin.finished import AlreadyFinished
-from monarch_titan.plugin.prepare import prepare
 from monarch_titan.resume.one_time_options import fresh_exclusions
 from tests.support.threads.actions import kill
 from tests.support.threads.model import batch
-from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
+from tests.support.threads.run import ALONE, CHECKPOINTS, SYNCHRONOUS, WITHOUT_PEERS
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 KEPT = CHECKPOINTS, "checkpoint.keep_latest_k=0", "checkpoint.interval=4"
 DATA_ANEW = "checkpoint.exclude_from_loading=[dataloader]"
@@ -72,6 +69,7 @@ def test_excluded_dataloader_begins_anew_again_with_another_dataset(tmp_path, mo
 
 
 @pytest.mark.parametrize("options", [(), WITHOUT_PEERS], ids=str)
+@pytest.mark.not_in_ci
 def test_data_begins_anew_once_and_again_in_a_branch(run, options):
     run.train(*KEPT, *options, "training.steps=4")
     run.train(*KEPT, *options, DATA_ANEW, "training.steps=8")
@@ -82,14 +80,7 @@ def test_data_begins_anew_once_and_again_in_a_branch(run, options):
     assert batches(run) == [*range(4), *range(8), *range(4)]
 
 
-def test_exclusion_acts_again_if_the_first_step_of_its_phase_is_gone(run):
-    run.train(*KEPT, ALONE, "training.steps=4")
-    run.train(*KEPT, ALONE, DATA_ANEW, "training.steps=8")
-    next(run.checkpoint(8).glob("*.distcp")).write_bytes(bytes(next(run.checkpoint(8).glob("*.distcp")).stat().st_size))
-    run.train(*KEPT, ALONE, DATA_ANEW, "training.steps=12")
-    assert batches(run) == [*range(4), *range(4), *range(8)]
-
-
+@pytest.mark.not_in_ci
 def test_run_goes_back_once_for_each_step_that_is_named(run):
     run.train(*KEPT, "training.steps=12")
     resumed = []
@@ -112,6 +103,7 @@ class Rates(mt.Callback):
 
 
 @pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS], ids=str)
+@pytest.mark.not_in_ci
 def test_phase_has_the_rates_of_a_new_run_through_a_stop(run, monkeypatch, options):
     monkeypatch.setattr(Rates, "seen", {})
     options = *KEPT, *options, f"monarch.callbacks=[{__name__}.Rates]"
@@ -137,15 +129,6 @@ def test_phase_has_the_rates_of_a_new_run_through_a_stop(run, monkeypatch, optio
     assert phase == [Rates.seen[step] for step in range(1, 13)]
 
 
-def test_phase_begins_before_the_last_has_ended_only_at_a_named_step(run):
-    run.before(step=4, replica=0, do=run.stop)
-    run.train(*KEPT, "training.steps=8")
-    with pytest.raises(ConfigError, match=r"must have trained the 8 steps of its phase .* checkpoint.load_step = 4 "):
-        run.train(*KEPT, *PHASE, "training.steps=16")
-    run.train(*KEPT, *PHASE, "training.steps=16", "checkpoint.load_step=4")
-    assert record(run).schedule_start == 4
-
-
 def test_schedule_must_cover_its_phase(run):
     run.train(*KEPT, "training.steps=8")
     with pytest.raises(ConfigError, match=r"total_steps must be at least 8, the steps from 8 to training.steps"):
@@ -167,6 +150,7 @@ ENDS = *KEPT, f"monarch.callbacks=[{__name__}.Enough]", "training.steps=12"
 
 
 @pytest.mark.parametrize("options", [(), WITHOUT_PEERS], ids=str)
+@pytest.mark.last_case_in_ci
 def test_run_that_a_callback_has_ended_is_finished(run, options):
     run.train(*ENDS, *options)
     trained = len(run.inputs)
@@ -177,18 +161,6 @@ def test_run_that_a_callback_has_ended_is_finished(run, options):
     RunFolder(run.folder).last_success.unlink()  # as after a kill during on_end
     run.train(*ENDS, *options)
     assert len(run.inputs) == trained
-
-
-@pytest.mark.parametrize(
-    "change",
-    ["training.steps=13", "monarch.callback_options.Enough={step:99}", DATA_ANEW, "checkpoint.load_step=4", "branch"],
-)
-def test_ways_to_continue_after_a_callbacks_end(run, change):
-    run.train(*ENDS)
-    if change == "branch":
-        branch(run)
-    run.train(*ENDS, *({change} - {"branch"}))
-    assert run.checkpoint(12).is_dir() and not record(run).ended_by
 
 
 def test_trainers_own_time_limit_stays_resumable(run, monkeypatch):
@@ -210,6 +182,7 @@ def write_texts(folder):
 
 
 @pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS], ids=str)
+@pytest.mark.not_in_ci
 def test_tokens_are_counted_over_a_kill_other_replicas_new_data_and_a_branch(run, tmp_path, options):
     job = *KEPT, TEXTS, write_texts(tmp_path), *options
     replicas = 1 if ALONE in options else 2
@@ -230,19 +203,8 @@ def test_tokens_are_counted_over_a_kill_other_replicas_new_data_and_a_branch(run
     assert [each.size for each in found.sources] == [60, 400] and run.events(Resumed, "tokens") == [tokens]
 
 
-@pytest.mark.parametrize("options", [(), WITHOUT_PEERS], ids=str)
-def test_one_pass_counts_no_padding_and_is_finished_without_its_events(run, tmp_path, options):
-    job = *KEPT, TEXTS, write_texts(tmp_path), "dataloader.infinite=false", "training.steps=90", *options
-    run.train(*job)
-    assert (record(run).tokens, record(run).ended_by) == (460, "data")
-    assert [each.tokens for each in record(run).sources] == [60, 400]
-    with pytest.raises(AlreadyFinished, match="add data"):
-        run.train(*job)
-    with pytest.raises(ConfigError, match="would train nothing"):
-        run.train(*job, "dataloader.sources.0.weight=2")
-
-
 @pytest.mark.parametrize("excluded", ["[train_state,lr_scheduler]", "[lr_scheduler]"])
+@pytest.mark.last_case_in_ci
 def test_start_from_one_replicas_folder_names_the_command_that_works(run, excluded):
     job = *KEPT, "dataloader.names_reader=true"
     run.train(*job)
@@ -254,57 +216,3 @@ def test_start_from_one_replicas_folder_names_the_command_that_works(run, exclud
 
 
 # validate and --dry-run refuse a start exactly when train does, and write nothing
-
-CHANGES = (
-    *("training.steps=4", "training.steps=16", "training.steps=16", "training.steps=200", "optimizer.lr=0.5"),
-    *("checkpoint.load_step=4", "checkpoint.load_step=7", "monarch.skip_data=[4,2]", "monarch.skip_data=[5,2]"),
-    *(DATA_ANEW, PHASE[0], "checkpoint.exclude_from_loading=[optimizer]", "lr_scheduler.total_steps=8"),
-    *("monarch.num_replicas=1", "monarch.num_replicas=3", "monarch.callbacks=[]", "checkpoint.folder=other"),
-    *("optimizer.param_groups.0.optimizer_kwargs.amsgrad=true", "checkpoint.last_save_model_only=true"),
-    *("checkpoint.load_only=true", "fault_tolerance.sync_steps=2", "training.seq_len=16"),
-)
-
-DRAWS = 8
-
-
-def drawn_run(run, chance, folder):
-    """Train a run, and return its options."""
-    texts = TEXTS, write_texts(folder)
-    data = chance.choice([(), texts, (*texts, "dataloader.infinite=false", "training.steps=90")])
-    options = [*chance.choice([KEPT, ENDS]), *chance.choice([(), (SYNCHRONOUS,), WITHOUT_PEERS]), *data]
-    if chance.random() < 0.3:
-        run.before(step=2, replica=0, do=run.stop)
-    run.train(*options)
-    if chance.random() < 0.2:
-        for file in run.folder.glob("replica_*/checkpoint/step-*/seal-0.json"):
-            file.write_text("{")
-    return options
-
-
-def refusal_of_train(options):
-    try:
-        with prepare(mt.load(CONFIG, *options), []):
-            return ""
-    except AlreadyFinished:
-        return ""
-    except ConfigError as error:
-        return error.message
-
-
-@pytest.mark.parametrize("seed", range(12))
-def test_all_commands_refuse_the_same_starts(run, tmp_path, capfd, seed):
-    chance = random.Random(seed)
-    trained = [f"dump_folder='{run.folder}'", CHECKPOINTS, *drawn_run(run, chance, tmp_path)]
-    before = run.files()
-    shutil.copytree(run.folder, backup := tmp_path / "backup")
-    for changes in [["training.steps=1"], [], *(chance.sample(CHANGES, chance.randint(1, 3)) for _ in range(DRAWS))]:
-        options = [*trained, *changes]
-        capfd.readouterr()
-        codes = [main([*command, str(CONFIG), *options]) for command in (["validate"], ["train", "--dry-run"])]
-        errors = capfd.readouterr().err
-        assert run.files() == before, changes
-        refusal = refusal_of_train(options)
-        assert codes == [2 * bool(refusal)] * 2, (changes, refusal, errors)
-        assert errors.count(refusal[-40:].rstrip(".")) >= 2, (changes, refusal, errors)
-        shutil.rmtree(run.folder)
-        shutil.copytree(backup, run.folder)

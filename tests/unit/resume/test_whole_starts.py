@@ -22,7 +22,6 @@ from monarch_titan.control.events import (
     RunStarted,
 )
 from monarch_titan.errors import ConfigError, RunFailed
-from monarch_titan.resume.run import SavedRun
 from monarch_titan.training.saving import verification
 from tests.support.buckets import damage, steps_in
 from tests.support.checkpoints import flip, save
@@ -46,6 +45,7 @@ def contents(folder):
 
 
 @pytest.mark.parametrize("load_only", ["false", "true"])
+@pytest.mark.last_case_in_ci
 def test_ranks_rule_out_a_damaged_step_and_the_run_takes_the_one_before(run, load_only):
     run.train(*SAVING)
     flip(run.checkpoint(8) / SHARE)
@@ -67,6 +67,7 @@ def test_replica_whose_own_file_is_damaged_heals(run):
 
 
 @pytest.mark.parametrize("option", ["training.steps=12", "checkpoint.load_step=8", "monarch.skip_data=[8,1]"])
+@pytest.mark.last_case_in_ci
 def test_run_never_begins_again_and_never_leaves_a_step_that_was_named(run, option):
     run.train(ALONE, *SAVING)
     for step in (4, 8):
@@ -87,6 +88,7 @@ def test_restart_passes_its_own_damaged_step_and_saves_it_again(run):
     run.assert_weights(Reference(1).windows(3))
 
 
+@pytest.mark.not_in_ci
 def test_step_before_a_damaged_one_is_resharded_again(run):
     texts = *SAVING, "torchtitan.config=on_texts"
     run.train(*texts, ALONE, "training.steps=4")
@@ -175,7 +177,6 @@ def test_new_cluster_continues_the_run_from_the_step_before_a_damaged_object(run
 @pytest.mark.parametrize(
     "option", [OTHER_LR, "checkpoint.load_step=4", "lr_scheduler.decay_ratio=0.2", "monarch.skip_data=[4,1]"]
 )
-@pytest.mark.ci(case="load_step")
 def test_experiment_does_not_take_the_url_of_a_stopped_run(run, bucket, store, option):
     run.train(ALONE, *SAVING, URL, "training.steps=4")
     home = run.folder
@@ -192,6 +193,7 @@ def test_experiment_does_not_take_the_url_of_a_stopped_run(run, bucket, store, o
 
 
 @pytest.mark.parametrize("source", ["{run} --step 4", "s3://runs/a --step 4", "{run}/replica_0/checkpoint/step-4"])
+@pytest.mark.last_case_in_ci
 def test_branch_trains_on_with_its_printed_command_and_only_reads_the_run(run, store, capsys, source):
     for steps in (4, 8):
         run.train(ALONE, *SAVING, URL, f"training.steps={steps}")
@@ -227,6 +229,7 @@ def test_branch_that_is_refused_leaves_nothing(tmp_path, monkeypatch, capsys, ar
     assert os.listdir() == ["run"]
 
 
+@pytest.mark.not_in_ci
 def test_experiment_at_the_same_path_deletes_no_step_and_is_not_followed(run, bucket):
     options = ALONE, *SAVING, URL, "checkpoint.keep_latest_k=2"
     run.train(*options, "training.steps=4")
@@ -261,24 +264,7 @@ def test_failing_storage_ends_the_run_and_rules_out_no_step(run, bucket, monkeyp
     assert steps_in(bucket) == [8]
 
 
-def test_repair_outlasts_a_failed_call_to_the_bucket(run, bucket, monkeypatch):
-    def fail_once(saved, *arguments):
-        if saved.files.damaged and not failed:
-            failed.append(saved)
-            raise TimeoutError
-        return choose_with(saved, *arguments)
-
-    run.train(ALONE, *SAVING, URL)
-    flip(run.checkpoint(8) / OWN)
-    failed = []
-    choose_with = SavedRun._choose_with
-    monkeypatch.setattr(SavedRun, "_choose_with", fail_once)
-    monkeypatch.setattr("monarch_titan.resume.run_checkpoints.RETRY_SECONDS", 0)
-    run.train(ALONE, *SAVING, URL)
-    assert failed
-    assert run.events(Resumed, "step") == [8]
-
-
+@pytest.mark.not_in_ci
 def test_options_act_once_also_if_each_job_has_only_the_bucket(run, bucket):
     for steps in (4, 8):
         run.train(ALONE, *SAVING, URL, "checkpoint.keep_latest_k=0", f"training.steps={steps}")

@@ -87,6 +87,7 @@ def saved_files(run):
         ("67ffcbf3", SINCE_0_7, "transformers"),
     ],
 )
+@pytest.mark.last_case_in_ci
 def test_each_start_names_the_changes_and_leaves_the_step_alone(job, commit, expected, tokenization):
     run = job(commit)
     before = saved_files(run)

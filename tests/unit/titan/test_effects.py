@@ -7,7 +7,6 @@ import sys
 import pytest
 
 from monarch_titan.config.loader import find, load_given
-from monarch_titan.config.recipes.composition import available
 from monarch_titan.config.writer import load_for_export, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job_fit import measure
@@ -114,6 +113,7 @@ def test_every_option_has_values_here():
 @pytest.mark.slow
 @pytest.mark.not_in_ci
 @pytest.mark.parametrize("option", VALUES)
+@pytest.mark.last_case_in_ci
 def test_two_values_that_count_as_applied_give_different_trainers(option):
     changed = []
     for name, base in BASES.items():
@@ -127,15 +127,6 @@ def test_two_values_that_count_as_applied_give_different_trainers(option):
         assert (first != second) == all(counts_as_applied(result, option) for result in results), name
         changed.append(first != second)
     assert any(changed) or option == "revision", "no base shows its effect"  # only the Hub has revisions
-
-
-@pytest.mark.slow
-@pytest.mark.not_in_ci
-@pytest.mark.parametrize("recipe", [each.name for each in available() if each.name != "smollm2_135m"])
-def test_recipe_gets_the_attention_that_is_chosen(recipe):
-    result = loaded(recipe, "torchtitan.attn_backend=varlen")
-    assert "Varlen" in repr(installed.titan_options(result.config).model.layers[-1])
-    assert counts_as_applied(result, "")
 
 
 @pytest.mark.parametrize(

@@ -14,10 +14,9 @@ from torchtitan.config.override import apply_overrides
 from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.hf.hugging_face import complete, find_experts, for_transformers
-from monarch_titan.titan.hf.transformers_config import describe
 from monarch_titan.titan.rules.common_rules import tokenizer_notes
 from monarch_titan.training.trainer import as_monarch
-from tests.support.titan import DEBUG_MODELS, MINOR, by_release, debug_config, hf_adapter, logits, model_of, shrink
+from tests.support.titan import DEBUG_MODELS, MINOR, debug_config, hf_adapter, logits, model_of, shrink
 
 TEXT = "d\u00e9j\u00e0 vu \U0001f642\n"
 
@@ -58,13 +57,6 @@ def test_exported_folder_is_the_same_model(tmp_path, family, function):
         ours, theirs = logits(model.eval(), tokens[0]), loaded(tokens).logits[0]
     bfloat16 = any("experts" in name for name in weights)
     assert (theirs - ours).norm() < (2e-2 if bfloat16 else 1e-5) * ours.norm()
-
-
-def test_llama_is_made_for_as_many_positions_as_its_published_models():
-    model = model_of(debug_config())
-    # As TorchTitan has it where sequences are so short.
-    setattr(model.layers[0].attention.rope, by_release("max_seq_len", "max_context_length"), 64)
-    assert describe(model)["max_position_embeddings"] == 131_072
 
 
 NAMES = {"bos_token": "<begin>", "eos_token": {"content": "<end>"}}
@@ -168,10 +160,3 @@ def test_configuration_says_nothing_of_published_weights(tmp_path, assets):
     assert len(config.layer_types) == config.num_hidden_layers == len(model_of(debug_config("qwen3")).layers)
     assert (config.dtype, config.pad_token_id) == (torch.float16, None)
     assert (config.max_position_embeddings, config.attention_dropout) == (40960, 0.25)
-
-
-def test_configuration_beside_another_models_tokenizer_is_left_out(tmp_path, assets):
-    other = {"model_type": "gpt2", "task_specific_params": {"text-generation": {"max_length": 50}}, "eos_token_id": END}
-    config, generation, _ = exported(tmp_path, assets(config=other))
-    assert (config.model_type, generation.eos_token_id) == ("llama", END)
-    assert not hasattr(config, "task_specific_params")

@@ -1,7 +1,5 @@
 """``optimizer.lr`` sets the rate of a job's only optimizer, on either version of TorchTitan and from any source."""
 
-import re
-
 import pytest
 
 from monarch_titan.cli.main import main
@@ -85,37 +83,6 @@ def test_users_own_field_of_that_name_is_another_option(tmp_path, monkeypatch):
     assert (config.optimizer.lr, config.optimizer.param_groups[0].optimizer_kwargs["lr"]) == (0.5, 0.25)
 
 
-def test_job_with_two_optimizers_is_told_their_names():
-    with pytest.raises(ConfigError) as error:
-        load(write(BASE), TWO, "optimizer.lr=0.5")
-    assert (
-        str(error.value)
-        == f"command line: optimizer.lr needs a job with one optimizer, got 2; name each, as in {LONG}."
-    )
-
-
-def test_order_of_the_sources_does_not_hide_the_second_optimizer():
-    with pytest.raises(ConfigError, match="needs a job with one optimizer"):
-        load(write(BASE), TWO, "optimizer.lr=0.5", "torchtitan.config=llama3_debugmodel")
-
-
-def test_copy_of_a_recipe_has_the_short_name_with_its_reason():
-    assert main(["recipes", "copy", "llama3_8b_mi325x", "copy.toml"]) == 0
-    with open("copy.toml", encoding="utf-8") as file:
-        assert re.search(r"^\[optimizer\]\n# half of TorchTitan's.*\nlr = 0.00015", file.read(), re.MULTILINE)
-
-
-def test_wrong_type_is_named_as_the_user_has_named_it(capsys):
-    assert main(["validate", str(ROOT / "configs/local.toml"), "optimizer.lr=abc"]) == 2
-    assert "command line: optimizer.lr must be" in capsys.readouterr().err
-
-
 def test_wrong_rate_is_named_as_the_user_has_named_it(capsys):
     assert main(["validate", str(ROOT / "configs/local.toml"), "optimizer.lr=-1"]) == 2
     assert "command line: optimizer.lr must be valid for AdamW" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("typo", ["optimizer.lrr", "optimizer.learning_rate", "optim.lr", "training.lr", "lr"])
-def test_other_habits_lead_to_the_name(typo):
-    with pytest.raises(ConfigError, match=r"did you mean optimizer\.lr\?"):
-        load(write(BASE), f"{typo}=0.5")

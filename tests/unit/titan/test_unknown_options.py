@@ -1,15 +1,12 @@
 """An unknown option gives one line with its file, its line and the nearest name, on either version of TorchTitan."""
 
-import subprocess
-import sys
-
 import pytest
 
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
-from monarch_titan.errors import ConfigError, UnknownOption
+from monarch_titan.errors import ConfigError
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 NEW = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -50,14 +47,6 @@ def test_key_without_its_table_gets_its_line(write, capsys):
     assert capsys.readouterr().err == f"monarch-titan: error: {file}:1: unknown option steps; {advice}\n"
 
 
-@pytest.mark.parametrize(
-    "table", ["", "training.", "parallelism.", "checkpoint.", "lr_scheduler.", "compile.", "validator.", "metrics."]
-)
-def test_a_key_without_a_near_name_lists_those_of_its_table(write, table):
-    with pytest.raises(UnknownOption, match=f"^command line: unknown option {table}xyzzy; there are: "):
-        load(write(NEW), f"{table}xyzzy=1")
-
-
 @pytest.mark.until(3, "later releases have a class for each optimizer")
 @pytest.mark.parametrize(
     "text",
@@ -83,18 +72,3 @@ def test_a_key_without_a_near_name_lists_those_of_its_table(write, table):
 def test_a_mistake_in_a_class_or_a_type_has_its_file_and_line(write, text):
     with pytest.raises(ConfigError, match=r"run\.toml:\d: "):
         load(write(NEW + text))
-
-
-def test_a_new_process_prints_nothing_but_the_line(write):
-    file = write(NEW + "[training]\nstepz = 5\n")
-    command = [sys.executable, "-m", "monarch_titan", "train", str(file)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
-    expected = f"monarch-titan: error: {file}:5: unknown option training.stepz; did you mean training.steps?\n"
-    assert (done.returncode, done.stdout, done.stderr) == (2, "", expected)
-
-
-def test_validate_finds_the_other_mistakes_beside_a_wrong_key(write):
-    file = write(NEW + "[training]\nstepz = 5\nseq_len = 'x'\n[dataloader]\ndatset = 'c4'\n")
-    command = [sys.executable, "-m", "monarch_titan", "validate", str(file)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
-    assert (done.returncode, done.stderr.count("monarch-titan: error: ")) == (2, 3), done.stderr

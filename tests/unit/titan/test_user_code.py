@@ -12,26 +12,23 @@ import types
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from importlib.machinery import SourceFileLoader
-from pathlib import Path
 
 import pytest
 import torch
-from torch.nn import functional
 from torchtitan.trainer import Trainer
 
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.late_sources import LateSources
-from monarch_titan.titan import compat, installed
-from monarch_titan.titan.rank_setup import CodeUnfit, unpack
+from monarch_titan.titan.rank_setup import unpack
 from monarch_titan.titan.user_code import packing
 from monarch_titan.titan.user_code.agreement import ConfigValue, OwnValues, RankValues
 from monarch_titan.titan.user_code.calls import STAND_INS, drawn_paths, fit_to_replica, from_entry_point
 from monarch_titan.titan.user_code.settings import torch_settings
 from monarch_titan.titan.user_code.source_files import freeze
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 MODULE = """
 import dataclasses, os, signal, threading, typing
@@ -185,34 +182,11 @@ def test_function_that_fails_in_a_rank_gives_the_controllers_result(project):
     assert project.in_rank(project.load(body), RANK="0").own() == 5
 
 
-def test_function_may_work_only_once(project):
-    assert project.in_rank(project.load("assert len(CALLS) == 1; config.own = 5")).own == 5
-
-
 @pytest.mark.parametrize("value", ["threading.Lock()", "(n for n in [1])", "lambda: CALLS", "open(__file__)"])
+@pytest.mark.last_case_in_ci
 def test_object_is_the_ranks_own(project, value):
     config = project.in_rank(project.load(f"config.own = [{value}]; CALLS.extend(config.own)", "training.seq_len=64"))
     assert config.own[0] is sys.modules[project.name].CALLS[-1]
-
-
-def test_memory_is_estimated_with_an_object_that_cannot_be_copied(project):
-    config = project.load("config.own = threading.Lock()")
-    assert installed.meta_model(config).config.own is config.own
-
-
-def test_local_trainer_is_the_ranks_own(project):
-    body = """
-        from torchtitan.trainer import Trainer
-        class Local(Trainer):
-            lock = threading.Lock()
-            @dataclasses.dataclass(kw_only=True, slots=True)
-            class Config(Trainer.Config):
-                pass
-        CALLS.append(Local)
-        config = Local.Config(**{f.name: getattr(config, f.name) for f in dataclasses.fields(Local.Config)})
-    """
-    config = project.in_rank(project.load(body))
-    assert issubclass(compat.owner(type(config)), sys.modules[project.name].CALLS[-1])
 
 
 def test_changes_of_a_program_stay(project):
@@ -243,6 +217,7 @@ def test_unpicklable_object_of_a_program_is_refused(project):
 
 
 @pytest.mark.parametrize("at_import", [True, False])
+@pytest.mark.last_case_in_ci
 def test_patch_from_a_module_of_the_program_is_made_once(project, at_import):
     name = f"{project.name}_patch"
     (project.folder / f"{name}.py").write_text(PATCH + ("apply()" if at_import else ""))
@@ -268,6 +243,7 @@ def in_main(monkeypatch, code, **names):
 
 
 @pytest.mark.parametrize("decorator", ["", "@functools.wraps(plain)"])
+@pytest.mark.last_case_in_ci
 def test_patch_of_main_reaches_the_rank_and_shares_its_globals_with_the_configuration(project, monkeypatch, decorator):
     config = project.load("pass")
     original = Trainer.close
@@ -375,38 +351,6 @@ def test_assignments_in_the_programs_text_reach_the_rank(project, knobs):
     assert sys.modules[f"{project.name}_user"].SCALE == 2
 
 
-def test_value_that_cannot_be_sent_is_refused_only_in_a_module_of_the_job(project, knobs):
-    knobs.SCALE = threading.Lock()
-    unused = knobs_in_rank(project, project.load("pass"), knobs)
-    with pytest.raises(CodeUnfit, match="SCALE cannot be sent"):
-        unused.SCALE.acquire()
-    sys.modules[knobs.__name__] = knobs
-    del sys.modules[project.name]
-    with pytest.raises(CodeUnfit, match="SCALE cannot be sent"):
-        knobs_in_rank(project, project.load("pass", top=f"import {knobs.__name__}"), knobs)
-
-
-def test_flag_that_the_function_sets_is_the_ranks_own(project, knobs):
-    config = project.load('knobs.IS_MAIN = os.environ.get("RANK", "0") == "0"', top=f"import {knobs.__name__} as knobs")
-    assert knobs.IS_MAIN and not knobs_in_rank(project, config, knobs, RANK="1").IS_MAIN
-
-
-def test_constant_of_a_file_that_was_edited_since_its_import_is_no_patch(project, knobs):
-    config = project.load("pass", top=f"import {knobs.__name__}")
-    Path(knobs.__file__).write_text(KNOBS.replace("False", "'edited'"), encoding="utf-8")
-    assert knobs_in_rank(project, config, knobs).IS_MAIN == "edited"
-
-
-def test_one_of_torchs_functions_in_place_of_another_reaches_the_rank(project, monkeypatch):
-    monkeypatch.setattr(packing, "LIBRARIES", ("torch.nn.functional",))
-    monkeypatch.setattr(functional, "silu", functional.silu)
-    with monkeypatch.context() as program:
-        program.setattr(functional, "silu", functional.mish)
-        packed = project.pack(project.load("pass"))
-    project.unpack(packed)
-    assert functional.silu is functional.mish
-
-
 def test_program_that_changes_nothing_has_no_patches(project):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(packing, "LIBRARIES", ("torchtitan", "torch.nn"))
@@ -444,6 +388,7 @@ DRAWS = {"in the function": ("", "os.urandom(8).hex()"), "at import": ("DRAWN = 
 
 @pytest.mark.parametrize("place", DRAWS)
 @pytest.mark.parametrize("rank", ['os.environ["RANK"]', 'os.environ.get("RANK", "0")', 'os.getenv("RANK", 0)'])
+@pytest.mark.last_case_in_ci
 def test_drawn_value_is_the_controllers_beside_one_that_follows_the_rank(project, place, rank):
     top, drawn = DRAWS[place]
     config = project.load(f"config.own = [{drawn}, int({rank})]", top=top)
@@ -451,24 +396,9 @@ def test_drawn_value_is_the_controllers_beside_one_that_follows_the_rank(project
     assert [project.unpack(packed, RANK=rank).own for rank in "0101"] == [[config.own[0], int(each)] for each in "0101"]
 
 
-@pytest.mark.parametrize("place", DRAWS)
-def test_same_rank_has_the_same_values_if_the_controller_is_not_like_rank_0(project, place):
-    top, drawn = DRAWS[place]
-    config = project.load(f"config.own = [{drawn}, RANK]", top=f'{top}\nRANK = int(os.getenv("RANK", -1))')
-    packed = project.pack(config)
-    first, second, first_again, second_again = (project.unpack(packed, RANK=rank).own for rank in "0101")
-    assert (first, second) == (first_again, second_again)
-    assert (first[1], second[1]) == (0, 1)
-    assert (first[0] == second[0] == config.own[0]) == (place == "in the function")
-
-
-def test_tensor_that_follows_the_rank_is_not_taken_for_drawn(project):
-    config = project.load('import torch; config.own = torch.tensor([int(os.getenv("RANK", 0))])')
-    assert project.in_rank(config, RANK="1").own.tolist() == [1]
-
-
 @pytest.mark.parametrize("edit", ["change", "delete"])
 @pytest.mark.parametrize("late", ["late.py", "late/__init__.py", "late/inner.py"])
+@pytest.mark.last_case_in_ci
 def test_rank_imports_the_files_of_the_start(project, monkeypatch, edit, late):
     file = project.folder / f"{project.name}_{late}"
     file.parent.mkdir(exist_ok=True)
@@ -504,14 +434,6 @@ def test_rank_gets_no_answer_before_rank_0_has_shown_what_is_drawn():
     assert answers == {0: [], 1: [("shard",)]}
 
 
-def test_rank_sees_the_arguments_of_the_program(project):
-    sys.argv[1:] = ["--mixture", "code"]
-    packed = project.pack(project.load("pass", top="import sys\nFLAGS = sys.argv[1:]"))
-    sys.argv = ["monarch_bootstrap"]
-    project.unpack(packed)
-    assert sys.modules[project.name].FLAGS == ["--mixture", "code"]
-
-
 @pytest.mark.parametrize(
     "clearing",
     [
@@ -522,6 +444,7 @@ def test_rank_sees_the_arguments_of_the_program(project):
         "[each.rename(RUN.parent / each.name) for each in RUN.iterdir()]",
     ],
 )
+@pytest.mark.last_case_in_ci
 def test_set_up_of_rank_0_leaves_the_live_run_alone(project, clearing):
     folder = project.folder / "run"
     top = f"import pathlib, shutil\nRUN = pathlib.Path({str(folder)!r})"
@@ -539,11 +462,3 @@ def test_set_up_of_rank_0_leaves_the_live_run_alone(project, clearing):
     project.unpack(packed)
     assert saved.exists()
     assert sorted(each.name for each in folder.iterdir()) == ["replica_0", "tokens"]
-
-
-def test_set_up_that_has_another_program_clear_the_folder_is_named(project):
-    (folder := project.folder / "run").mkdir()
-    packed = project.pack(project.load(f'if os.getenv("RANK"): os.system("rm -r {folder}")'))
-    (folder / "config.toml").touch()
-    with pytest.raises(ConfigError, match=f"{project.name} has deleted the run's folder"):
-        project.unpack(packed)

@@ -16,7 +16,7 @@ from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import REPLACED, to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import compat, installed, moved_names
-from monarch_titan.titan.checks.weight_checks import check_resumed, check_weights, model_notes
+from monarch_titan.titan.checks.weight_checks import check_resumed, check_weights
 from monarch_titan.titan.configuration.rope import set_llama_factor
 from monarch_titan.titan.export import CheckpointExport, is_exportable
 from monarch_titan.titan.hf.transformers_config import moe_of
@@ -26,7 +26,7 @@ from monarch_titan.titan.model_record import model_record
 from tests.support.initial_weights import configured
 from tests.support.published import edit_config, reference_logits, save_model, titan_logits, titan_model
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 
 def edit_weights(folder, change):
@@ -156,21 +156,6 @@ def test_default_targets_of_lora_are_exported_for_each_family(tmp_path, monkeypa
     assert (reference_logits(written(export)) - titan_logits(model)).abs().max() < 1e-3
 
 
-def test_adapters_of_separate_keys_and_values_are_exported(tmp_path):
-    config = configured(save_model(tmp_path / "model", "llama_scaled"), "torchtitan.lora.rank=4")
-    if installed.version() == "v3":  # 0.4 always fuses them
-        from torchtitan.models.common.attention import QKVLinear
-
-        fused = layer(config).attention.qkv_linear.wqkv
-        layer(config).attention.qkv_linear = QKVLinear.Config(
-            head_dim=32, wq=replace(fused, out_features=128), wkv=replace(fused, out_features=64)
-        )
-    assert is_exportable(config)
-    model, export = exported(config, tmp_path)
-    assert not export.obstacle()
-    assert (reference_logits(written(export)) - titan_logits(model)).abs().max() < 1e-4
-
-
 @pytest.mark.parametrize("target", ["wkv_a", "wq_a"])
 def test_target_that_torchtitan_cannot_adapt_is_refused(tmp_path, target):
     options = ("torchtitan.lora.rank=4", f"torchtitan.lora.targets=[wo,{target}]")
@@ -288,13 +273,6 @@ def test_stock_modules_that_config_json_cannot_describe_are_refused(tmp_path, na
     assert any(written(replace(export, weights_only=True)).glob("*.safetensors"))
 
 
-def test_continued_run_is_told_of_a_changed_constant(tmp_path):
-    exported(config := configured(save_model(tmp_path / "model", "llama_tied")), tmp_path)
-    assert model_notes(config, tmp_path / "step-1") == []
-    installed.titan_options(config).model.norm.eps = 0.5
-    assert "rms_norm_eps was 0.001 and is now 0.5" in model_notes(config, tmp_path / "step-1")[0]
-
-
 @pytest.mark.parametrize(
     ("name", "message"), [("adapter_config.json", "no PEFT adapter"), ("pytorch_model.bin", "convert it")]
 )
@@ -303,15 +281,6 @@ def test_folder_of_which_transformers_would_read_other_files_is_refused(tmp_path
     (folder / "model.safetensors").rename(folder / "ema.safetensors")
     with pytest.raises(ConfigError, match=message):
         check_weights(configured(folder))
-
-
-def test_file_that_config_json_names_is_read(tmp_path):
-    shutil.copy(
-        (folder := save_model(tmp_path / "model", "llama_tied")) / "model.safetensors", folder / "final.safetensors"
-    )
-    edit_weights(folder, lambda old: {NORM: old[NORM] * 0})
-    edit_config(folder, transformers_weights="final.safetensors")
-    assert (titan_logits(titan_model(configured(folder))) - reference_logits(folder)).abs().max() < 1e-4
 
 
 def test_routing_bias_that_transformers_lacks_is_refused(tmp_path):

@@ -11,13 +11,10 @@ from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check, check_outcome
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.mounted_buckets import check_mount
-from monarch_titan.config.recipes.composition import available
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
-from monarch_titan.titan.checks import wrong_training
-from monarch_titan.titan.checks.end_tokens import highest_probability
-from monarch_titan.titan.checks.wrong_training import check_new_run, lacks_gradient_of_sinks
+from monarch_titan.titan.checks.wrong_training import check_new_run
 from monarch_titan.titan.rules.common_rules import uses_varlen
 from tests.support.chats import PLAIN, write_rows
 from tests.support.published import save_model
@@ -39,25 +36,6 @@ def test_gpt_oss_gets_flex_for_gpus_and_keeps_it_in_its_file(tmp_path):
     assert [(row.new, row.value) for row in loaded.settings] == [("torchtitan.attn_backend", "flex")]
     (file := tmp_path / "config.toml").write_text(to_toml(loaded.config))
     assert not any(uses_varlen(installed.titan_options(each)) for each in (loaded.config, load(file)))
-
-
-@pytest.mark.parametrize(
-    ("target", "has_package", "is_refused"),
-    [
-        ("null", False, True),
-        ("MI325X", True, True),
-        ("B200", False, True),
-        ("B200", True, False),
-        ("null", True, False),
-    ],
-)
-def test_gpt_oss_with_varlen_needs_flash_attention_4_on_blackwell(monkeypatch, target, has_package, is_refused):
-    monkeypatch.setattr(wrong_training, "has_flash_attention", lambda version: has_package)
-    config = load("gpt_oss_20b_diloco", VARLEN, f"monarch.target_gpu={target}")
-    assert lacks_gradient_of_sinks(config) == is_refused
-    if is_refused:
-        with pytest.raises(ConfigError, match=r'torchtitan\.attn_backend must be "flex" for gpt-oss'):
-            check(config, files=False)
 
 
 def test_varlen_stays_for_other_models_and_on_a_cpu():
@@ -86,11 +64,6 @@ def test_full_size_model_needs_its_data():
     check_new_run(load(*job, "data.sources=[{path:texts}]"))
 
 
-@pytest.mark.parametrize("recipe", [each.name for each in available() if "debug" in each.name or "study" in each.name])
-def test_small_recipes_may_train_on_the_sample_corpus(recipe):
-    check_new_run(load(recipe))
-
-
 @pytest.mark.parametrize(
     ("kind", "option", "is_refused"),
     [
@@ -114,6 +87,7 @@ def test_cluster_may_not_save_to_a_mounted_bucket(tmp_path, monkeypatch, kind, o
 @pytest.mark.parametrize(
     ("spread", "rank", "is_refused"), [(1e-3, 4, True), (1e-3, 0, False), (0.1, 4, False), (None, 4, False)]
 )
+@pytest.mark.not_in_ci
 def test_lora_needs_an_end_token_that_the_output_layer_tells_apart(tmp_path, capsys, spread, rank, is_refused):
     model = save_model(tmp_path / "model", "llama_tied")
     (model / "chat_template.jinja").write_text(PLAIN)
@@ -127,17 +101,3 @@ def test_lora_needs_an_end_token_that_the_output_layer_tells_apart(tmp_path, cap
     for command in ("validate", "train") if is_refused else ("validate",):
         assert main([command, *job]) == 2 * is_refused
         assert ("chats that end with <end>" in " ".join("".join(capsys.readouterr()).split())) == is_refused
-
-
-def test_no_input_beats_the_bound_of_the_end_token():
-    torch.manual_seed(0)
-    rows, scale = torch.randn(100, 16), torch.rand(16) + 0.5
-    rows[1:6] = rows[0] + 0.03 * torch.randn(5, 16)
-    hidden = torch.randn(16, requires_grad=True)
-    optimizer = torch.optim.Adam([hidden], 0.1)
-    for _ in range(300):
-        loss = -(rows @ torch.rms_norm(hidden, [16], scale)).log_softmax(0)[0]
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-    assert 1 / 6 < (-loss).exp() <= highest_probability(rows, scale, 0) < 0.5

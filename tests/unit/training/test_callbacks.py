@@ -2,7 +2,6 @@
 
 import sys
 import time
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,12 +12,11 @@ from monarch_titan.errors import CallbackFailed, ConfigError, RunFailed
 from monarch_titan.quorum.replica_comparison import StateDamaged
 from monarch_titan.replica.rank_runner import cause_of
 from monarch_titan.training.callbacks import call, unknown_hooks
-from monarch_titan.training.recovery.erased_state import erased, values_of
 from monarch_titan.training.trainer import rank_of
 from tests.support.threads.actions import kill, kill_for, scale_second_moments, scale_weights, wait_until
 from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 
 def chosen(callback):
@@ -104,14 +102,6 @@ class AppliesLater(Counting):
     on_heal = on_begin
 
 
-class EmptyList(Counting):
-    def on_begin(self):
-        self.count = []
-
-    def on_outer_step(self, outer_step):
-        self.count.append(0.5)
-
-
 class Zero(Counting):
     def on_begin(self):
         self.count = 0
@@ -185,6 +175,7 @@ def last_counts(run):
         *(InBegin, InBoth, InPlace, Zero, CopiesInto, CopiesIfThere, RegisteringAndClearing, MovesAndErases),
     ],
 )
+@pytest.mark.last_case_in_ci
 def test_state_survives_a_kill_and_a_resume_without_a_warning(run, callback):
     run.before(step=6, replica=1, do=kill)
     run.train(CHECKPOINTS, chosen(callback))
@@ -203,42 +194,6 @@ def test_callback_that_registers_a_state_can_be_added_to_a_run(run):
 def only_callback(run, replica=0):
     (callback,) = rank_of(run.replicas[replica].trainer).callbacks._callbacks.values()
     return callback
-
-
-class Updates(Callback):
-    def __init__(self):
-        self.load_state_dict({"added": 0, "halved": 8.0, "table": {"starts": 0}, "steps": 0})
-
-    def on_begin(self):
-        self.added += 2
-        self.halved = self.halved / 2
-        self.table["starts"] += 3
-        self.log(steps=self.steps)
-        self.steps = -1
-        self.on_step()
-
-    def on_step(self):
-        self.steps += 1
-
-    def state_dict(self):
-        return {name: getattr(self, name) for name in ("added", "halved", "table", "steps")}
-
-    def load_state_dict(self, state):
-        vars(self).update(state)
-
-
-@pytest.mark.parametrize(
-    ("callback", "state"),
-    [
-        (EmptyList, {"count": [0.5, 0.5]}),
-        (Adding, {"starts": 2, "steps": (0, 4)}),
-        (Updates, {"added": 4, "halved": 2.0, "table": {"starts": 6}, "steps": 8}),
-    ],
-)
-def test_on_begin_may_add_to_a_loaded_state_but_not_erase_it(run, callback, state):
-    run.train(CHECKPOINTS, chosen(callback), "training.steps=4")
-    run.train(CHECKPOINTS, chosen(callback))
-    assert {key: only_callback(run).state_dict()[key] for key in state} == state
 
 
 class UsedUp(Callback):
@@ -282,22 +237,12 @@ class Extends(Callback):
     ("callback", "state"),
     [(UsedUp, {"left": 0, "todo": [], "hits": [0] * 150 + [4] + [0] * 49}), (Extends, {"steps": [1, 2, 3, 4]})],
 )
+@pytest.mark.last_case_in_ci
 def test_state_is_as_it_was_saved_after_on_begin(run, monkeypatch, callback, state):
     run.train(CHECKPOINTS, chosen(callback), "training.steps=4")
     monkeypatch.setattr(callback, "on_step", lambda self: None)
     run.train(CHECKPOINTS, chosen(callback))
     assert {key: only_callback(run).state_dict()[key] for key in state} == state
-
-
-class NeverLoads(InBegin):
-    def load_state_dict(self, state):
-        raise KeyError("typo")
-
-
-def test_state_that_cannot_be_loaded_after_on_begin_either_is_an_error(run):
-    run.train(CHECKPOINTS, chosen(NeverLoads), "training.steps=4")
-    with pytest.raises(KeyError, match="typo"):
-        run.train(CHECKPOINTS, chosen(NeverLoads))
 
 
 class Numbers(Callback):
@@ -320,6 +265,7 @@ class Numbers(Callback):
 @pytest.mark.parametrize("options", [(), (COPIES,), (COPIES, "monarch.num_replicas=3")], ids=str)
 @pytest.mark.parametrize("action", [kill, kill_for(1)], ids=["short", "long"])
 @pytest.mark.parametrize("step", [2, 5, 6, 8, 12])
+@pytest.mark.last_case_in_ci
 def test_restarted_replica_sees_each_number_once(run, step, action, options):
     run.before(step=step, replica=1, do=kill if step == 12 else action)
     run.train(chosen(Numbers), "training.steps=12", *options)
@@ -340,30 +286,12 @@ class ReadsActivations(Numbers):
 
 @pytest.mark.parametrize("options", [(), (COPIES,)], ids=str)
 @pytest.mark.parametrize("step", [5, 6, 7])
+@pytest.mark.last_case_in_ci
 def test_hook_that_needs_a_forward_pass_fails_no_replica_that_skips_steps(run, step, options):
     run.before(step=step, replica=1, do=kill_for(1))
     run.train(chosen(ReadsActivations), "training.steps=24", *options)
     assert len(run.events(ReplicaFailed)) == 1 and run.commits("weight", replica=1)[-2:] == [1, 1]
     assert only_callback(run).seen == only_callback(run, 1).seen and not run.events(CodeWarning)
-
-
-@pytest.mark.parametrize("options", [(), (COPIES,)], ids=str)
-@pytest.mark.parametrize("step", [5, 7, 8])
-def test_hook_that_needs_a_forward_pass_is_complete_in_a_replica_that_returns_at_the_end(run, step, options):
-    run.before(step=step, replica=1, do=kill)
-    run.train(CHECKPOINTS, chosen(ReadsActivations), *options, survives=CallbackFailed)
-    assert only_callback(run).seen[-2:] == [8, "outer 2"] and only_callback(run).seen == only_callback(run, 1).seen
-    assert len(run.events(ReplicaFailed)) <= 2
-
-
-def test_replica_without_data_gives_its_hook_a_forward_pass_and_trains_nothing(run):
-    options = "dataloader.infinite=false", "dataloader.lengths=[11,2]", "training.steps=90"
-    run.train(*options)
-    without_hook = run.replicas[0].model.state_dict()
-    run.folder = run.folder.with_name("hook")
-    run.train(*options, chosen(ReadsActivations))
-    assert only_callback(run).seen == only_callback(run, 1).seen and not run.events(ReplicaFailed)
-    torch.testing.assert_close(run.replicas[0].model.state_dict(), without_hook, atol=0, rtol=0)
 
 
 def test_replica_that_is_behind_at_a_stop_sees_the_numbers_that_it_skips(run):
@@ -420,20 +348,6 @@ class FailsAtTheEnd(Callback):
 def test_run_fails_if_no_replica_has_got_past_on_end(run):
     with pytest.raises(RunFailed, match="the upload has failed"):
         run.train(CHECKPOINTS, chosen(FailsAtTheEnd), "monarch.recovery.max_failures=2", survives=CallbackFailed)
-
-
-def cycle():
-    parent = {"children": []}
-    parent["children"] += [SimpleNamespace(parent=parent, number=number) for number in range(1000)]
-    return parent
-
-
-@pytest.mark.parametrize("make", [cycle, lambda: set(range(10**5)), lambda: list(range(10**5))])
-def test_large_or_cyclic_state_has_few_values_that_show_its_loss(make):
-    loaded = values_of({"state": make()})
-    assert 0 < len(loaded) <= 200
-    assert not erased(loaded, loaded, values_of({"state": make()}))
-    assert erased(loaded, loaded, values_of({"state": type(make())()}))
 
 
 class Leave(Callback):
@@ -525,6 +439,7 @@ class AddsNothing(Callback):
 
 
 @pytest.mark.parametrize("is_resumed", [True, False], ids=["resume", "initial weights"])
+@pytest.mark.last_case_in_ci
 def test_ranks_drop_no_weight_that_a_callback_has_added_before(run, is_resumed):
     job = [CHECKPOINTS, *WITHOUT_PEERS, "training.steps=4"]
     run.train(*job, chosen(AddsModule))

@@ -62,6 +62,7 @@ def after_next_call(owner, name, damage):
 
 @pytest.mark.parametrize("mode", [DILOCO, SYNCHRONOUS])
 @pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.last_case_in_ci
 def test_last_sum_that_is_wrong_in_one_member_is_repeated_by_all(run, mode, replicas):
     run.before(step=4, replica=0, do=lambda replica: after_next_sum(rank_of(replica.trainer).manager, flip))
     run.train(mode, STEPS, f"monarch.num_replicas={replicas}")
@@ -106,6 +107,7 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.last_case_in_ci
 def test_wrong_last_step_of_the_outer_optimizer_is_taken_again_from_a_copy(run, damage):
     def act(replica):
         fragment = fragment_of(replica)
@@ -131,6 +133,7 @@ def damage_frozen(replica):
     ("mode", "damage"),
     [(DILOCO, damage_momentum), (DILOCO, damage_frozen), (SYNCHRONOUS, damage_frozen), (SYNCHRONOUS, scale_weights())],
 )
+@pytest.mark.last_case_in_ci
 def test_state_that_changes_before_a_save_reaches_no_copy_and_no_checkpoint(run, mode, damage, step):
     run.after(step=step, replica=0, do=damage)
     run.train(mode, STEPS, ALONE, COPIES, CHECKPOINTS, "checkpoint.interval=2", survives=StateDamaged)

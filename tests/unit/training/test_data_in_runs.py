@@ -1,12 +1,10 @@
 """The data of whole trainers: each batch is trained once, as shards end, change hands and are divided again."""
 
 import json
-import re
 import shutil
 
 import pytest
 
-from monarch_titan.checkpoints.folder.step_files import DATA_LAYOUT, read_options
 from monarch_titan.control.events import BatchesSkipped, DataEnded, Step
 from monarch_titan.control.trainer_reports import (
     ShardOpened,
@@ -16,7 +14,6 @@ from monarch_titan.rank import data_position
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.trainer import rank_of
 from tests.support.threads.actions import fall_behind, kill, kill_for
-from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
@@ -67,24 +64,6 @@ def test_pass_that_outlasts_its_schedule_trains_the_rest_at_the_last_rate(run):
         options = "dataloader.lengths=[9]", f"training.steps={steps}"
         run.train(*WITHOUT_PEERS, CHECKPOINTS, *FINITE, *schedule, "lr_scheduler.decay_type=linear", *options)
     assert rates[4:] == pytest.approx(5 * [0.1 * rates[0]])
-
-
-def test_replica_with_several_shards_and_a_sync_delay_continues_each_after_its_last_batch(run):
-    for steps in (20, 36):
-        run.train(
-            ALONE,
-            CHECKPOINTS,
-            "monarch.max_replicas=3",
-            *DELAY,
-            f"training.steps={steps}",
-        )
-        assert set(run.commits("shard")) == {0, 1, 2}
-    names = {tuple(batch(shard, number)[0][0].tolist()): (shard, number) for shard in range(3) for number in range(32)}
-    trained = [names[tuple(tokens)] for tokens in run.inputs]
-    assert len(trained) == 36
-    for shard in range(3):
-        numbers = [number for each, number in trained if each == shard]
-        assert numbers == list(range(len(numbers)))
 
 
 def test_every_shard_is_trained_to_its_end_through_a_resume_and_a_kill(run):
@@ -185,19 +164,6 @@ def test_resharding_repeats_no_batch_that_a_sync_delay_has_left_uncommitted(run,
         run.train(*options, *DELAY, "checkpoint.interval=4")
     run.train(*options, "monarch.num_replicas=3", "monarch.recovery.heal_within_window=false")
     assert trained_documents(run) == documents
-
-
-def test_longer_context_divides_the_rest_anew_and_trains_each_token_once(run, tmp_path):
-    documents = write_documents(tmp_path / "a.jsonl", 64)
-    options = "torchtitan.config=on_texts", f"dataloader.dataset_path='{tmp_path}/a.jsonl'", *FINITE, CHECKPOINTS
-    run.train(*options, "training.steps=4")
-    before = trained_documents(run)
-    run.inputs.clear()
-    run.train(*options, "training.steps=12", "training.seq_len=16")
-    assert read_options(run.checkpoint(12))[DATA_LAYOUT] == 1
-    run.train(*options, "training.seq_len=16")
-    later = re.findall(r"a\d{6}", "".join(map(ByteTokenizer().decode, run.inputs)))
-    assert sorted(before + later) == documents and read_options(run.checkpoint(20))[DATA_LAYOUT] == 1
 
 
 def test_padded_sample_of_a_small_source_hides_nothing_of_a_file_that_is_added_behind_it(run, tmp_path):

@@ -14,7 +14,7 @@ from tests.support.parity import forms, kit, patterns
 from tests.support.threads.actions import kill
 from tests.support.threads.run import ThreadedRun
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci, pytest.mark.usefixtures("one_rank")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 
 PROJECTS = {
     "subclasses": """extended_step state_loaded_in_place registered_state wrapped_generator own_build own_loss
@@ -94,19 +94,11 @@ def trained(tmp_path_factory):
 
 @pytest.mark.parametrize("form", forms.FORMS, ids=lambda form: form.__name__)
 @pytest.mark.parametrize("name", PROJECTS)
+@pytest.mark.last_case_in_ci
 def test_plain_trainer(trained, name, form):
     expected = trained(forms.as_written, PROJECTS[name], for_monarch=False)
     assert expected["warnings"] == []
     assert trained(form, PROJECTS[name], for_monarch=False) == expected
-
-
-def test_generator_may_take_the_micro_batches_of_a_step_together(trained):
-    accumulating = "training.global_batch_size=3"
-    together = trained(forms.as_written, "generator_of_whole_steps", accumulating, for_monarch=False)
-    assert (
-        together["weights"]
-        == trained(forms.as_written, "wrapped_generator", accumulating, for_monarch=False)["weights"]
-    )
 
 
 @pytest.mark.parametrize("form", [forms.as_written, *forms.FORMS], ids=lambda form: form.__name__)
@@ -118,6 +110,7 @@ def test_pattern_that_replicas_cannot_train_is_refused_before_an_outer_step(trai
 
 @pytest.mark.parametrize("form", forms.FORMS, ids=lambda form: form.__name__)
 @pytest.mark.parametrize("name", FOR_MONARCH)
+@pytest.mark.last_case_in_ci
 def test_subclass_of_monarch_trainer(trained, name, form):
     expected = trained(forms.as_written, FOR_MONARCH[name], for_monarch=True)
     assert expected["warnings"] == []

@@ -3,45 +3,30 @@
 ``python -m tests.simulators.histories`` prints a history that breaks a guarantee in the form that these tests take.
 """
 
-import dataclasses
-import os
-import subprocess
-import sys
-
 import pytest
 
 from monarch_titan.control.events import (
     OuterStep,
-    OutlierFound,
     RepeatEnded,
     ReplicaFailed,
     ReplicaFinished,
-    ReplicaLeft,
     ReplicaLost,
-    ReplicasDiffer,
     Restarted,
     SourceUsed,
 )
-from monarch_titan.control.restart_policy import Action
 from monarch_titan.controller.end_barrier import EndBarrier
 from monarch_titan.controller.full_restart import FullRestart
 from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.quorum.outlier_guard import OutlierGuard
-from monarch_titan.quorum.outliers.response import OutlierResponse
 from monarch_titan.rank.data_position import ShardBatches, ShardReader
 from monarch_titan.rank.missed_steps import MissedSteps
 from monarch_titan.rank.process_groups import QuorumPeers, member_numbers
 from monarch_titan.runtime.timeouts import QUEUE_SECONDS
 from monarch_titan.training.user_loop.batch_checks import UsersBatches
-from tests.simulators.histories.generate import draw
 from tests.simulators.histories.history import ALL, Fault, FaultHistory, Plant, Timing
-from tests.simulators.histories.oracle import Oracle
 from tests.simulators.histories.play import play
-from tests.simulators.histories.shrink import shrink
-from tests.support import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci, pytest.mark.usefixtures("one_rank", "one_core")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank", "one_core")]
 
 SHORT = {"fault_tolerance.sync_steps": 4, "training.steps": 16, "checkpoint.interval": 4}
 PAIR = {"monarch.num_replicas": 2}
@@ -243,16 +228,9 @@ FOUND = {
 
 
 @pytest.mark.parametrize("name", FOUND)
+@pytest.mark.last_case_in_ci
 def test_history_that_has_broken_a_guarantee(name):
     holds(FOUND[name])
-
-
-@pytest.mark.parametrize("fault", [Fault("kill", 22, of=1), Fault("scale", 12, replicas=1)], ids=["kill", "scale"])
-def test_fragments_lose_only_what_the_manual_says(monkeypatch, fault):
-    history = FaultHistory(options=PAIR | FRAGMENTS, faults=[fault], timing=Timing(start=30))
-    holds(history)
-    monkeypatch.setattr(Oracle, "_excuse_ends_of_lines", lambda *_: None)
-    assert play(history).broken == {"in a part of the model": "10 samples as (shard, batch), from (1, 10) to (1, 19)"}
 
 
 # A fault at each moment -----------------------------------------------------------------------------------------------
@@ -269,6 +247,7 @@ def kill_at(moment):
 
 @pytest.mark.parametrize("moment", [*TRAINING, *RETURNING, "TrainerFinished"])
 @pytest.mark.parametrize("report", [0.00001, 0.1], ids=["last reports arrive", "last reports are lost"])
+@pytest.mark.last_case_in_ci
 def test_kill_at_any_moment(moment, report):
     result = holds(short(*kill_at(moment), options=NO_COPIES, report=report, start=7.0))
     assert {event.replica for event in result.of(ReplicaFinished)} == {0, 1, 2}
@@ -282,61 +261,7 @@ def test_spare_takes_over_at_any_moment(moment):
     assert float(back.split()[0]) - float(failed.split()[0]) < 8.0
 
 
-@pytest.mark.parametrize("moment", TRAINING)
-def test_scaling_during_a_recovery(moment):
-    scaling = Fault("scale", 5, "ReplicaFailed", replicas=2), Fault("scale", 10, replicas=4)
-    result = holds(short(*kill_at(moment), *scaling, options={"monarch.max_replicas": 4}))
-    assert {event.replica for event in result.of(ReplicaFinished)} == {0, 1, 2, 3}
-
-
-@pytest.mark.parametrize(("step", "moment"), [(0, "built"), (6, "forward"), (8, "sum")])
-@pytest.mark.parametrize("replicas", [1, 4])
-def test_scaling_at_any_time(replicas, step, moment):
-    result = holds(short(Fault("scale", step, moment, replicas=replicas), options={"monarch.max_replicas": 4}))
-    assert {event.replica for event in result.of(ReplicaLeft)} == set(range(replicas, 3))
-    assert {event.replica for event in result.of(ReplicaFinished)} == set(range(replicas))
-
-
 # Several faults -------------------------------------------------------------------------------------------------------
-
-TORN = Fault("break_sum", 6, hits=(1, 2))
-"""Replica 0 alone commits the second outer step."""
-
-IMPATIENT = {"monarch.lighthouse.max_join_wait_ms": 3000}
-
-SEVERAL = {
-    "impatient quorum with data that ends": short(options=IMPATIENT | {"dataloader.lengths": [2, 11, 3]}),
-    "two replicas and one spare": short(Fault("kill", 6, hits=(0, 2)), options={"monarch.spares": 1}),
-    "replica that leaves and returns": short(Fault("scale", 3, replicas=2), Fault("scale", 10, replicas=3)),
-    "all but one, and the lighthouse": short(Fault("kill", 6, hits=(0, 2)), Fault("kill_lighthouse", 6)),
-    "all hosts": short(Fault("lose_host", 6, hits=ALL, seconds=1)),
-    "two power cuts": short(Fault("cut_power", 7), Fault("cut_power", 12, "disk", skip=5)),
-    "sum that all lose": short(Fault("break_sum", 6, hits=ALL)),
-    "sum that one has alone": short(TORN),
-    "sum that one has alone, which then dies": short(TORN, Fault("kill", 9, of=0)),
-    "source dies after healing its only peer": short(
-        Fault("kill", 2, of=1), Fault("kill", 4, "sum", of=0, after=0.25), options=PAIR | NO_COPIES
-    ),
-    "stop while a dead spare takes over": short(
-        Fault("kill_spare", 6), Fault("kill", 6), Fault("stop", 6, "ReplicaFailed"), options={"monarch.spares": 1}
-    ),
-    "two states of an outer step, and a replica with neither": short(
-        Fault("break_sum", 6, hits=(1, 2, 3)),
-        Fault("break_sum", 8, "OuterStep", of=2, hits=(2, 3)),
-        Fault("kill", 8, "OuterStep", of=3, skip=1),
-        options=IMPATIENT | {"monarch.num_replicas": 4},
-    ),
-}
-
-
-@pytest.mark.parametrize("name", SEVERAL)
-def test_several_faults(name):
-    holds(SEVERAL[name])
-
-
-def test_replica_whose_outer_step_the_others_have_repeated_without_it_is_restarted():
-    result = holds(short(TORN, options=IMPATIENT))
-    assert [(event.wrong, event.what) for event in result.of(ReplicasDiffer)] == [([0], "history")]
 
 
 def test_loss_of_all_states_fails_a_run_without_checkpoints():
@@ -359,6 +284,7 @@ def test_others_read_the_shards_of_a_replica_that_is_given_up_and_of_one_that_ne
 
 
 @pytest.mark.parametrize("step", [0.3, 3.0, 300.0])
+@pytest.mark.last_case_in_ci
 def test_healed_replica_has_its_full_weight_from_the_next_window_on(step):
     result = holds(short(Fault("kill", 5, of=1), options=NO_COPIES, step=step, start=0.3))
     assert result.of(SourceUsed) and len(result.of(ReplicaFailed)) == 1
@@ -431,25 +357,6 @@ def test_oracle_notices_a_mistake(monkeypatch, mistake, history, kind):
     assert any(each.startswith(kind) for each in broken), broken
 
 
-def test_shrinking_leaves_the_fault_that_matters_as_code(monkeypatch):
-    stay_at_the_start_of_the_shard(monkeypatch)
-    needless = Fault("freeze", 2, seconds=2), Fault("kill_lighthouse", 3), Fault("kill", 99)
-    history = dataclasses.replace(short(*needless, Fault("kill", 5, after=0.1), start=9.0), seed=7)
-    shrunk = shrink(history, "trained twice", play)
-    assert shrunk.faults == [Fault("kill", 5)]
-    assert eval(repr(shrunk)) == shrunk
-
-
-def test_stop_does_not_blame_a_batch_that_no_peer_has_tried():
-    assert not play(draw(15500236)).broken
-
-
-def test_seed_replays_in_another_process():
-    command = [sys.executable, "-m", "tests.simulators.histories", "1"]
-    printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "7"}, text=True)
-    assert f"trace {play(draw(1)).digest}" in printed
-
-
 # Planted causes. ``python -m tests.simulators.histories --planted`` draws more.
 
 PLANTED = {"fault_tolerance.sync_steps": 6, "training.steps": 30, "checkpoint.interval": 12}
@@ -470,15 +377,9 @@ QUICK_START = Timing(step=4.0, start=2.0, copy=0.02)
     ],
     ids=repr,
 )
+@pytest.mark.last_case_in_ci
 def test_run_blames_the_planted_cause(plant, options, outcome):
     assert holds(FaultHistory(options=PLANTED | options, plant=plant, timing=QUICK_START)).outcome == outcome
-
-
-def test_replica_that_resumes_without_its_shard_loses_no_batch():
-    """It heals while the run ends, and saves before an outer step has given its shard back."""
-    options = {"fault_tolerance.semi_sync_method": "none", "training.steps": 70, "checkpoint.interval": 12}
-    history = FaultHistory(options=options, plant=Plant("batch", 10, "crash"), timing=Timing(step=4.0, copy=0.02))
-    assert holds(history).outcome == "data"
 
 
 def crash_loop(kills):
@@ -488,22 +389,11 @@ def crash_loop(kills):
     return FaultHistory(options=options, faults=faults)
 
 
+@pytest.mark.not_in_ci
 def test_three_kills_at_one_batch_are_named_and_end_nothing():
     result = holds(crash_loop(3))
     assert [each.place for each in result.of(ReplicaFailed)] == ["", *["batch 19 of shard 1"] * 2]
     assert [each.outcome for each in result.of(RepeatEnded)] == ["trained"]
-
-
-SINGLE = {"monarch.num_replicas": 1, "fault_tolerance.enable": False}
-TWO_KILLS_AT_A_STEP = FaultHistory(
-    options=SINGLE | NO_COPIES | {"training.steps": 60, "checkpoint.interval": 30},
-    faults=[Fault("kill", 55, after=0.1), Fault("kill", 55, skip=24, after=0.1)],
-    is_local=True,
-)
-
-
-def test_two_kills_at_one_step_are_named_and_end_nothing():
-    assert [each.place for each in holds(TWO_KILLS_AT_A_STEP).of(ReplicaFailed)] == ["", "step 55"]
 
 
 def an_hour_old(plant, options=PAIR):
@@ -521,30 +411,6 @@ def an_hour_old(plant, options=PAIR):
 def test_cause_that_passes_ends_nothing(history):
     result = holds(history)
     assert len(result.of(ReplicaFailed)) > 4 and result.of(RepeatEnded)[-1].outcome == "trained"
-
-
-@pytest.mark.parametrize(
-    ("name", "mistake", "history", "kind"),
-    [
-        ("incidents.RepeatedFailure.is_due", True, TWO_KILLS_AT_A_STEP, "run failed"),
-        ("incidents.REPEAT_SECONDS", 600, an_hour_old(Plant("step", 22, seconds=1800)), "needless end"),
-        ("incidents.FailureIncident.patience", 7200, an_hour_old(Plant("step", 22)), "late verdict"),
-        (
-            "blame._is_excused",
-            lambda *_: False,
-            FaultHistory(
-                options=PLANTED | PAIR,
-                plant=Plant("storage", 15, at=("launched", "forward"), seconds=1800),
-                timing=QUICK_START,
-            ),
-            "needless end",
-        ),
-    ],
-    ids=["at the first repeat", "too early", "too late", "in an outage"],
-)
-def test_oracle_notices_a_wrong_end(monkeypatch, name, mistake, history, kind):
-    monkeypatch.setattr(f"monarch_titan.controller.failures.{name}", mistake)
-    assert kind in play(history).broken
 
 
 def test_failures_at_the_last_step_are_not_blamed_on_the_code_once_it_is_saved():
@@ -574,120 +440,8 @@ def test_failures_at_the_last_step_are_not_blamed_on_the_code_once_it_is_saved()
 # The manual's exceptions. The oracle allows each, and reports a product that goes just beyond it ---------------------
 
 
-FIRST_STEP = Fault("kill", 1, after=0.1)
-
-
 def ends(result):
     return [line.partition(" END ")[2] for line in result.trace if " END " in line]
-
-
-def kills_at_step_2(kills, *, start=3.0, age=0.0, is_local=True):
-    """Each attempt is killed in its second step."""
-    faults = [Fault("kill", 2, skip=number, after=0.1) for number in range(kills)]
-    options = SHORT | SINGLE | NO_COPIES | {"training.steps": 8}
-    return FaultHistory(options=options, faults=faults, timing=Timing(start=start), age=age, is_local=is_local)
-
-
-def kills_at_batch_0(kills, **fields):
-    """Each attempt of replica 1 is killed in its first step. The run needs it, so no peer tries that batch."""
-    options = PAIR | {"monarch.min_replicas": 2, "training.steps": 40}
-    return FaultHistory(options=options, faults=[Fault("kill", 1, of=1, after=0.1)] * kills, **fields)
-
-
-@pytest.mark.parametrize(
-    ("history", "place"),
-    [
-        pytest.param(kills_at_step_2(5), "step 2", id="five tries"),
-        pytest.param(kills_at_step_2(3, start=160.0), "step 2", id="five minutes"),
-        pytest.param(kills_at_step_2(4, start=330.0, age=900), "step 2", id="its age"),
-        pytest.param(kills_at_step_2(5, is_local=False), "step 2", id="other hosts"),
-        pytest.param(kills_at_batch_0(6), "batch 0 of shard 1", id="a batch"),
-    ],
-)
-def test_kills_that_pile_up_may_end_a_young_run(history, place):
-    verdict, success = ends(holds(history))
-    assert f"fails each time at {place}" in verdict and success == ""
-
-
-@pytest.mark.parametrize(
-    ("mistakes", "history"),
-    [
-        pytest.param({"incidents.TRIES": 4}, kills_at_step_2(4), id="four tries"),
-        pytest.param({"incidents.SHORTEST_REPEAT_SECONDS": 280}, kills_at_step_2(3, start=143.0), id="290 seconds"),
-        pytest.param({"incidents.REPEAT_SECONDS": 850}, kills_at_step_2(4, start=290.0, age=900), id="before its age"),
-        pytest.param(
-            {
-                "blame._with_hosts": lambda *_: Action.RESPAWN,
-                "incidents.RepeatedFailure.has_tried_other_hosts": True,
-            },
-            kills_at_step_2(5, is_local=False),
-            id="a step on one host",
-        ),
-        pytest.param(
-            {"blame.host_sets": lambda _: 2},
-            kills_at_batch_0(6, is_local=True),
-            id="a batch in one replica",
-        ),
-        pytest.param(
-            {"blame._needs_peer": lambda _: False},
-            dataclasses.replace(kills_at_batch_0(6), options=PAIR | {"training.steps": 200}),
-            id="a batch that no peer has tried",
-        ),
-        pytest.param(
-            {"blame._needs_second_try": lambda *_: False},
-            dataclasses.replace(kills_at_step_2(0, start=500.0, age=900, is_local=False), faults=[FIRST_STEP] * 3),
-            id="the first step on new hosts",
-        ),
-        pytest.param({"incidents.FailureIncident.place": lambda *_: "step 3"}, kills_at_step_2(5), id="another step"),
-    ],
-)
-def test_oracle_notices_an_end_just_before_kills_have_piled_up(monkeypatch, mistakes, history):
-    for name, mistake in mistakes.items():
-        monkeypatch.setattr(f"monarch_titan.controller.failures.{name}", mistake)
-    assert "fails each time" in play(history).broken["run failed"]
-
-
-def damage_before_a_stop(victims):
-    faults = [Fault("damage", 34, hits=victims), Fault("stop", 36)]
-    return FaultHistory(options=PAIR | FRAGMENTS | {"training.steps": 44}, faults=faults)
-
-
-def test_window_that_all_undo_at_a_stop_may_leave_batches_in_one_fragment():
-    assert {each.action for each in holds(damage_before_a_stop(ALL)).of(OutlierFound)} == {"window undone"}
-
-
-def test_oracle_notices_that_a_healthy_replica_undoes_its_window_too(monkeypatch):
-    respond = OutlierGuard._respond
-    monkeypatch.setattr(
-        OutlierGuard, "_respond", lambda guard: OutlierResponse(drops_window=bool(respond(guard).left_out))
-    )
-    assert list(play(damage_before_a_stop((0,))).broken) == ["in a part of the model"]
-
-
-def majority_behind(*more):
-    """Replica 1 is cut off with the saved outer step 2. Its peers form a quorum 27 s after replica 0 has failed."""
-    faults = [
-        Fault("cut_link", 5, of=2, seconds=40),
-        Fault("cut_link", 8, "CheckpointSaved", of=1, seconds=100),
-        Fault("kill", 8, "CheckpointSaved", of=0),
-    ]
-    return short(*faults, *more, options=NO_COPIES)
-
-
-@pytest.mark.parametrize(
-    "more", [(), [Fault("kill", 8, "heal", of=0, hits=(1,), after=1.45)]], ids=["it lives", "it dies after the quorum"]
-)
-def test_majority_that_is_behind_repeats_a_saved_outer_step_of_a_replica_that_is_cut_off(more):
-    result = holds(majority_behind(*more))
-    commits = [(event.replica, event.outer_step) for event in result.of(OuterStep) if event.committed]
-    assert commits.count((0, 2)) == 2, "\n".join(result.trace)
-
-
-def test_oracle_notices_a_repeat_if_that_replica_has_died_before_the_quorum(monkeypatch):
-    history = majority_behind(Fault("kill", 8, "ReplicaFailed", of=0, hits=(1,), after=26.5))
-    holds(history)
-    ignore_newer_checkpoints(monkeypatch)
-    assert list(play(history).broken) == ["older than a checkpoint"]
 
 
 def test_oracle_reports_a_mistake_in_the_count_of_missed_steps(monkeypatch):

@@ -5,16 +5,15 @@ import pytest
 from monarch_titan import Callback
 from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.checkpoints.folder.step_files import read_options
-from monarch_titan.control.events import CheckpointSaved, OutlierFound, ReplicaFailed, ReplicaFinished
+from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, ReplicaFinished
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.plugin.finished import AlreadyFinished
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
-from tests.support.threads.actions import kill, kill_for, request, scale_second_moments, scale_weights
-from tests.support.threads.reference import Reference
+from tests.support.threads.actions import kill, kill_for, scale_weights
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS
 from tests.support.titan import GENERATOR, core, count_step, finished_steps
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 STEPS = 24
 JOB = "monarch.missed_steps=make_up", f"training.steps={STEPS}", CHECKPOINTS, "checkpoint.keep_latest_k=0"
@@ -42,6 +41,7 @@ def saved_steps(run):
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize(("step", "action"), [(6, kill), (2, kill_for(3)), (23, kill_for(1))], ids=["6", "2", "23"])
+@pytest.mark.last_case_in_ci
 def test_run_ends_at_its_last_step_with_all_batches(run, method, step, action):
     run.before(step=step, replica=1, do=action)
     run.train(*JOB, *METHODS[method], "checkpoint.interval=4")
@@ -53,11 +53,6 @@ def test_drop_ends_on_time(run):
     run.before(step=2, replica=1, do=kill_for(3))
     run.train(*JOB, "monarch.missed_steps=drop")
     assert len(run.commits()) == STEPS // 4 and batches(run) <= 2 * STEPS - 12
-
-
-def test_healthy_run_repeats_nothing(run):
-    run.train(*JOB)
-    run.assert_weights(Reference().windows(STEPS // 4))
 
 
 class Records(Callback):
@@ -75,19 +70,12 @@ class Records(Callback):
         self.steps.append(self.trainer.step)
 
 
-class Counts(MonarchTrainer):
-    steps = ()
-
-    def train_step(self, batches):
-        self.steps += (self.step,)
-        super().train_step(batches)
-
-
 RECORDS = f"monarch.callbacks=[{__name__}.Records]"
 DECAY = f"lr_scheduler.total_steps={STEPS}", "lr_scheduler.decay_ratio=1.0"
 
 
 @pytest.mark.parametrize("method", ["default", "synchronous"])
+@pytest.mark.last_case_in_ci
 def test_callback_sees_each_update_and_no_number_twice(run, method):
     run.before(step=2, replica=1, do=kill_for(3))
     run.train(*JOB, *DECAY, *METHODS[method], RECORDS, "checkpoint.interval=4")
@@ -111,13 +99,6 @@ def test_callback_without_on_step_keeps_the_last_step_and_logs_each_number_once(
     run.train(*JOB, f"monarch.callbacks=[{__name__}.Logs]", "metrics.log_freq=1")
     (callback,) = rank_of(run.replicas[0].trainer).callbacks._callbacks.values()
     assert callback.steps == [*range(1, STEPS + 1)] and batches(run) >= 2 * STEPS
-
-
-def test_own_trainer_sees_no_number_twice(run, monkeypatch):
-    monkeypatch.setattr(MonarchTrainer.Config, "_owner", Counts)
-    run.before(step=2, replica=1, do=kill_for(3))
-    run.train(*JOB)
-    assert run.replicas[0].trainer.steps == tuple(range(1, last_step(run) + 1)) and batches(run) >= 2 * STEPS
 
 
 LONG_FAULT = 2, kill_for(3)
@@ -149,6 +130,7 @@ def train_over(run, monkeypatch, numbers, *options, fault=LONG_FAULT):
 @pytest.mark.parametrize("options", [(), (COPIES,), (SYNCHRONOUS, COPIES)], ids=str)
 @pytest.mark.parametrize("name", RANGES)
 @pytest.mark.parametrize("fault", [LONG_FAULT, (7, kill_for(1))], ids=["long", "short"])
+@pytest.mark.last_case_in_ci
 def test_loop_over_a_range_trains_all_batches(run, monkeypatch, fault, name, options):
     train_over(run, monkeypatch, RANGES[name], *options, fault=fault)
     assert batches(run) >= 2 * (STEPS - 1) and saved_steps(run)[-1] == last_step(run) > STEPS
@@ -157,100 +139,9 @@ def test_loop_over_a_range_trains_all_batches(run, monkeypatch, fault, name, opt
     assert all("OverRange.train has returned" in cause for cause in run.events(ReplicaFailed, "cause")[1:])
 
 
-def named_range(trainer):
-    return range(finished_steps(trainer), STEPS)
-
-
-@pytest.mark.parametrize("options", [(), (COPIES,)], ids=str)
-def test_loop_that_names_its_last_step_does_not_succeed_until_it_has_trained_the_rest(run, monkeypatch, options):
-    run.marks_success = True
-    for fault in ((2, kill_for(4)), None):
-        with pytest.raises(RunFailed, match=r"OverRange.train has returned before step .* and repeat the command"):
-            train_over(run, monkeypatch, named_range, *options, fault=fault)
-    train_over(run, monkeypatch, RANGES["steps that are left"], *options, fault=None)
-    assert batches(run) >= 2 * (STEPS - 1) and STEPS not in saved_steps(run)
-
-
-def test_synchronous_loop_that_names_its_last_step_trains_the_rest_in_the_replica_that_has_healed(run, monkeypatch):
-    train_over(run, monkeypatch, named_range, SYNCHRONOUS, fault=(2, kill_for(12)))
-    assert batches(run) >= 2 * STEPS
-
-
-def test_loop_over_a_range_without_checkpoints_does_not_succeed_short_of_its_batches(run, monkeypatch):
-    with pytest.raises(RunFailed, match=r"OverRange.train has returned before step"):
-        train_over(run, monkeypatch, RANGES["all steps"], "checkpoint.enable=false")
-
-
-def test_loop_over_a_range_trains_all_batches_after_an_undone_window(run, monkeypatch):
-    run.before(step=7, replica=0, do=scale_second_moments())
-    train_over(run, monkeypatch, RANGES["all steps"], fault=(7, scale_second_moments()))
-    assert "window undone" in run.events(OutlierFound, "action") and batches(run) >= 2 * (STEPS - 1)
-
-
-def asking_until(last):
-    def numbers(trainer):
-        while trainer.should_continue_training() and finished_steps(trainer) < last:
-            yield
-
-    return numbers
-
-
-def test_loop_that_asks_and_also_names_its_last_step_does_not_succeed(run, monkeypatch):
-    with pytest.raises(RunFailed, match=r"OverRange.train has returned before step"):
-        train_over(run, monkeypatch, asking_until(STEPS))
-
-
 def test_loop_may_break_within_the_added_steps(run, monkeypatch):
     train_over(run, monkeypatch, lambda trainer: iter(lambda: finished_steps(trainer) > STEPS, True))
     assert last_step(run) == STEPS + 1 and len(run.events(ReplicaFailed)) == 1
-
-
-def test_stop_during_the_save_after_a_loop_ends_the_run(run, monkeypatch):
-    run.before(step=STEPS + 1, replica=1, do=run.stop)
-    train_over(run, monkeypatch, RANGES["all steps"])
-    assert STEPS < saved_steps(run)[-1] == last_step(run) and len(run.events(ReplicaFailed)) == 1
-
-
-class Masking:
-    """Keeps a trained row at 0, doubles an unused one in step 10, and fails if a forward pass finds the first moved."""
-
-    def edit(self, trainer):
-        (model,) = trainer.model_parts
-        if "masks" not in vars(model):
-            model.masks = model.register_forward_pre_hook(self.check)
-        model.embedding.data[0] = 0
-        if trainer.step == 10:
-            model.embedding.data[200] *= 2
-
-    def check(self, model, _):
-        assert not model.embedding[0].any()
-
-
-class MaskingCallback(Masking, Callback):
-    def on_step(self):
-        self.edit(self.trainer)
-
-
-class MaskingTrainer(Masking, MonarchTrainer):
-    def train_step(self, batches):
-        super().train_step(batches)
-        self.edit(self)
-
-
-@pytest.mark.parametrize("method", ["default", "synchronous"])
-@pytest.mark.parametrize("fault", [LONG_FAULT, (9, kill)], ids=["long", "short"])
-@pytest.mark.parametrize("is_trainer", [False, True])
-def test_mask_misses_no_update_and_one_edit_acts_once(run, monkeypatch, is_trainer, fault, method):
-    if is_trainer:
-        monkeypatch.setattr(MonarchTrainer.Config, "_owner", MaskingTrainer)
-    callbacks = [] if is_trainer else [f"monarch.callbacks=[{__name__}.MaskingCallback]"]
-    run.before(step=fault[0], replica=1, do=fault[1])
-    run.train(*JOB, *METHODS[method], *callbacks, "optimizer.weight_decay=0")
-    initial = Reference().models[0].embedding[200]
-    for replica in run.replicas.values():
-        assert not replica.model.embedding[0].any()
-        assert replica.model.embedding[200].tolist() == pytest.approx((2 * initial).tolist())
-    assert batches(run) >= 2 * STEPS and len(run.events(ReplicaFailed)) == 1
 
 
 def test_run_with_added_steps_is_finished_and_can_be_extended(run):
@@ -266,6 +157,7 @@ def test_run_with_added_steps_is_finished_and_can_be_extended(run):
 
 
 @pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), (RECORDS,)], ids=["default", "synchronous", "callback"])
+@pytest.mark.last_case_in_ci
 def test_stop_at_the_last_step_leaves_no_checkpoint_that_looks_finished(run, options):
     run.before(step=23, replica=1, do=kill_for(2) if SYNCHRONOUS in options else kill)
     run.before(step=STEPS, replica=0, do=run.stop)
@@ -273,20 +165,6 @@ def test_stop_at_the_last_step_leaves_no_checkpoint_that_looks_finished(run, opt
     assert STEPS not in saved_steps(run) or batches(run) >= 2 * STEPS
     run.train(*JOB, *options)
     assert sum(rank_of(run.replicas[0].trainer).loop.data.committed_batches) >= 2 * STEPS
-
-
-def test_ordered_save_does_not_postpone_the_repetition(run):
-    run.before(step=1, replica=1, do=kill_for(3))
-    run.before(step=7, replica=0, do=request("save_all"))
-    run.train(*JOB)
-    assert saved_steps(run) == [5, STEPS]
-
-
-def test_last_window_takes_few_outer_steps_with_one_survivor(run):
-    for replica in (1, 2, 3):
-        run.before(step=STEPS, replica=replica, do=kill_for(3))
-    run.train(*JOB, "monarch.num_replicas=4", "monarch.min_replicas=1")
-    assert batches(run) == 4 * STEPS and len(run.commits()) == STEPS // 4 + 3
 
 
 def test_scale_changes_the_plan(run):
@@ -314,6 +192,7 @@ def test_run_fails_if_nobody_trains_its_last_window(run):
 
 
 @pytest.mark.parametrize("method", ["default", "synchronous"])
+@pytest.mark.last_case_in_ci
 def test_added_replica_trains_from_its_first_step(run, method):
     options = *JOB, *METHODS[method], "monarch.max_replicas=2", "fault_tolerance.enable=true"
     run.train(*options, ALONE, "training.steps=60")

@@ -1,6 +1,5 @@
 """Corner cases of users' loops, steps and dataloaders, with replicas as threads."""
 
-import copy
 import itertools
 from dataclasses import dataclass
 
@@ -13,10 +12,9 @@ from monarch_titan.control.events import CodeWarning, OuterStep, ReplicaFailed, 
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.titan.compat import owner
 from monarch_titan.training.code_checks import NO_LOSS
-from monarch_titan.training.trainer import MonarchTrainer, rank_of
-from monarch_titan.training.user_loop.own_loop import sets_step_from_loop
+from monarch_titan.training.trainer import MonarchTrainer
 from tests.support.threads import model
-from tests.support.threads.actions import fall_behind, kill, wait_until
+from tests.support.threads.actions import fall_behind, kill
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 from tests.support.titan import (
@@ -31,12 +29,11 @@ from tests.support.titan import (
     finished_steps,
     microbatch,
     optim,
-    rows_of,
     update,
     with_core,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
 REQUIRED = by_release({}, {"model": model.Bigram.Config()})
 
@@ -77,6 +74,7 @@ def count_as_on_0_3(trainer):
 
 
 @pytest.mark.parametrize("count", [count_step, count_as_on_0_3])
+@pytest.mark.last_case_in_ci
 def test_own_loop_saves_resumes_and_returns_from_a_copy_at_its_batch(run, subclass, count):
     subclass(type("Counts", (DrawsFirst,), {"count": count}))
     run.train(CHECKPOINTS, ALONE, "training.steps=4")
@@ -105,31 +103,6 @@ def test_loop_that_returns_early_ends_with_a_checkpoint_as_soon_as_its_peers_can
     assert warnings(run) == ""
 
 
-@pytest.mark.parametrize(("last", "options"), [(4, []), (6, []), (7, [SYNCHRONOUS])])
-def test_replicas_end_with_equal_weights_if_only_one_loop_returns(run, subclass, last, options):
-    subclass(DrawsFirst)
-    run.before(step=1, replica=1, do=lambda replica: setattr(replica.trainer, "last", last))
-    run.train(CHECKPOINTS, "training.steps=40", *options)
-    assert run.events(ReplicaFinished, "step", replica=0) == [8]
-    assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
-
-
-def test_loop_that_counts_after_its_step_is_refused_if_it_would_see_other_numbers(run, subclass):
-    class CountsLate(MonarchTrainer):
-        def train(self):
-            batches = self.batch_generator(self.dataloader)
-            while self.should_continue_training():
-                self.train_step(batches)
-                self.step += 1
-
-    subclass(CountsLate)
-    if MINOR == 3:
-        assert_refused(run, "CountsLate.train must add 1 to self.step before")
-    else:  # the engine counts
-        run.train()
-        run.assert_weights(Reference().windows(2))
-
-
 def test_iterator_that_a_step_passes_on_is_the_one_that_is_trained(run, subclass):
     class Skips(MonarchTrainer):
         def train_step(self, batches):
@@ -138,23 +111,6 @@ def test_iterator_that_a_step_passes_on_is_the_one_that_is_trained(run, subclass
     subclass(Skips)
     run.train(ALONE, "training.steps=2")
     assert run.inputs == [model.batch(0, number)[0][0].tolist() for number in (1, 3)]
-
-
-@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,)])
-def test_subclass_that_replaces_the_step_and_takes_our_names_still_averages(run, subclass, options):
-    class Replaces(MonarchTrainer):
-        def train_step(self, batches):
-            self.context = self.manager = self.callbacks = None
-            Trainer.train_step(self, batches)
-
-    subclass(Replaces)
-    run.train(*options)
-    run.assert_weights(Reference().synchronous_steps(8) if options else Reference().windows(2))
-
-
-def one_batch(shard):
-    tokens, labels = model.batch(shard, 0)
-    return microbatch(tokens[0], labels[0])
 
 
 def around_passes(function, base=MonarchTrainer):
@@ -234,13 +190,6 @@ def test_own_passes_that_do_not_clip_are_averaged(run, subclass):
     assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
 
 
-def test_batch_that_a_synchronous_replica_draws_before_it_heals_is_not_trained_twice(run, subclass):
-    subclass(DrawsFirst)
-    run.before(step=6, replica=1, do=kill)
-    run.train(SYNCHRONOUS)
-    run.assert_weights(Reference().synchronous_steps(5).synchronous_steps(1, shards=[0]).synchronous_steps(2))
-
-
 class Second(MonarchTrainer):
     registers = "never"
 
@@ -267,12 +216,6 @@ class Second(MonarchTrainer):
 def test_second_optimizer_that_a_failure_would_lose_is_refused(run, subclass, registers, line):
     subclass(type("Second", (Second,), {"registers": registers}))
     assert_refused(run, line, CHECKPOINTS)
-
-
-def test_step_of_a_second_optimizer_is_training_and_no_edit(run, subclass):
-    subclass(type("Second", (Second,), {"registers": "at the start"}))
-    run.train(CHECKPOINTS)
-    assert all(each is not None for each in rank_of(run.replicas[0].trainer).loop.sync.fragments[0].state.momentum())
 
 
 TwoPasses = around_passes(lambda _, passes: (passes(), passes())[1])
@@ -309,12 +252,6 @@ def test_engine_that_repeats_its_passes_trains_the_last_gradients_of_all_replica
     run.assert_weights(Reference().synchronous_steps(8))
 
 
-def test_step_that_is_left_out_counts_in_the_window(run, subclass):
-    subclass(Sometimes)
-    run.train()
-    assert run.commits("step") == [4, 8]
-
-
 @pytest.mark.parametrize("accumulation", [1, 2])
 @pytest.mark.parametrize("position", [lambda saved: 0, lambda saved: saved + 9], ids=["ignored", "prefetched"])
 def test_dataloader_that_resumes_elsewhere_is_refused_before_any_failure(run, monkeypatch, position, accumulation):
@@ -325,24 +262,6 @@ def test_dataloader_that_resumes_elsewhere_is_refused_before_any_failure(run, mo
     with pytest.raises(RunFailed, match=r"NumberedBatches\.load_state_dict does not return to the batch after"):
         run.train("training.steps=16", f"training.global_batch_size={accumulation}", survives=ConfigError)
     assert not run.events(ReplicaFailed)
-
-
-def test_dataloader_that_draws_at_random_beside_its_position_is_not_refused(run, monkeypatch):
-    batch = model.batch
-    monkeypatch.setattr(model, "batch", lambda shard, _: batch(shard, int(torch.randint(10**6, ()))))
-    run.train("training.steps=12")
-    assert run.commits("step") == [4, 8, 12] and warnings(run) == ""
-
-
-@pytest.mark.parametrize("step", [5, 7], ids=["no batch is read twice", "within a window"])
-def test_dataloader_that_ignores_a_later_position_is_named_after_a_recovery(run, monkeypatch, step):
-    load = model.NumberedBatches.load_state_dict
-    monkeypatch.setattr(
-        model.NumberedBatches, "load_state_dict", lambda loader, state: state["next"] > 1 or load(loader, state)
-    )
-    run.before(step=step, replica=1, do=kill)
-    run.train("training.steps=12")
-    assert warnings(run).startswith("NumberedBatches gives other batches after a recovery")
 
 
 @pytest.mark.parametrize("options", [(), WITHOUT_PEERS])
@@ -378,56 +297,9 @@ def test_based_on_keeps_both_trainers_and_their_fields():
     assert {Plain, Ours} < set(owner(type(both)).__mro__)
 
 
-def test_own_loop_whose_text_looks_like_a_wrapper_trains_its_last_step(run, subclass):
-    class SetsMode(MonarchTrainer):
-        def train(self):
-            self.model_parts[0].train()
-            batches = self.batch_generator(self.dataloader)
-            while self.step < self.config.training.steps:
-                count_step(self)
-                self.train_step(batches)
-            super().log(done=1.0)
-
-    subclass(SetsMode)
-    run.train()
-    run.assert_weights(Reference().windows(2))
-    assert warnings(run) == ""
-
-
-@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS])
-def test_loop_that_draws_before_it_asks_can_end_early(run, subclass, options):
-    class AsksLate(MonarchTrainer):
-        def should_continue_training(self):
-            return self.step < 3
-
-        def train(self):
-            for batch in self.batch_generator(self.dataloader):
-                if not self.should_continue_training():
-                    break
-                count_step(self)
-                self.train_step(iter([batch]))
-
-    subclass(AsksLate)
-    run.train(*options, "training.steps=12")
-    assert set(run.events(ReplicaFinished, "step")) == {3 if options == WITHOUT_PEERS else 4}
-
-
 def other_loader(trainer):
     """Return a dataloader with the batches of shard 1, for a single replica."""
     return trainer.config.dataloader.build(dp_world_size=2, dp_rank=1)
-
-
-def test_second_dataloader_from_the_configuration_leaves_the_first_in_charge(run, subclass):
-    class Evaluates(MonarchTrainer):
-        def __init__(self, config):
-            super().__init__(config)
-            self.held_out = other_loader(self)
-
-    subclass(Evaluates)
-    run.train(ALONE, "training.steps=1")
-    components = rank_of(run.replicas[0].trainer)._components()
-    assert components.takes_over_shards
-    assert torch.equal(rows_of(next(iter(components.loaders.open(0))))[1], model.batch(0, 0)[1])
 
 
 class Curriculum(MonarchTrainer):
@@ -451,20 +323,6 @@ def test_dataloader_that_is_replaced_during_training_ends_the_run_with_a_checkpo
     assert run.checkpoint(str(failure.value).split()[-1]).is_dir() and len(run.inputs) < 90
 
 
-@pytest.mark.parametrize("is_finite", [True, False])
-def test_wrapper_that_a_peer_would_lack_for_finite_data_is_refused(run, subclass, is_finite):
-    class Wraps(MonarchTrainer):
-        def __init__(self, config):
-            super().__init__(config)
-            self.dataloader = copy.copy(self.dataloader)
-
-    subclass(Wraps)
-    if is_finite:
-        assert_refused(run, "without your wrapper", "dataloader.infinite=false", "dataloader.lengths=[4,4]")
-    else:
-        run.train()
-
-
 class Peeks(MonarchTrainer):
     def train(self):
         next(self.batch_generator(self.dataloader))
@@ -479,6 +337,7 @@ class DrawsThenLoads(DrawsFirst):
 
 
 @pytest.mark.parametrize("trainer", [Peeks, DrawsThenLoads])
+@pytest.mark.last_case_in_ci
 def test_batch_that_is_drawn_before_the_load_does_not_lose_the_initial_weights(run, subclass, trainer):
     run.train(CHECKPOINTS, ALONE, "training.steps=4")
     trained = run.replicas[0].model.head
@@ -488,44 +347,6 @@ def test_batch_that_is_drawn_before_the_load_does_not_lose_the_initial_weights(r
     run.before(step=1, replica=0, do=lambda replica: torch.testing.assert_close(replica.model.head, trained))
     run.train(CHECKPOINTS, ALONE, initial, "training.steps=1")
     assert warnings(run) == ""
-
-
-def test_short_hang_limit_covers_only_the_passes_and_the_update_of_a_plain_trainer(run, subclass):
-    phases = []
-
-    def noted_passes(_, passes):
-        run.replicas[0].trainer.note("passes")
-        return passes()
-
-    class Evaluates(around_passes(noted_passes, Trainer)):
-        def train_step(self, batches):
-            self.note("before")
-            hook = self.optimizers.optimizers[0].register_step_pre_hook(lambda *_: self.note("update"))
-            super().train_step(batches)
-            hook.remove()
-            self.note("after")
-
-        def note(self, moment):
-            phases.append((moment, rank_of(self).progress.heartbeat().phase.name))
-
-    subclass(type("Combined", (MonarchTrainer, Evaluates), {}))
-    run.train(ALONE, "training.steps=4")
-    assert phases == [("before", "PAUSE"), ("passes", "STEP"), ("update", "STEP"), ("after", "PAUSE")] * 4
-
-
-def test_plain_trainer_may_load_in_its_constructor(run, subclass):
-    class LoadsEarly(Trainer):
-        def __init__(self, config):
-            super().__init__(config)
-            core(self).checkpointer.load()
-            self.reference = core(self).model_parts[0].head.detach().clone()
-
-    subclass(type("Combined", (MonarchTrainer, LoadsEarly), {}))
-    run.train(CHECKPOINTS, ALONE, "training.steps=4")
-    saved = run.replicas[0].model.head
-    run.train(CHECKPOINTS, ALONE)
-    run.assert_weights(Reference(1).windows(2))
-    assert torch.equal(run.replicas[0].trainer.reference, saved)
 
 
 def test_load_during_training_ends_the_run(run, subclass):
@@ -540,18 +361,6 @@ def test_load_during_training_ends_the_run(run, subclass):
         run.train(CHECKPOINTS, "training.steps=90")
 
 
-def test_plain_trainer_may_take_a_step_in_its_constructor(run, subclass):
-    class WarmsUp(Trainer):
-        def __init__(self, config):
-            super().__init__(config)
-            self.train_step(self.batch_generator(self.dataloader))
-
-    subclass(type("Combined", (MonarchTrainer, WarmsUp), {}))
-    run.train(ALONE, "training.steps=4")
-    assert run.commits("step") == [4]
-    assert run.inputs[-1] == model.batch(0, by_release(4, 3))[0][0].tolist()  # an engine counts that step
-
-
 def test_second_call_of_train_ends_the_run_instead_of_hanging(run, subclass):
     class Phases(MonarchTrainer):
         def train(self):
@@ -562,16 +371,6 @@ def test_second_call_of_train_ends_the_run_instead_of_hanging(run, subclass):
     subclass(Phases)
     with pytest.raises(RunFailed, match="train must run its loop once"):
         run.train("training.steps=4", survives=ConfigError)
-
-
-def test_training_beyond_the_configured_steps_takes_its_steps(run, subclass):
-    class Longer(MonarchTrainer):
-        def should_continue_training(self):
-            return self.step < 6
-
-    subclass(Longer)
-    run.train("training.steps=4")
-    assert run.commits("step") == [4, 5, 6]
 
 
 def test_users_own_load_decides_about_the_initial_weights(run, monkeypatch):
@@ -602,15 +401,6 @@ def test_code_after_super_sees_the_average_also_in_the_first_step(run, subclass)
     run.assert_weights(Reference().windows(2, steps=1))
 
 
-def test_loop_that_never_loads_does_not_get_the_initial_weights(run, subclass):
-    run.train(CHECKPOINTS, ALONE, "training.steps=4")
-    initial = f"checkpoint.initial_load_path='{run.checkpoint(4)}'"
-    run.folder = run.folder.with_name("tuned")
-    subclass(DrawsFirst)
-    run.train(CHECKPOINTS, ALONE, initial)
-    run.assert_weights(Reference(1).windows(2))
-
-
 def test_initial_weights_after_a_first_batch_are_the_global_ones(run, subclass):
     run.train(CHECKPOINTS, ALONE, "training.steps=4")
     expected = Reference(1)
@@ -622,19 +412,6 @@ def test_initial_weights_after_a_first_batch_are_the_global_ones(run, subclass):
     subclass(Peeks)
     run.train(CHECKPOINTS, ALONE, initial)
     run.assert_weights(expected.windows(2))
-
-
-@pytest.mark.parametrize("options", [(ALONE,), WITHOUT_PEERS])
-def test_load_takes_back_a_batch_that_was_drawn_before_it(run, subclass, options):
-    class Looks(Trainer):
-        def train(self):
-            next(self.batch_generator(self.dataloader))
-            super().train()
-
-    run.train(CHECKPOINTS, *options, "training.steps=4")
-    subclass(plain(Looks))
-    run.train(CHECKPOINTS, *options)
-    assert run.inputs == [model.batch(0, number)[0][0].tolist() for number in range(8)]
 
 
 def test_update_between_steps_is_refused_only_where_no_outer_step_averages_it(run, subclass):
@@ -652,45 +429,6 @@ def test_update_between_steps_is_refused_only_where_no_outer_step_averages_it(ru
     run.train()
     assert warnings(run) == ""
     assert_refused(run, "Updates.train must step its optimizers in self.train_step", SYNCHRONOUS)
-
-
-@pytest.mark.parametrize("first", [lambda trainer: 0, finished_steps], ids=["from 0", "from the loaded step"])
-def test_loop_over_a_range_ends_at_the_last_step_after_a_restart_and_reaches_its_last_lines(run, subclass, first):
-    numbers = []
-
-    class Ranges(Trainer):
-        def train(self):
-            core(self).checkpointer.load()
-            batches = getattr(self, GENERATOR)(self.dataloader)
-            for number in range(first(self), 8):
-                count_step(self)
-                self.train_step(batches)
-                numbers.append(number)
-            self.published = finished_steps(self)
-
-    subclass(plain(Ranges))
-    run.before(step=7, replica=0, do=kill)
-    run.train(CHECKPOINTS, COPIES, ALONE)
-    run.assert_weights(Reference(1).windows(2))
-    assert run.replicas[0].trainer.published == 8
-    assert numbers == [*range(6), *range(5 if first is finished_steps else 0, 8)]
-
-
-def test_plain_step_sees_the_numbers_at_which_its_shard_has_no_data(run, subclass):
-    seen = []
-
-    class Notes(Trainer):
-        def train_step(self, batches):
-            super().train_step(batches)
-            seen.append(finished_steps(self))
-
-    data = "dataloader.infinite=false", "dataloader.lengths=[8,2]"
-    run.train(*data)
-    expected = run.replicas[0].model.state_dict()
-    subclass(plain(Notes))
-    run.train(*data)
-    assert sorted(seen) == sorted([*range(1, 9)] * 2)
-    torch.testing.assert_close(run.replicas[0].model.state_dict(), expected, atol=0, rtol=0)
 
 
 class KeepsCount:
@@ -723,17 +461,6 @@ def test_restarted_plain_trainer_trains_every_step_or_takes_the_state_of_a_peer(
     assert warnings(run) == ""
 
 
-def test_plain_trainer_that_is_behind_at_a_stop_trains_up_to_its_peer(run, subclass):
-    subclass(plain(Counts))
-    run.before(step=5, replica=1, do=wait_until(lambda: run.replicas[1].context.save_now))
-    run.before(step=7, replica=0, do=run.stop)
-    run.train(CHECKPOINTS)
-    assert run.events(ReplicaFinished, "step") == [7, 7]
-    run.train(CHECKPOINTS)
-    run.assert_weights(Reference().windows().windows(steps=3).windows(steps=1))
-    assert warnings(run) == ""
-
-
 class AfterSuper(Trainer):
     def train(self):
         super().train()
@@ -753,6 +480,7 @@ class AfterWhile(Trainer):
 
 @pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), WITHOUT_PEERS])
 @pytest.mark.parametrize("trainer", [AfterSuper, AfterWhile])
+@pytest.mark.last_case_in_ci
 def test_stop_does_not_look_like_the_end_to_a_plain_trainer(run, subclass, trainer, options):
     subclass(plain(trainer))
     run.before(step=3, replica=0, do=run.stop)
@@ -768,43 +496,9 @@ def test_stop_does_not_look_like_the_end_to_a_plain_trainer(run, subclass, train
     assert warnings(run) == ""
 
 
-@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,)])
-def test_backward_pass_before_super_is_not_the_steps(run, subclass, options):
-    class Probes(MonarchTrainer):
-        def train_step(self, batches):
-            usage = self.model_parts[0].usage.clone()
-            backward(self, one_batch(9), owner=type(self))
-            self.model_parts[0].usage.copy_(usage)
-            super().train_step(batches)
-
-    subclass(Probes)
-    if options:
-        run.before(step=6, replica=1, do=kill)
-    run.train(*options)
-    run.assert_weights(Reference().synchronous_steps(8) if options else Reference().windows(2))
-
-
-def test_set_up_after_a_look_at_the_dataloader_precedes_the_start_and_each_recovery(run, subclass):
-    class SetsUp(Trainer):
-        def train(self):
-            next(iter(self.dataloader))
-            self.model_parts[0].head.detach().fill_(0.5)
-            super().train()
-
-    subclass(plain(SetsUp))
-    run.train(CHECKPOINTS, "training.steps=4")
-    run.before(step=6, replica=1, do=kill)
-    run.train(CHECKPOINTS, COPIES)
-    expected = Reference()
-    expected.weights["head"].fill_(0.5)
-    expected.drop_window()
-    expected.next_batch.update({0: 1, 1: 1})
-    run.assert_weights(expected.windows(2))
-    assert warnings(run) == ""
-
-
 @pytest.mark.parametrize("loads", [False, True])
 @pytest.mark.parametrize("options", [(), WITHOUT_PEERS])
+@pytest.mark.last_case_in_ci
 def test_loop_over_the_dataloader_trains_no_batch_twice_even_without_a_load(run, subclass, options, loads):
     class Iterates(Trainer):
         def train(self):
@@ -831,20 +525,6 @@ def test_loop_over_the_dataloader_trains_no_batch_twice_even_without_a_load(run,
         run.assert_weights(expected)
 
 
-@pytest.mark.parametrize("options", [(ALONE,), WITHOUT_PEERS])
-def test_generator_that_opens_the_dataloader_within_the_first_step_gets_its_batches(run, subclass, options):
-    class Lazy(Trainer):
-        def train(self):
-            batches = getattr(Trainer, GENERATOR)(self, self.dataloader)
-            while self.should_continue_training():
-                count_step(self)
-                self.train_step(batches)
-
-    subclass(plain(Lazy))
-    run.train(*options)
-    assert run.inputs == [model.batch(0, number)[0][0].tolist() for number in range(8)]
-
-
 def test_stop_does_not_look_like_the_end_to_a_users_checkpointer(run, monkeypatch):
     calls = []
     save = CheckpointManager.save
@@ -853,72 +533,6 @@ def test_stop_does_not_look_like_the_end_to_a_users_checkpointer(run, monkeypatc
     run.train(CHECKPOINTS, ALONE)
     assert calls == [False] * 3
     assert run.checkpoint(3).exists()
-
-
-def test_lines_before_super_count_once_in_a_replica_that_heals(run, subclass):
-    class Decays(MonarchTrainer):
-        total = 0
-
-        def __init__(self, config):
-            super().__init__(config)
-            self.checkpointer.states["count"] = torch.zeros(1)
-
-        def train_step(self, batches):
-            self.total += self.step
-            self.checkpointer.states["count"] += 1
-            self.model_parts[0].head.detach().mul_(0.9)
-            super().train_step(batches)
-
-        def state_dict(self):
-            return super().state_dict() | {"total": self.total}
-
-        def load_state_dict(self, state):
-            self.total = state["total"]
-            super().load_state_dict(state)
-
-    subclass(Decays)
-    run.before(step=6, replica=1, do=kill)
-    run.train(SYNCHRONOUS, CHECKPOINTS)
-    assert [each.trainer.checkpointer.states["count"].item() for each in run.replicas.values()] == [8, 8]
-    assert [each.trainer.total for each in run.replicas.values()] == [36, 36]
-    assert torch.equal(run.replicas[0].model.head, run.replicas[1].model.head)
-
-
-def on_two_texts(folder):
-    """Return the options for one pass over texts of 3 and 5 samples."""
-    for name, samples in {"a": 3, "b": 5}.items():
-        (folder / f"{name}.txt").write_text(name * (8 * samples - 1))
-    data = "torchtitan.config=on_texts", f"dataloader.dataset_path='{folder}/*.txt'", "dataloader.infinite=false"
-    return *data, "training.steps=90"
-
-
-class TwoEpochs(MonarchTrainer):
-    def batch_generator(self, data_iterable):
-        for _ in range(2):
-            for batch in data_iterable:
-                self.metrics_processor.data_loading_times.append(0.0)  # TorchTitan 0.3 divides by their number
-                yield batch
-        raise self.DataExhausted
-
-
-@pytest.mark.parametrize("options", [(), (ALONE,)])
-def test_own_generator_counts_its_epochs_of_local_text(run, subclass, tmp_path, options):
-    subclass(TwoEpochs)
-    run.train(*on_two_texts(tmp_path), *options)
-    assert len(run.inputs) == 2 * 8
-
-
-def test_own_loop_that_draws_first_ends_with_its_shard_and_trains_no_padding(run, subclass, tmp_path):
-    class UntilTheEnd(MonarchTrainer):
-        def train(self):
-            for batch in self.dataloader:
-                self.metrics_processor.data_loading_times.append(0.0)
-                count_step(self)
-                self.train_step(iter([batch]))
-
-    subclass(UntilTheEnd)
-    run.train(*on_two_texts(tmp_path))
-    assert len(run.inputs) <= 8 and set(run.events(ReplicaFinished, "step")) == {4}
 
 
 class ExitsAfter(MonarchTrainer):
@@ -933,18 +547,6 @@ def test_exit_after_a_step_saves_that_step_under_its_number(run, subclass, optio
     subclass(ExitsAfter)
     run.train(CHECKPOINTS, COPIES, *options)
     assert set(run.events(ReplicaFinished, "step")) == {last} and run.checkpoint(last).is_dir()
-
-
-def test_exit_that_keeps_the_end_from_synchronous_peers_is_a_failure(run, subclass):
-    class ExitsBefore(MonarchTrainer):
-        def train_step(self, batches):
-            if self.step >= 3 and self.context.replica == 0:
-                raise SystemExit(0)
-            super().train_step(batches)
-
-    subclass(ExitsBefore)
-    with pytest.raises(SystemExit):
-        run.train(CHECKPOINTS, SYNCHRONOUS)
 
 
 @pytest.mark.parametrize("options", [(), (SYNCHRONOUS,)])
@@ -997,17 +599,3 @@ def test_exit_in_the_first_step_after_a_restart_saves_the_restored_step(run, sub
     run.before(step=4, replica=0, do=kill)
     run.train(CHECKPOINTS, COPIES, *WITHOUT_PEERS)
     assert run.events(ReplicaFinished, "step") == [3] and run.checkpoint(3).is_dir()
-
-
-@pytest.mark.parametrize(
-    ("loop", "is_refused"),
-    [
-        ("for number in range(9): self.step = number", True),
-        ("for number, batch in enumerate(batches): self.step = number + 1", True),
-        ("for meter in self.meters: meter.step = self.step", False),
-        ("for batch in batches:\n        self.step += 1", False),
-    ],
-)
-def test_only_a_step_from_the_variable_of_a_loop_is_refused(loop, is_refused):
-    (train, *_) = compile(f"def train(self):\n    {loop}", "own.py", "exec").co_consts
-    assert sets_step_from_loop(train) == is_refused

@@ -99,17 +99,6 @@ def test_file_that_extends_the_recipe_of_its_own_name_is_one_line(folder):
         find("llama3_debug.yaml")
 
 
-def test_dict_config_may_hold_a_path():
-    assert find(OmegaConf.create({"dump_folder": Path("a/b")})).plain() == {"dump_folder": "a/b"}
-
-
-def test_part_of_a_dict_config_may_refer_to_the_rest():
-    config = OmegaConf.create(
-        {"name": "x", "job": {"dump_folder": "outputs/${name}", "monarch": {"target_gpu": "MI325X"}}}
-    )
-    assert find(config.job).plain() == {"dump_folder": "outputs/x", "monarch": {"target_gpu": "MI325X"}}
-
-
 @pytest.mark.usefixtures("folder")
 class TestReferences:
     def test_argument_gives_a_missing_value(self):

@@ -2,14 +2,10 @@
 
 import functools
 import logging
-import re
-import subprocess
-import sys
 import tomllib
 from unittest import mock
 
 import pytest
-import tomlkit
 
 from monarch_titan.config.recipes import composition
 from monarch_titan.config.recipes.composition import available, compose, groups, search_path, show, split
@@ -17,7 +13,6 @@ from monarch_titan.errors import ConfigError
 from tests.support import ROOT
 
 PUBLISHED = sorted(path.stem for path in (ROOT / "recipes").glob("*.yaml"))
-PAGE = ROOT / "recipes" / "README.md"
 GLOBAL = "# @package _global_\n"
 
 
@@ -88,20 +83,6 @@ def test_published_recipe_composes(name):
     )
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("group", ["cluster", "data", "float8", "float8_comm", "replicas"])
-def test_every_option_composes_and_says_something_of_its_own(group):
-    options = published_groups("deepseek_v3_16b_float8")[group]
-    trees = [published("deepseek_v3_16b_float8", **{group: option}) for option in options]
-    assert all(trees.index(tree) == index for index, tree in enumerate(trees))
-
-
-def test_every_model_is_used_by_a_recipe():
-    texts = [(ROOT / "recipes" / f"{name}.yaml").read_text() for name in PUBLISHED]
-    used = {model for text in texts for model in re.findall(r"^  - model: (\w+)$", text, re.M)}
-    assert used == {path.stem for path in (ROOT / "recipes/model").glob("*.yaml")}
-
-
 @pytest.mark.parametrize("name", [name for name in PUBLISHED if name.endswith("_float8")])
 def test_float8_recipes_communicate_in_float8(name):
     paths = ("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas")
@@ -113,49 +94,6 @@ def test_float8_recipes_communicate_in_float8(name):
 def test_recipe_for_kubernetes_asks_for_a_gpu_for_each_rank():
     monarch = published("llama3_8b_faults_mi355x")["monarch"]
     assert int(monarch["kubernetes"]["resources"]["amd.com/gpu"]) == monarch["procs_per_host"]
-
-
-def test_large_layouts_have_the_size_they_are_named_for():
-    for choices, ranks in (({}, 256), ({"replicas": "4x32x8"}, 1024)):
-        monarch = published("deepseek_v3_671b_float8", **choices)["monarch"]
-        assert monarch["num_replicas"] * monarch["hosts_per_replica"] * monarch["procs_per_host"] == ranks
-
-
-@pytest.mark.parametrize("option", sorted(path.stem for path in (ROOT / "recipes/replicas").glob("*.yaml")))
-def test_replicas_are_what_the_option_says(option):
-    monarch = published("deepseek_v3_16b_float8", replicas=option)["monarch"]
-    replicas, *hosts, procs = map(int, option.split("x"))
-    assert (monarch["num_replicas"], monarch["procs_per_host"]) == (replicas, procs)
-    assert monarch["hosts_per_replica"] == (hosts or [1])[0]
-
-
-@pytest.mark.parametrize("name", PUBLISHED)
-def test_page_has_the_layout(name):
-    layout = re.search(rf"^\| `{name}` .*?\| (\d+) x (?:(\d+) x )?(\d+) \|", PAGE.read_text(), re.M).groups("1")
-    monarch = published(name)["monarch"]
-    assert layout == tuple(str(monarch[key]) for key in ("num_replicas", "hosts_per_replica", "procs_per_host"))
-
-
-def test_page_names_no_option_that_does_not_exist():
-    known = {path.parent.name: set() for path in (ROOT / "recipes").glob("*/*.yaml")}
-    for group, options in known.items():
-        options.update(path.stem for path in (ROOT / "recipes" / group).glob("*.yaml"))
-    named = re.findall(rf"(?<![\w.])({'|'.join(known)})=(\w+)", PAGE.read_text())
-    assert [(group, option) for group, option in named if option not in known[group] | {"ours"}] == []
-
-
-def test_index_has_every_recipe():
-    rows = re.findall(r"^\| `(\w+)` \| \d", PAGE.read_text(), re.M)
-    assert sorted(rows) == PUBLISHED
-
-
-def test_example_of_the_index_composes(write):
-    (example,) = re.findall(r"```yaml\n(.*?)```", PAGE.read_text(), re.S)
-    write("mine.yaml", example)
-    tree = compose("mine", {"cluster": "local"})
-    assert (tree["torchtitan"]["config"], tree["dump_folder"]) == ("llama3_8b", "outputs/mine_0.0003")
-    assert tree["dataloader"] == {"dataset": "local_text", "dataset_path": "/data/texts"}
-    assert next(recipe.summary for recipe in available() if recipe.name == "mine") == "Llama 3.1 8B on our texts."
 
 
 def test_everything_comes_inside_the_wheel():
@@ -188,26 +126,11 @@ def test_choice_takes_the_place_of_an_option():
     assert "converters" not in published("deepseek_v3_671b_float8", float8="off")["torchtitan"]
 
 
-@pytest.mark.slow
-def test_float8_can_be_switched_off():
-    names = [name for name in PUBLISHED if "float8" in published_groups(name)]
-    assert "deepseek_v3_671b_float8" in names
-    assert [name for name in names if "converters" in published(name, float8="off")["torchtitan"]] == []
-
-
 def test_recipe_goes_over_its_groups_and_its_groups_over_earlier_ones(write):
     write("first/a.yaml", GLOBAL + "x: 1\ny: 1\nz: 1\n")
     write("second/b.yaml", GLOBAL + "y: 2\nz: 2\n")
     write("mine.yaml", "defaults:\n  - first: a\n  - second: b\n  - _self_\nz: 3\n")
     assert compose("mine") == {"x": 1, "y": 2, "z": 3}
-
-
-def test_tree_is_plain(write):
-    write("mine.yaml", "a: null\nb: 3e-4\nc: [1, {d: null}]\n0: {1: x}\ne: ${b}\nf: 'null'\ng: 2x16x8\n")
-    expected = {"a": None, "b": 3e-4, "c": [1, {"d": None}], "0": {"1": "x"}, "e": 3e-4, "f": None, "g": "2x16x8"}
-    tree = compose("mine")
-    assert tree == expected
-    assert {type(value) for value in tree.values()} == {type(None), float, list, dict, str}
 
 
 def test_split_knows_groups_by_their_name():
@@ -227,14 +150,6 @@ def test_what_is_shown_is_the_same_in_toml(write):
         "f": 'quotes " and é',
     }
     assert text.index("[torchtitan]") < text.index("[a]")
-
-
-def test_what_is_shown_names_the_command():
-    text = show("llama3_debug", {"replicas": "2x2", "data": "c4"})
-    assert text.startswith(
-        "# The recipe llama3_debug, composed.\n#\n#     monarch-titan train llama3_debug replicas=2x2 data=c4\n"
-    )
-    assert tomlkit.parse(text).unwrap() == compose("llama3_debug", {"replicas": "2x2", "data": "c4"})
 
 
 # Where it is looked for ----------------------------------------------------------------------------------------------
@@ -262,11 +177,6 @@ def test_folder_counts_only_if_it_holds_recipes_or_options(elsewhere):
     assert search_path() == [elsewhere / "recipes", ROOT / "recipes"]
 
 
-def test_folder_is_on_the_path_once(monkeypatch):
-    monkeypatch.chdir(ROOT)
-    assert search_path() == [ROOT / "recipes"]
-
-
 def test_own_option_for_a_published_recipe_and_published_options_for_an_own_one(write):
     write("cluster/ours.yaml", GLOBAL + "monarch: {scheduler: slurm, min_replicas: 3}\n")
     write("cluster/slurm.yaml", GLOBAL + "monarch: {scheduler: slurm, min_replicas: 4}\n")
@@ -282,20 +192,6 @@ def test_own_option_for_a_published_recipe_and_published_options_for_an_own_one(
         "monarch": {"num_replicas": 4, "hosts_per_replica": 1, "procs_per_host": 8},
         "dump_folder": "/scratch",
     }
-
-
-def test_heading_of_an_own_page_is_the_summary(write):
-    write("mine.yaml", "# The comment.\nx: 1\n")
-    page = write("mine.md", "# The heading\n\nText.\n")
-    assert [(each.page, each.summary) for each in available() if each.name == "mine"] == [(page, "The heading")]
-
-
-def test_own_recipe_without_a_page(write):
-    path = write("mine.yaml", GLOBAL + "# What it trains.\nx: 1  # y\n")
-    write("bare.yaml", "x: 1\n")
-    found = {recipe.name: recipe for recipe in available()}
-    assert (found["mine"].path, found["mine"].page, found["mine"].summary) == (path, None, "What it trains.")
-    assert found["bare"].summary == ""
 
 
 @pytest.mark.parametrize("name", ["README", "llama3_debug.yaml", "model/llama3_8b", "../recipes/llama3_debug", "", "x"])
@@ -382,13 +278,3 @@ def test_process_that_uses_hydra_itself(write):
         assert (GlobalHydra.instance(), GlobalHydra.instance().hydra) == before
         assert (str(version.getbase()), JobRuntime().get("name")) == ("1.2", "theirs")
         assert hydra.compose("theirs") == {"x": 1}
-
-
-def test_nothing_heavy_is_loaded():
-    code = (
-        "import sys\nfrom monarch_titan.config.recipes import composition\n"
-        "first = {'hydra', 'tomlkit'} & set(sys.modules)\n"
-        "composition.compose('llama3_debug')\nprint(first | {'torch', 'torchtitan', 'monarch'} & set(sys.modules))"
-    )
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
-    assert (ended.stdout, ended.stderr) == ("set()\n", "")

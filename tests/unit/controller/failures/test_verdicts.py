@@ -28,7 +28,7 @@ CLUSTER = {"hosted_lighthouse": True, "min_replicas": 1}
 
 @pytest.fixture(autouse=True)
 def _without_waiting(monkeypatch):
-    """The time is up at the fifth try, as in a new job. ``test_decision.py`` has the hour."""
+    """The time is up at the fifth try, as in a new job. ``test_blame.py`` has the hour."""
     monkeypatch.setattr("monarch_titan.controller.failures.incidents.REPEAT_SECONDS", 0.0)
 
 

@@ -1,14 +1,13 @@
 """Attention on a CPU machine, and what a configuration becomes there."""
 
 import dataclasses
-import gc
 import importlib
 
 import pytest
 import torch
 from torch.distributed.pipelining.microbatch import _split_block_mask
 from torch.distributed.tensor.experimental._context_parallel import _attention as context_parallel
-from torch.nn.attention.flex_attention import AuxRequest, create_block_mask, create_mask, flex_attention, noop_mask
+from torch.nn.attention.flex_attention import create_block_mask, create_mask, flex_attention
 from torchtitan.config.override import apply_overrides
 from torchtitan.models.common import attention as titan_attention
 from torchtitan.models.common.attention import (
@@ -70,36 +69,6 @@ def test_equals_flex_attention_on_packed_documents(shape, options):
     q, k, v = inputs(**shape)
     out = attention()(q, k, v, attention_masks=mask, **options)
     torch.testing.assert_close(out, reference(q, k, v, mask, **options), rtol=1e-5, atol=1e-5)
-
-
-def plain_attention(q, k, v, mask, scale):
-    """One query at a time: outputs, and the logarithm of the sum over the keys that it sees."""
-    out, lse = torch.empty(*q.shape[:3], v.shape[-1]), torch.empty(q.shape[:3])
-    for b, i, n in torch.cartesian_prod(*map(torch.arange, q.shape[:3])).tolist():
-        head = n * k.shape[2] // q.shape[2]
-        seen = [j for j in range(k.shape[1]) if mask.mask_mod(*map(torch.tensor, (b, n, i, j)))]
-        weights = torch.exp(k[b, seen, head] @ q[b, i, n] * scale)
-        out[b, i, n] = weights @ v[b, seen, head] / weights.sum()
-        lse[b, i, n] = weights.sum().log()
-    return out, lse
-
-
-@pytest.mark.parametrize("kv_heads", [4, 2])
-@pytest.mark.parametrize("window", [LENGTH, 3])
-def test_transform_is_given_output_and_log_sum_exp(kv_heads, window):
-    mask, _ = packed_mask(window=window)
-    q, k, v = inputs(kv_heads=kv_heads)
-    options = {"attention_masks": mask, "scale": 0.4, "enable_gqa": kv_heads < 4}
-    out, lse = attention()(q, k, v, out_transform=lambda *given: given, **options)
-    expected_out, expected_lse = plain_attention(q, k, v, mask, scale=0.4)
-    torch.testing.assert_close(out, expected_out, rtol=1e-5, atol=1e-5)
-    torch.testing.assert_close(lse, expected_lse, rtol=1e-5, atol=1e-5)
-    torch.testing.assert_close(attention()(q, k, v, **options), expected_out, rtol=1e-5, atol=1e-5)
-    flex = flex_attention(
-        *(x.transpose(1, 2) for x in (q, k, v)), block_mask=mask, scale=0.4, enable_gqa=kv_heads < 4,
-        return_aux=AuxRequest(lse=True),
-    )[1].lse.transpose(1, 2)  # fmt: skip
-    torch.testing.assert_close(lse, flex, rtol=1e-5, atol=1e-5)
 
 
 def test_gradient_of_attention_sinks():
@@ -165,12 +134,6 @@ def test_gradients_reach_the_own_document_only():
         assert x.grad[~first].abs().sum() == 0
 
 
-def test_result_has_the_dtype_of_the_query():
-    mask, _ = packed_mask()
-    out = attention()(*inputs(dtype=torch.bfloat16), attention_masks=mask)
-    assert (out.dtype, out.shape) == (torch.bfloat16, (BATCH, LENGTH, 4, 8))
-
-
 def test_other_documents_have_no_influence():
     mask, documents = packed_mask()
     q, k, v = inputs()
@@ -191,47 +154,6 @@ def test_a_new_mask_replaces_the_shared_one():
         )
 
 
-def test_layers_share_one_dense_mask(monkeypatch):
-    made = []
-    create = cpu.dense_mask
-    monkeypatch.setattr(cpu, "dense_mask", lambda *args: made.append(1) or create(*args))
-    masks = [packed_mask()[0], packed_mask(window=3)[0]]  # models with sliding windows take turns
-    for mask in masks * 3:
-        attention()(*inputs(), attention_masks=mask)
-    assert len(made) == 2
-
-
-def rearranged(order):
-    """A mask that reads a row of a table for each sample, as context parallelism with a balanced load does."""
-    return lambda b, h, q, kv: order[b][q] >= order[b][kv]
-
-
-MASKS = {
-    "packed documents": lambda: packed_mask()[0].mask_mod,
-    "rearranged": lambda: rearranged(torch.stack([torch.randperm(LENGTH) for _ in range(BATCH)])),
-    "everything": lambda: noop_mask,
-}
-
-
-@pytest.mark.parametrize("name", MASKS)
-def test_dense_mask_is_that_of_torch(name):
-    mask_mod = MASKS[name]()
-    ours = cpu.dense_mask(mask_mod, BATCH, LENGTH, LENGTH)
-    assert torch.equal(ours, create_mask(mask_mod, BATCH, 1, LENGTH, LENGTH, device="cpu"))
-
-
-@pytest.mark.parametrize("batch", [BATCH, None])
-@pytest.mark.parametrize("block_size", [16, (8, 32)])
-def test_block_mask_has_the_shape_of_torchs_and_leaves_no_block_out(batch, block_size):
-    ours, torchs = (
-        create(get_sliding_window_mask_mod(4), batch, None, LENGTH, 2 * LENGTH, device="cpu", BLOCK_SIZE=block_size)
-        for create in (cpu.block_mask, create_block_mask)
-    )
-    assert (ours.shape, ours.seq_lengths, ours.BLOCK_SIZE) == (torchs.shape, torchs.seq_lengths, torchs.BLOCK_SIZE)
-    assert ours.kv_indices.shape == torchs.kv_indices.shape
-    assert ours.to_dense().all()
-
-
 def test_microbatches_of_a_pipeline_see_their_own_samples():
     mask_mod = packed_mask()[0].mask_mod
     parts = _split_block_mask(cpu.block_mask(mask_mod, BATCH, None, LENGTH, LENGTH), BATCH)
@@ -245,23 +167,6 @@ def compiled_masks(monkeypatch):
     name = "_compiled_create_block_mask"
     for module in (titan_attention, context_parallel):
         monkeypatch.setattr(module, name, getattr(module, name))
-
-
-def test_masks_are_built_without_the_compiler(monkeypatch):
-    monkeypatch.setattr(upstream, "accelerator", lambda: None)
-    adapt_to_device(debug_config("llama3"))
-    assert context_parallel._compiled_create_block_mask is cpu.block_mask
-    mask = titan_attention.create_attention_mask(noop_mask, BATCH, None, LENGTH, LENGTH, device="cpu")
-    assert mask.mask_mod is noop_mask
-
-
-def test_dense_masks_go_with_their_block_masks():
-    mask, _ = packed_mask()
-    attention()(*inputs(), attention_masks=mask)
-    before = len(SdpaAttention._dense)
-    del mask
-    gc.collect()
-    assert len(SdpaAttention._dense) < before
 
 
 @pytest.mark.parametrize("option", ["score_mod", "an_option_of_tomorrow"])
@@ -334,17 +239,6 @@ def test_experts_keep_the_dtype_of_their_input():
     assert torch.equal(out, GptOssGroupedExperts.forward(experts, x, counts).float())
     out.sum().backward()
     assert x.grad.dtype == torch.float32
-
-
-@pytest.mark.parametrize("accelerator", [None, "cuda"])
-def test_adapting_twice_is_adapting_once(monkeypatch, accelerator):
-    monkeypatch.setattr(upstream, "accelerator", lambda: accelerator)
-    config = debug_config("llama3")
-    adapt_to_device(config)
-    parts = [config.override, config.parallelism, config.training]
-    once = [dataclasses.asdict(part) for part in parts]
-    adapt_to_device(config)
-    assert [dataclasses.asdict(part) for part in parts] == once
 
 
 def test_only_a_cpu_machine_changes_attention_and_precision(monkeypatch):

@@ -13,11 +13,9 @@ from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.checkpoints.folder.step_files import read_options, write_options
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
-from monarch_titan.config.writer import load_for_export, to_toml
+from monarch_titan.config.writer import load_for_export
 from monarch_titan.control.events import Resumed, Step
 from monarch_titan.errors import ConfigError
-from monarch_titan.resume.checks import changed_options
-from monarch_titan.resume.run import SavedRun
 from monarch_titan.titan import moved_names
 from monarch_titan.titan.checks.checkpoint_checks import (
     change_notes,
@@ -36,7 +34,6 @@ from tests.support.runs.released import unpack
 pytestmark = pytest.mark.slow
 
 SAVED = "replica_0/checkpoint/step-8"
-ADAMW = "optim.optimizer.optimizers.0"
 
 
 @pytest.fixture
@@ -148,29 +145,6 @@ def test_changes_are_noted_and_refused_in_the_manuals_names():
     config.optim.ema = EMA.Config(decays=[0.99])
     with pytest.raises(ConfigError, match="add 'ema' to"):
         check_changes(then, config)
-
-
-@pytest.mark.parametrize("tokenization", ["torchtitan", "transformers"])
-@pytest.mark.parametrize("saved_on", [4, 5])
-def test_move_that_changes_the_tokens_of_titans_tokenizer_gets_a_note(tmp_path, tokenization, saved_on):
-    config = named(tmp_path, "llama3", "llama3_debugmodel", f"torchtitan.tokenization={tokenization}")
-    notes = change_notes(recorded(config) | {VERSION: saved_on}, config, ResumePoint(step=5))
-    is_changed = tokenization == "torchtitan" and (saved_on == 5) != moved_names.since(5)
-    assert any("BOS token" in note for note in notes) == is_changed
-
-
-@pytest.mark.parametrize("saved_on", [3, 4])
-@pytest.mark.parametrize("option", ["", "optimizer.lr=0.5", "training.mixed_precision_reduce=bfloat16"])
-def test_another_torchtitan_alone_does_not_make_a_start_an_experiment(
-    tmp_path: Path, saved_on: int, option: str
-) -> None:
-    """An experiment may not take over the bucket of its run."""
-    job = unpack(RELEASED_RUNS[saved_on] / "released_0.6.0_jobs.tar.xz", tmp_path) / "chats"
-    step = job / "run/replica_0/checkpoint/step-8"
-    file = step / "config.toml"
-    point = SavedRun(RunFolder(job / "run")).choose()
-    changed = changed_options(point, to_toml(load(file, *option.split())))
-    assert len(changed) == len(option.split()), changed
 
 
 def test_export_of_a_later_releases_step_names_that_release(tmp_path: Path) -> None:

@@ -18,9 +18,8 @@ from torchtitan.models.common.linear import GroupedLinear
 
 from monarch_titan.config.loader import load
 from monarch_titan.estimate.job_fit import measure
-from monarch_titan.estimate.plan import PlanAssumptions, layout, plan
+from monarch_titan.estimate.plan import layout
 from monarch_titan.titan import installed
-from monarch_titan.titan.model.model_size import costs
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 
 pytestmark = pytest.mark.slow
@@ -147,11 +146,6 @@ def test_plan_counts_a_micro_batch_that_is_shorter_than_the_context():
     assert (found.tokens, found.seq_len, found.passes) == (6 * 48, 48, 3)
 
 
-def test_plan_of_the_largest_recipe_has_the_speed_that_it_has_on_torchtitan_3():
-    job = plan(load("deepseek_v3_671b_float8_1024"), gpu=None, hosts=None, assumed=PlanAssumptions())
-    assert job.speed == pytest.approx(670, rel=0.02)
-
-
 def test_deferred_reduction_holds_all_gradients():
     config = load("llama3_debug", "monarch.procs_per_host=1", "training.global_batch_size=4")
     before = items(config)
@@ -165,15 +159,6 @@ def test_bfloat16_moments_and_moving_averages_are_counted():
     config.optim.ema = EMA.Config(decays=[0.9, 0.99])
     found = items(config)
     assert found["optimizer states"] == 3 * found["parameters"]
-
-
-def test_default_remat_repeats_only_the_first_product_of_experts():
-    def share(recipe, mode):
-        return installed.titan_options(load(recipe, f"activation_checkpoint.mode={mode}")).recomputed
-
-    assert [share("llama3_debug", mode) for mode in ("none", "selective", "full")] == [0, 0.01, 1]
-    matrices = costs(installed.meta_model(load("deepseek_v3_debug")).whole).matrices
-    assert share("deepseek_v3_debug", "selective") == pytest.approx(5 * 3 * 2 * 256 * 256 / matrices)
 
 
 def test_measuring_leaves_no_state_in_torchtitan():

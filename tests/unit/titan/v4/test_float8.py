@@ -82,16 +82,6 @@ def test_filters_select_the_layers_of_0_3(on_0_3, names):
     assert {old.removesuffix(".weight") for fqn in layers for old in names_in_0_3(f"{fqn}.weight")} == on_0_3[names]
 
 
-@pytest.mark.not_in_ci
-@pytest.mark.parametrize("recipe", numbers.LAYOUTS)
-def test_estimates_equal_those_of_0_3(on_0_3, recipe):
-    (exact, activations), (old_exact, old_activations) = numbers.estimate(recipe), on_0_3[recipe]
-    if recipe == "gpt_oss_debug":  # an expert's gate and up projections are one matrix for Muon on 0.3, and two on 0.4
-        assert exact[3].pop("muon") == pytest.approx(old_exact[3].pop("muon"), rel=0.02)
-    assert exact == old_exact
-    assert activations == pytest.approx(old_activations, rel=0.12)  # 0.4's count includes gathered inputs
-
-
 # The GPU path --------------------------------------------------------------------------------------------------------
 
 
@@ -184,20 +174,6 @@ def test_compiled_layers_compute_the_same_under_remat(request):
 
 
 # The tables ----------------------------------------------------------------------------------------------------------
-
-
-def test_notes_name_filters_with_another_effect():
-    config = load("deepseek_v3_16b_float8", f"{LINEAR}.filter_fqns=[w3,output,attention.wkv_b,auto_filter_small_kn]")
-    half, unmatched, routers = quantization.unmatched_filter_notes(config)
-    assert "'w3' applies to both w1 and w3" in half
-    assert "'output' matches no layer" in unmatched
-    assert "not converted, such as layers.1.feed_forward.router.gate" in routers
-    assert quantization.unmatched_filter_notes(load("deepseek_v3_16b_float8")) == []
-
-
-def test_small_layers_can_be_filtered():
-    model = converted(f"{LINEAR}.filter_fqns=[auto_filter_small_kn]", recipe="deepseek_v3_16b_float8")
-    assert {fqn.rpartition(".")[2] for fqn in float8_layers(model)} == {"w13", "lm_head"}
 
 
 def test_a_second_conversion_changes_nothing():

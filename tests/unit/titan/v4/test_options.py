@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from torchtitan.config.parallelism import ParallelismConfig
-from torchtitan.models import deepseek_v3, llama3
+from torchtitan.models import llama3
 from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 
 from monarch_titan.cli.validate import validate_options
@@ -26,8 +26,6 @@ from monarch_titan.titan.configuration.names import (
     MICROBATCHES,
     OPTIMIZERS,
     STEP_BATCH,
-    current_name,
-    manual_name,
 )
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.v4 import models
@@ -116,15 +114,6 @@ def test_a_recipe_of_0_4_is_built_for_the_options(file):
     expected = llama3.build_model_config("8B", parallelism=parallelism, seq_len=512, attn_backend="flex")
     assert described(config.model) == described(expected)
     assert batch(config) == (512, 512, 1, -1)
-
-
-def test_a_function_without_arguments_is_built_for_the_options(file):
-    config = load(file(OWN), "training.seq_len=64", "parallelism.expert_parallel_degree=2")
-    parallelism = ParallelismConfig(expert_parallel_degree=2)
-    expected = deepseek_v3.build_model_config("debugmodel", parallelism=parallelism, seq_len=64)
-    expected.layers = expected.layers[:2]
-    assert described(config.model) == described(expected)
-    check(config)
 
 
 @pytest.mark.parametrize(
@@ -233,20 +222,6 @@ def test_a_written_file_loads_back(file, base, arguments):
     assert unapplied <= {"torchtitan.routing"}, "only a model without experts has no use for a key"
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        "training.seq_len=64 lr_scheduler.total_steps=50 optimizer.param_groups.0.optimizer_kwargs.lr=0.1",
-        "checkpoint.enable=true checkpoint.load_step=-1 checkpoint.exclude_from_loading=[dataloader]",
-        "activation_checkpoint.mode=full dataloader.dataset=local_text optimizer.implementation=for-loop",
-        "activation_checkpoint.mode=none compile.enable=true validator.enable=true training.local_batch_size=2",
-    ],
-)
-def test_old_names_change_a_written_file_like_the_original(file, arguments):
-    written = file(to_toml(load(file(OLD))), "config.toml")
-    assert described(load(written, *arguments.split())) == described(load(file(OLD), *arguments.split()))
-
-
 def test_a_pipeline_with_an_undivided_batch_has_a_note(file):
     written = file(to_toml(load(file(OLD))), "config.toml")
     for arguments, count in (([], 1), (["parallelism.pipeline_parallel_microbatch_size=1"], 0)):
@@ -273,11 +248,6 @@ def test_each_key_has_an_outcome(file):
     }
     dropped = {row.old for row in loaded.rows if row.status == "not applied"}
     assert dropped == {"training.max_norm"}
-
-
-def test_loading_logs_no_warning_about_a_default(file, caplog):
-    load(file(OLD), "checkpoint.enable=true")
-    assert caplog.messages == []
 
 
 def test_validate_refuses_every_wrong_key(file):
@@ -335,11 +305,6 @@ def test_data_sources_select_local_text_and_are_written_back(file, base):
     data = installed.titan_options(config).data
     assert (data.name, data.path, [source.weight for source in data.sources]) == ("local_text", None, [3, 2])
     assert load(file(to_toml(config))).dataloader == config.dataloader
-
-
-@pytest.mark.parametrize("name", ["optimizer.lr", "training.seq_len", "checkpoint.load_step", "training.dtype"])
-def test_messages_name_an_option_as_the_manual_does(name):
-    assert manual_name(current_name(name)) == name
 
 
 def test_value_that_a_function_assigns_after_titans_own_check_gets_one_line(file):

@@ -1,4 +1,4 @@
-"""What a rank does with its host's memory before it trains. ``test_accelerator.py`` has the real runs."""
+"""What a rank does with its host's memory before it trains. ``tests/gpu/nccl/test_returns.py`` has the real runs."""
 
 from types import SimpleNamespace
 

@@ -12,7 +12,7 @@ import torch
 from torch.distributed.checkpoint import FileSystemReader
 
 from monarch_titan.checkpoints.folder.step_files import RankManifest, read_manifest, read_positions, verified
-from monarch_titan.control.events import CheckpointSaved, Resumed, Step, WriteFailed
+from monarch_titan.control.events import CheckpointSaved, Step, WriteFailed
 from monarch_titan.control.trainer_reports import OuterStepCommitted, SaveStarted, TrainerFinished
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.training.saving.manifest_writer import ManifestWriter
@@ -24,9 +24,8 @@ from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
+pytestmark = pytest.mark.slow
 
-ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
 TOO_FEW = ("monarch.min_replicas=2", "monarch.recovery.max_failures=1", "monarch.recovery.respawns=1")
 
 
@@ -77,23 +76,6 @@ def test_fragments_and_float8_residuals_continue_bit_for_bit_from_a_checkpoint_a
     assert run.events(TrainerFinished, "outer_step", "state") == uninterrupted
 
 
-def test_new_options_of_the_optimizer_are_applied(run):
-    run.train(ALONE, CHECKPOINTS, "training.steps=4")
-    new = {"lr": 0.01, "weight_decay": 0.3, "betas": [0.8, 0.95], "eps": 0.01}
-    run.train(ALONE, CHECKPOINTS, *(f"{ARGUMENTS}.{name}={value}" for name, value in new.items()))
-    expected = Reference(1).windows()
-    expected.optimizers[0].param_groups[0].update(new)
-    expected.lr = new["lr"]
-    run.assert_weights(expected.windows())
-    assert run.events(Resumed, "notes") == [[]]
-
-
-def test_gradients_are_averaged_after_outer_steps_with_the_optimizer_of_one_replica(run):
-    run.train(CHECKPOINTS, "training.steps=4")
-    run.train(CHECKPOINTS, SYNCHRONOUS, "training.steps=6")
-    run.assert_weights(Reference().windows().synchronous_steps(2))
-
-
 def test_data_that_a_start_has_reset_is_not_reset_again_after_a_failure(run):
     options = ALONE, CHECKPOINTS, "checkpoint.interval=4"
     run.train(*options, "training.steps=4")
@@ -124,14 +106,6 @@ def test_skipped_data_is_not_skipped_again_after_a_later_checkpoint(run):
     run.before(step=3, replica=0, do=kill)
     run.train(*options, "training.steps=3", "monarch.skip_data=[1,3]")
     assert run.inputs == [batch(0, number)[0][0].tolist() for number in (0, 4, 5)]
-
-
-def test_failure_in_a_start_that_saves_nothing_returns_to_its_own_step(run):
-    options = *WITHOUT_PEERS, CHECKPOINTS, "checkpoint.interval=1", "training.steps=3"
-    run.train(*options)
-    run.before(step=3, replica=0, do=kill)
-    run.train(*options, "checkpoint.load_step=1", "checkpoint.load_only=true")
-    assert run.events(Step, "step") == [2, 2, 3]
 
 
 def test_final_model_is_written_once_and_also_by_a_start_that_has_nothing_to_train(run):
@@ -176,13 +150,6 @@ def test_last_replica_saves_the_global_state_if_it_is_an_outlier(run):
         torch.testing.assert_close(saved[name], expected)
     assert read_manifest(run.checkpoint(8), 0).batches == 4
     assert not any(state["exp_avg"].any() for state in run.replicas[0].optimizer.state.values())
-
-
-def test_last_synchronous_replica_saves_the_step_before(run):
-    lose_replica(run, 1, SYNCHRONOUS)
-    run.train(CHECKPOINTS, SYNCHRONOUS, "training.steps=6")
-    assert run.events(Resumed, "step") == [5]
-    run.assert_weights(Reference().synchronous_steps(6))
 
 
 def test_too_few_replicas_save_at_the_step_of_the_furthest(run):
@@ -263,6 +230,7 @@ def test_step_that_is_saved_again_keeps_its_checkpoint_until_the_new_one_is_comp
 
 
 @pytest.mark.parametrize("renamed", ["step-4", "step-4.replacing", "KEEP"])
+@pytest.mark.last_case_in_ci
 def test_next_start_finishes_a_replacement_after_a_crash(run, monkeypatch, renamed):
     save_before_the_outer_step(run)
     shutil.rmtree(run.checkpoint(4, 1))

@@ -1,4 +1,4 @@
-// The matrix products with a wider result, which GPUs have and the CPU lacks. tests/simulators/cuda needs them too.
+// The matrix products with a wider result, which GPUs have and the CPU lacks. The rehearsal needs them too.
 #pragma once
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
-import os
 import sys
-from collections.abc import Generator
 from importlib.abc import MetaPathFinder
 from types import SimpleNamespace
 from typing import Any
@@ -15,48 +13,35 @@ import torch
 
 Stream, Event = torch.Stream, torch.Event
 
-MEMORY = int(os.environ.get("SIM_MEMORY") or 2**30)
-"""Bytes that a device says it has."""
+MEMORY = 0
+"""Bytes that the device says it has. The rehearsal sets it."""
 
 
 def device_count() -> int:
-    return torch.ops.sim.device_count()
+    return 1
 
 
 def is_available() -> bool:
-    return device_count() > 0
+    return True
 
 
-def current_device() -> int:
-    return torch.ops.sim.current_device()
-
-
-def set_device(device: Any) -> None:
-    torch.ops.sim.set_device(device if isinstance(device, int) else torch.device(device).index or 0)
-
-
-@contextlib.contextmanager
-def device(device: Any) -> Generator[None]:
-    """Have another one be the current device for a while."""
-    before = current_device()
-    set_device(device)
-    try:
-        yield
-    finally:
-        set_device(before)
-
-
-def is_initialized() -> bool:
-    return torch.ops.sim.is_initialized()
+is_initialized = is_available
 
 
 def _is_in_bad_fork() -> bool:
-    return torch.ops.sim.is_in_bad_fork()
+    return False
 
 
-def busy(seconds: float) -> None:
-    """Give the current stream work that takes so long."""
-    torch.ops.sim.busy(seconds)
+def current_device() -> int:
+    return 0
+
+
+def set_device(device: Any) -> None:
+    """There is only one."""
+
+
+def device(device: Any) -> contextlib.AbstractContextManager[None]:
+    return contextlib.nullcontext()
 
 
 def synchronize(device: Any = None) -> None:
@@ -72,19 +57,18 @@ def stream(stream: torch.Stream | None) -> contextlib.AbstractContextManager[Any
 
 
 def manual_seed_all(seed: int) -> None:
-    torch.ops.sim.set_random_state(seed % 2**63, 0)
+    """The device draws with the CPU's generator."""
 
 
 manual_seed = manual_seed_all
 
 
 def get_rng_state(device: Any = None) -> torch.Tensor:
-    """Seed and numbers drawn, 16 bytes."""
-    return torch.tensor(torch.ops.sim.random_state()).view(torch.uint8)
+    return torch.zeros(16, dtype=torch.uint8)  # a GPU's seed and offset
 
 
 def set_rng_state(state: torch.Tensor, device: Any = None) -> None:
-    torch.ops.sim.set_random_state(*state.view(torch.int64).tolist())
+    """See ``manual_seed_all``."""
 
 
 def get_amp_supported_dtype() -> list[torch.dtype]:
@@ -117,36 +101,24 @@ def mem_get_info(device: Any = None) -> tuple[int, int]:
 
 
 earlier_peaks: list[int] = []
-"""The peaks that a rehearsal has taken for its own counts, and that the trainer must still see."""
+"""Those that the trainer has reset."""
 
 
 def max_memory_allocated(device: Any = None) -> int:
-    return max([torch.ops.sim.most_memory(), *earlier_peaks])
+    return torch.ops.sim.most_memory()
 
 
 def reset_peak_memory_stats(device: Any = None) -> None:
-    earlier_peaks.clear()
+    earlier_peaks.append(max_memory_allocated())
     torch.ops.sim.forget_most_memory()
 
 
 def empty_cache() -> None:
-    torch.ops.sim.empty_cache()
-
-
-pinned: dict[int, int] = {}
-"""Address -> size of the host memory that is registered for direct copies."""
+    """The device has no cache."""
 
 
 def cudart() -> SimpleNamespace:
-    """The calls of the runtime that pin host memory. As on a GPU, no page can be registered twice."""
-
-    def register(address: int, size: int, flags: int) -> int:
-        if any(start < address + size and address < start + length for start, length in pinned.items()):
-            return 712
-        pinned[address] = size
-        return 0
-
-    return SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=lambda address: pinned.pop(address) and 0)
+    return SimpleNamespace(cudaHostRegister=lambda *_: 0, cudaHostUnregister=lambda _: 0)
 
 
 # TorchFT -------------------------------------------------------------------------------------------------------------
@@ -174,22 +146,11 @@ class _WithTorchFT(MetaPathFinder):
 
 
 def _adapt() -> None:
-    """TorchFT 0.2 knows only CUDA and XPU: their streams, and gloo for their tensors."""
-    import torchft
+    """TorchFT 0.2 knows only CUDA and XPU, and their streams."""
     from torchft import collectives, futures, manager, process_group, utils
 
     from monarch_titan.float8 import checks
-    from tests.simulators.accelerator.group import chosen
 
-    class ProcessGroupGloo(process_group.ProcessGroupGloo):
-        """Gloo moves a GPU's tensors through the host."""
-
-        def _create_pg(self, store: Any, rank: int, world_size: int) -> Any:
-            group = chosen()(store, rank, world_size, self._timeout)
-            group.accepted = ("sim", "cpu")
-            return group
-
-    torchft.ProcessGroupGloo = ProcessGroupGloo
     for module in (utils, collectives, futures, manager, process_group):
         for name, function in (("get_stream_context", stream), ("synchronize", synchronize)):
             if hasattr(module, name):

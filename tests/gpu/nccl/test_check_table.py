@@ -1,4 +1,4 @@
-"""``monarch-titan check --table`` on two simulated devices."""
+"""``monarch-titan check --table`` on two GPUs."""
 
 import json
 import os
@@ -9,7 +9,6 @@ import sys
 import pytest
 
 from monarch_titan.cli.main import main
-from tests.simulators.accelerator.__main__ import environment
 from tests.support.runs import warm
 
 pytestmark = pytest.mark.integration
@@ -21,13 +20,12 @@ TESTS = [
 
 
 @pytest.mark.timeout(1500)
-def test_table_is_markdown_and_plan_reads_its_report(tmp_path, capsys):
+def test_table_is_markdown_and_plan_reads_its_report(tmp_path, gpus, capsys):
     command = [sys.executable, "-m", "monarch_titan", "check", "--table", "-o", str(report := tmp_path / "report.json")]
-    with warm.another(devices := environment(2)):
-        variables = os.environ | devices | {"OMP_NUM_THREADS": "1"}
-        done = subprocess.run(
-            warm.warmed(command), env=variables, capture_output=True, text=True, timeout=1400, check=False
-        )
+    variables = os.environ | gpus | {"CUDA_VISIBLE_DEVICES": "0,1", "STAND_IN_MEMORY": str(2**30)}
+    done = subprocess.run(
+        warm.warmed(command), env=variables, capture_output=True, text=True, timeout=1400, check=False
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     _, table, _ = done.stdout.strip().split("\n\n")
     rows = [line.strip("|").split("|") for line in table.splitlines()]

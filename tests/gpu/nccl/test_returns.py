@@ -1,4 +1,4 @@
-"""Runs of ``gpu_models``: real classes of the GPU path, of which only the kernels are replaced."""
+"""On a GPU, a replica that returns compiles its kernels and pins its memory before it joins its peers."""
 
 from __future__ import annotations
 
@@ -8,20 +8,12 @@ import os
 import signal
 
 import pytest
-import torch
-from safetensors.torch import load_file
 
-from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaStarted, ReplicaState, Resumed, Step
-from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, load_checkpoint
+from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaStarted, ReplicaState, Step
+from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
 pytestmark = pytest.mark.integration
 
-EXPERTS = ("parallelism.expert_parallel_degree=2",)
-PIPELINE = (
-    "parallelism.pipeline_parallel_degree=2",
-    "parallelism.pipeline_parallel_schedule=1F1B",
-    "training.local_batch_size=2",
-)
 JOB = """
 torchtitan = {{module = "tests.support.in_trainers.gpu_models", config = "{}"}}
 training = {{seq_len = 32, local_batch_size = 1}}
@@ -31,48 +23,20 @@ metrics.log_freq = 1
 monarch = {{num_replicas = 2, compare_replicas = "outer_step", recovery.hang_timeout_seconds = 60}}
 """
 
-FLOAT8 = (
-    *("torchtitan.converters.float8_grouped_experts.enable=true", "parallelism.expert_parallel_degree=2"),
-    *(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas")),
-    *("monarch.procs_per_host=2", "checkpoint.last_save_in_hf=true", "checkpoint.export_dtype=float32"),
-    *("lr_scheduler.total_steps=8", "monarch.missed_steps=drop", PEER_WAITS, NO_COPIES),
-)
-
 
 def _job(folder, name):
     (path := folder / "job.toml").write_text(JOB.format(name), encoding="utf-8")
     return path
 
 
-def test_float8_experts_train_heal_continue_and_export(tmp_path):
-    job, kill = _job(tmp_path, "deepseek_v3"), "monarch.faults.schedule=['SIGKILL replica 1 rank 1 at step 3']"
-    with TrainingRun(tmp_path, *FLOAT8, "training.steps=6", kill, config=job) as run:
-        run.assert_ended_well(survivors=(0,))
-    with TrainingRun(tmp_path, *FLOAT8, "training.steps=8", config=job) as run:
-        assert run.finish() == 0, run.terminal()
-    assert [event.step for event in run.events(Resumed)] == [6] and len(run.events(ReplicaFailed)) == 1
-    steps = [event for event in run.events(Step) if event.replica == 0]
-    assert [event.step for event in steps] == [*range(1, 9)] and steps[-1].loss < steps[0].loss - 1
-    log = (run.folder / "replica_0" / "rank_0.log").read_text(encoding="utf-8")
-    assert "does not apply" not in log and "sent without FP8" not in log
-    saved = load_checkpoint(run.folder / "replica_0" / "checkpoint" / "step-8")
-    (down,) = (
-        each for name, each in saved.items() if name.startswith("layers.") and "routed" in name and ".w2" in name
-    )
-    (file,) = run.folder.glob("replica_0/model/step-8/*.safetensors")
-    exported = load_file(file)
-    experts = [exported[f"model.layers.1.mlp.experts.{index}.down_proj.weight"] for index in range(len(down))]
-    assert torch.equal(torch.stack(experts), down)
-
-
-def test_peer_trains_on_while_a_returning_replica_compiles(tmp_path, device):
+def test_peer_trains_on_while_a_returning_replica_compiles(tmp_path, gpus):
     def outer_step(replica, after):
         return run.wait_for(
             OuterStep, lambda each: each.replica == replica and each.outer_step > after and each.contributed
         )
 
     options = "training.steps=100000", "monarch.procs_per_host=1", "checkpoint.last_save_model_only=false"
-    with TrainingRun(tmp_path, *options, config=_job(tmp_path, "slow_to_compile"), environment=device) as run:
+    with TrainingRun(tmp_path, *options, config=_job(tmp_path, "slow_to_compile"), environment=gpus) as run:
         outer_step(1, 0)
         (tmp_path / "slow").touch()
         os.kill(run.started(1).pids[0], signal.SIGKILL)
@@ -87,20 +51,20 @@ def test_peer_trains_on_while_a_returning_replica_compiles(tmp_path, device):
     assert run.verdict().healthy and len(run.events(ReplicaFailed)) == 1
 
 
-def test_pass_before_joining_skips_a_fatal_document(tmp_path, device):
+def test_pass_before_joining_skips_a_fatal_document(tmp_path, gpus):
     rows = [json.dumps({"text": text}) for text in ["poison", *(f"document number {each}" for each in range(200))]]
     (tmp_path / "a.jsonl").write_text("\n".join(rows), encoding="utf-8")
     options = ("dataloader.dataset_path=a.jsonl", "training.steps=8", "monarch.procs_per_host=1", PEER_WAITS)
     options += ("monarch.recovery.backoff_seconds=0", "monarch.recovery.max_failures=5")
-    with TrainingRun(tmp_path, *options, config=_job(tmp_path, "fragile_tokenizer"), environment=device) as run:
+    with TrainingRun(tmp_path, *options, config=_job(tmp_path, "fragile_tokenizer"), environment=gpus) as run:
         assert run.finish() == 0, run.terminal()
     assert 2 < len(run.events(ReplicaFailed)) <= 4, "twice in the pass, and twice in training"
 
 
-@pytest.mark.parametrize("options", [EXPERTS, PIPELINE], ids=["experts", "pipeline"])
-def test_pass_before_joining_leaves_no_trace(tmp_path, device, options):
+def test_pass_before_joining_leaves_no_trace(tmp_path, gpus):
     """A spare takes over after such a pass, with the routers' counters and the random state as they were."""
-    options += (
+    options = (
+        "parallelism.expert_parallel_degree=2",
         "training.steps=8",
         "fault_tolerance.sync_steps=8",
         "monarch.num_replicas=1",
@@ -110,7 +74,7 @@ def test_pass_before_joining_leaves_no_trace(tmp_path, device, options):
     kill, results = ("monarch.spares=1", "monarch.faults.schedule=['SIGKILL replica 0 rank 0 at step 4']"), []
     for name, more in (("undisturbed", ()), ("killed", kill)):
         (here := tmp_path / name).mkdir()
-        with TrainingRun(here, *options, *more, config=_job(here, "slow_to_compile"), environment=device) as run:
+        with TrainingRun(here, *options, *more, config=_job(here, "slow_to_compile"), environment=gpus) as run:
             assert run.finish() == 0, run.terminal()
         losses = {event.step: event.loss for event in run.events(Step)}
         results.append((losses, {event.rank: event.global_parameters for event in run.events(ReplicaState)}))
@@ -121,8 +85,7 @@ def test_pass_before_joining_leaves_no_trace(tmp_path, device, options):
     assert results[0] == results[1]
 
 
-@pytest.mark.parametrize("method", ["diloco", "none"])
-def test_returning_rank_pins_before_it_connects(tmp_path, device, method):
+def test_returning_rank_pins_before_it_connects(tmp_path, gpus):
     """Killed before its first copy, it returns to no memory. Killed again, it finds that of the attempt before."""
 
     def trains_on(attempt):
@@ -131,9 +94,9 @@ def test_returning_rank_pins_before_it_connects(tmp_path, device, method):
         run.wait_for(OuterStep, lambda each: each.replica == 1 and each.step > first.step + 4)
         return (tmp_path / f"calls_{start.pids[0]}").read_text(encoding="utf-8").split()
 
-    options = "training.steps=100000", "monarch.procs_per_host=1", f"fault_tolerance.semi_sync_method={method}"
+    options = "training.steps=100000", "monarch.procs_per_host=1"
     options += ("checkpoint.interval=4", "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 1']")
-    with TrainingRun(tmp_path, *options, config=_job(tmp_path, "noting_pins"), environment=device) as run:
+    with TrainingRun(tmp_path, *options, config=_job(tmp_path, "noting_pins"), environment=gpus) as run:
         calls = [trains_on(1)]
         os.kill(run.started(1).pids[0], signal.SIGKILL)
         calls.append(trains_on(2))

@@ -1,4 +1,4 @@
-// Torch's check that the tensors of an operator are on one GPU. tests/simulators/cuda needs it too.
+// Torch's check that the tensors of an operator are on one GPU.
 #pragma once
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>

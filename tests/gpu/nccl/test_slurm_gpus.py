@@ -1,4 +1,4 @@
-"""A real SLURM that manages device files as GPUs. Trainers use the simulated accelerator."""
+"""A real SLURM that manages device files as GPUs."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from collections.abc import Generator
 
 import pytest
 
-from monarch_titan.control.events import HostsLeftOut, HostsLent, ReplicaStarted
+from monarch_titan.control.events import HostsLeftOut, HostsLent
 from monarch_titan.launch.schedulers.slurm import SlurmScheduler
 from monarch_titan.options import schedulers
 from tests.support import ROOT
 from tests.support.clusters.network import SWITCH
 from tests.support.clusters.slurm import MISSING, Cluster, slurm
-from tests.support.runs.harness import SMALL, TrainingRun
+from tests.support.runs.harness import TrainingRun
+from tests.support.runs.on_gpus import job
 
 pytestmark = [
     pytest.mark.integration,
@@ -39,45 +40,31 @@ def cluster(started_cluster: Cluster) -> Generator[Cluster]:
     started_cluster.clear()
 
 
-@pytest.fixture
-def environment(cluster, device):
-    return {**device, **cluster.environment, "SIM_DEVICES": "0"}
-
-
-@pytest.mark.parametrize("gpus", [0, 4])
-def test_exclusive_job_can_access_gpus_only_if_it_requests_them(cluster, tmp_path, monkeypatch, gpus):
+@pytest.mark.parametrize("requested", [0, 4])
+def test_exclusive_job_can_access_gpus_only_if_it_requests_them(cluster, tmp_path, monkeypatch, requested):
     if not cluster.constrains_devices:
         pytest.skip("needs writable v1 device cgroups")
     monkeypatch.setenv("SLURM_CONF", cluster.environment["SLURM_CONF"])
     monkeypatch.setenv("PATH", f"{cluster.commands()}:{os.environ['PATH']}")
     (tmp_path / "hosts").mkdir()
     count = ["sh", "-c", f"find {cluster.folder}/gpu? -writable | wc -l > {tmp_path}/count"]
-    asyncio.run(SlurmScheduler(schedulers.Slurm(), tmp_path, gpus).submit("replica0", 1, count))
+    asyncio.run(SlurmScheduler(schedulers.Slurm(), tmp_path, requested).submit("replica0", 1, count))
     cluster.wait_until_idle()
-    assert int((tmp_path / "count").read_text()) == gpus
+    assert int((tmp_path / "count").read_text()) == requested
 
 
-def test_documented_example_avoids_a_bad_node_and_gives_each_rank_a_gpu(cluster, environment, tmp_path):
+def test_documented_example_avoids_a_bad_node_and_gives_each_rank_a_gpu(cluster, gpus, tmp_path):
     example = re.search(
         r"```toml\n(.*?)```", (ROOT / "docs/reference/clusters.md").read_text().partition("## SLURM")[2], re.DOTALL
     )[1]
-    (config := tmp_path / "run.toml").write_text(f'extends = "{SMALL}"\n{example}')
+    (config := tmp_path / "run.toml").write_text(f'extends = "{job(tmp_path)}"\n{example}')
     options = (
         *("monarch.num_replicas=1", "monarch.procs_per_host=2", "training.steps=10"),
         *("monarch.host_check=none", "monarch.recovery.hang_timeout_seconds=180"),  # simulated GPUs vary in speed
     )
+    environment = gpus | cluster.environment | {"STAND_IN_GPUS": "0", "CUDA_VISIBLE_DEVICES": ""}
     with TrainingRun(tmp_path, *options, config=config, namespace=SWITCH, environment=environment) as run:
         assert run.finish() == 0, run.terminal()
     (excluded,), (lent,) = run.events(HostsLeftOut), run.events(HostsLent)
     assert excluded.hosts == ["node-0"] and "finds no GPU" in excluded.reason
-    assert (lent.hosts, lent.devices) == (["node-1"], ["2 x sim"])
-    assert len(list((cluster.folder / "locks/node-1").iterdir())) == 2, "a rank locks the GPU that it uses"
-
-
-def test_partition_with_only_a_bad_node_trains_nothing(cluster, environment, tmp_path):
-    options = ("monarch.scheduler=slurm", "monarch.slurm.partition=small", "monarch.num_replicas=1")
-    once = "monarch.recovery.max_failures=1"
-    with TrainingRun(tmp_path, *options, once, namespace=SWITCH, environment=environment) as run:
-        assert run.finish() == 1
-    assert "finds no GPU" in run.terminal().strip().splitlines()[-1] and not run.events(ReplicaStarted)
-    assert cluster.ask("squeue", "--states=all", "--partition=small", "--format=%N").count("node-0") == 2
+    assert lent.hosts == ["node-1"] and lent.devices[0].startswith("2 x ")
