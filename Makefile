@@ -41,7 +41,7 @@ GPU_VENV := $(if $(filter real,$(GPU)),$(VENV_GPU),$(TITAN_VENV)-cuda)
 AMD_DRIVER ?= /dev/kfd
 # Of soak and soak-simulation.
 MINUTES ?= 10
-# Of a measurement, as in: make bench-overlap ARGUMENTS="--rounds 8"
+# Of a measurement, as in: make bench-compare ARGUMENTS=recovery
 ARGUMENTS ?=
 # The tests that a stage runs: all, ci, or rest. See docs/contributing/tests.md.
 RUNS ?= all
@@ -89,7 +89,7 @@ demo: $(DEMO_READY)  ## train 3 small replicas, and kill one process
 
 help:
 	@sed -En 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 22
-	@printf '\nThe other targets are in docs/contributing/tests.md and simulators.md.\n'
+	@printf '\nMore targets are in docs/contributing/tests.md and simulators.md.\n'
 
 # The README's picture, from a new run of the demo.
 picture: $(READY)

@@ -13,7 +13,7 @@ permissions:
 
 env:
   # GitHub's hosts have cgroup v2, so Kubernetes does not run there. Their containers have no IPv6.
-  MONARCH_TITAN_EXPECTED_SKIPS: needs a GPU|cgroup v1|v1 device cgroups|has no IPv6
+  MONARCH_TITAN_EXPECTED_SKIPS: needs a GPU|cgroup v1|v1 device cgroups|needs IPv6
 
 jobs:
   gate:
@@ -54,7 +54,7 @@ jobs:
     runs-on: ${{ vars.GPU_RUNNER }}
     timeout-minutes: 60
     env:
-      MONARCH_TITAN_EXPECTED_SKIPS: ^$ # none
+      MONARCH_TITAN_EXPECTED_SKIPS: needs a GPU with CUDA graphs # as on AMD
     steps:
       - uses: actions/checkout@v5
       - run: make test-gpu

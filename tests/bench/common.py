@@ -19,7 +19,6 @@ import torch
 from monarch_titan.control.events import Event, from_json
 
 E = TypeVar("E", bound=Event)
-DEBUG = Path(__file__).with_name("debug.toml")
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1"}
 FIGURES = Path("outputs/bench")
 """Where the JSON goes, a file for each module here."""

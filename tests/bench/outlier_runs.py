@@ -1,4 +1,4 @@
-"""The texts and the runs of ``make bench-outliers`` and ``make bench-false-alarms``."""
+"""The texts and the runs of ``make bench-outliers`` and ``make bench-loss-published``."""
 
 from __future__ import annotations
 

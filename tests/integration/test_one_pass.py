@@ -1,10 +1,12 @@
 """One pass over uneven data trains each word once, as the weights show."""
 
+import json
 import re
 
 import pytest
+import torch
 
-from monarch_titan.control.events import ReplicaFailed, RunStarted
+from monarch_titan.control.events import ReplicaFailed, RunStarted, Step
 from tests.support.runs import words
 from tests.support.runs.harness import TrainingRun, load_checkpoint
 
@@ -51,3 +53,25 @@ def test_each_word_is_trained_once_through_a_resume_and_a_kill(tmp_path, data, r
     with TrainingRun(tmp_path, *options, "training.steps=900", config=config) as again:
         assert again.finish() == 0, again.terminal()
     assert "has already trained all its data" in again.terminal() and len(again.events(RunStarted)) == 2
+
+
+def test_padding_moves_neither_the_loss_nor_the_experts(tmp_path):
+    """Two samples fill a step of two ranks. Or one rank has both in a batch of three, and the other has none."""
+    first, second = "The first sample has 31 letters", "and so has that which is second"
+    results = []
+    for name, texts, batch in (("full", [first, second], 1), ("padded", [first, "", second], 3)):
+        (folder := tmp_path / name).mkdir()
+        (folder / "data.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+        options = [f"torchtitan.module={words.__name__}", "torchtitan.config=deepseek_v3", "checkpoint.enable=true"]
+        options += ["dataloader.dataset_path=data.jsonl", "training.seq_len=32", f"training.local_batch_size={batch}"]
+        options += ["monarch.procs_per_host=2", "fault_tolerance.enable=false", "debug.seed=0", "metrics.log_freq=1"]
+        (config := folder / "job.toml").write_text("training.disable_cuda_graphs = true\n")
+        with TrainingRun(folder, *options, "parallelism.expert_parallel_degree=2", config=config) as run:
+            assert run.finish() == 0, run.terminal()
+        (step,) = run.events(Step)
+        biases = [each for name, each in last_weights(run).items() if name.endswith("expert_bias_E")]
+        results.append((step, torch.cat(biases)))
+    (full, full_biases), (padded, padded_biases) = results
+    assert padded.tokens == full.tokens == 64
+    assert (padded.loss, padded.grad_norm) == pytest.approx((full.loss, full.grad_norm), rel=1e-3)
+    assert full_biases.any() and torch.equal(padded_biases, full_biases)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan import Callback
 from monarch_titan.control.events import (
     LighthouseStarted,
     RunEnding,
@@ -55,3 +56,32 @@ def test_processes_have_names_and_are_reached_from_here_only_and_go_with_their_c
         os.kill(run.process.pid, signal.SIGKILL)
         assert run.finish(10) == -signal.SIGKILL
         assert run.left_over() == []
+
+
+def squeue_with_limit(folder: Path) -> dict[str, str]:
+    """Return the environment of a SLURM job whose time is nearly up once the file ``limit`` exists."""
+    script = folder / "squeue"
+    wait = f"until [ -e {folder}/limit ]; do sleep 0.2; done"
+    script.write_text(f"#!/bin/sh\n{wait}\nmkdir {folder}/asked && echo 0:01 || echo 0:00\n")
+    script.chmod(0o755)
+    return {"PATH": f"{folder}:{os.environ['PATH']}", "SLURM_JOB_ID": "7"}
+
+
+class SaveStep3(Callback):
+    """Requests a checkpoint as the order ``SaveNow`` does."""
+
+    def on_step(self) -> None:
+        if self.trainer.step == 2:
+            self.trainer.context.save_now = True
+
+
+def test_run_without_fault_tolerance_saves_before_the_time_limit_of_its_job(tmp_path: Path) -> None:
+    options = ("monarch.num_replicas=1", "fault_tolerance.enable=false", "dataloader.batch_seconds=0.2")
+    options += ("monarch.callbacks=['tests.integration.test_stop.SaveStep3']",)
+    with TrainingRun(tmp_path, "training.steps=100000", *options, environment=squeue_with_limit(tmp_path)) as run:
+        run.wait_for_step(0, 5)
+        (tmp_path / "limit").touch()
+        assert run.finish(180) == 143, run.terminal()
+    assert run.terminal().splitlines()[-1] == "monarch-titan: stopped by the job's time limit"
+    saved = {seal.parent.name for seal in run.folder.glob("replica_0/checkpoint/*/seal-0.json")}
+    assert {"step-3", f"step-{run.events(Step)[-1].step}"} <= saved and "step-4" not in saved

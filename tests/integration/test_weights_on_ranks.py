@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from tests.support.runs.published_ranks import ranks, train  # noqa: F401
@@ -31,3 +32,14 @@ def test_new_model_has_the_weights_that_it_has_on_one_rank(train, tmp_path, size
     found = saved(tmp_path / "several", 1)
     for name, expected in saved(tmp_path / "one", 1).items():
         assert "expert_bias" in name or torch.allclose(found[name], expected, rtol=0, atol=1e-20), name
+
+
+def test_lora_leaves_router_and_bias_as_published_in_a_model_of_bfloat16(train, tmp_path):
+    options = ("torchtitan.lora.rank=4", "checkpoint.export_dtype=bfloat16", *MODEL_ONLY)
+    train("run", MODEL, *options, TENSORS, EXPERTS, size=2)
+    published = load_file(tmp_path / MODEL / "model.safetensors")
+    found = saved(tmp_path / "run", 4)
+    bias, gate = (found[name] for name in sorted(found) if found[name].dtype == torch.float32)
+    assert torch.equal(bias, published["model.layers.1.mlp.gate.e_score_correction_bias"])
+    assert torch.equal(gate, published["model.layers.1.mlp.gate.weight"])
+    assert all(tensor.any() for name, tensor in found.items() if ".lora_b." in name)

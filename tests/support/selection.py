@@ -42,7 +42,7 @@ def pytest_collection_modifyitems(config, items):
         if reason := _opt_out(item, moved_names.release().minor):
             item.add_marker(pytest.mark.skip(reason=f"{OPTS_OUT}: {reason}"))
     if runs != "all":
-        last_cases = {item.function: item for item in items}
+        last_cases = {item.function: item for item in items if not item.get_closest_marker("skip")}
         selected = [item for item in items if _is_in_ci(item, last_cases) == (runs == "ci")]
         config.hook.pytest_deselected(items=list(set(items) - set(selected)))
         items[:] = selected
@@ -74,7 +74,7 @@ def _case_of(case=""):
 
 def _is_in_ci(item, last_cases):
     if item.get_closest_marker("last_case_in_ci"):
-        return item is last_cases[item.function]
+        return item is last_cases.get(item.function)
     if marks := list(item.iter_markers("ci")):
         return any(_case_of(**mark.kwargs) in item.name for mark in marks)
     return not (item.get_closest_marker("integration") or item.get_closest_marker("not_in_ci"))

@@ -1,7 +1,7 @@
 """Rank 0 of replica 0 plays one of the ``SCENES``, and writes counts.json.
 
 The device has the memory of ``monarch.target_gpu``. Windows have 2 steps, because each step counts the same, and a
-checkpoint follows each. Copies follow each step, as at the start of any run.
+checkpoint follows each.
 """
 
 from __future__ import annotations
@@ -42,7 +42,6 @@ OPTIONS = (
     *("data=local_text", "hf_assets_path=byte_tokenizer", "dump_folder=run", "metrics.enable_tensorboard=false"),
     *("compile.enable=false", "debug.moe_force_load_balance=true", "debug.seed=0", "comm.trace_buf_size=0"),
     *("fault_tolerance.sync_steps=2", "checkpoint.interval=2"),
-    "monarch.recovery.copy_interval=1",  # by default, the few steps of a rehearsal can end before the first copy
     "monarch.missed_steps=drop",  # the peers are absent, and the scenes count on a checkpoint after each window
 )
 

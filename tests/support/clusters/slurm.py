@@ -96,17 +96,6 @@ class Cluster:
         slurmd = ["slurmd", "-D", "-N", node, *flags]
         self.start(_inside(f"{PREFIX}{number}", f"n{number}", self.folder / "hosts", slurmd))
 
-    @contextlib.contextmanager
-    def rebooting(self, node: str) -> Generator[None]:
-        """Keep a node switched off during the block. SLURM does not mark it as down, and so leaves it in its job."""
-        number = int(node.removeprefix("node-"))
-        power_off(number)
-        try:
-            yield
-        finally:
-            power_on(number)
-            self.boot(node, "-b")  # it reports a reboot
-
     def crash(self, node: str) -> None:
         """Switch a node off, and mark it as down, as SLURM does after ``SlurmdTimeout``."""
         self._crashed.add(node)

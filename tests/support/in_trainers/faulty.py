@@ -7,8 +7,6 @@ import itertools
 import os
 import re
 import signal
-import socket
-import statistics
 import subprocess
 import time
 import traceback
@@ -21,24 +19,17 @@ import torch
 
 from monarch_titan import upstream
 from monarch_titan.control.events import LighthouseStarted, ReplicaStarted, from_json
-from monarch_titan.diloco.fragments import Fragment
 from monarch_titan.diloco.outer_state import OuterState
 from monarch_titan.float8.fsdp import MessageLayout
 from monarch_titan.rank.process_groups import AbortableGloo, AbortableNCCL
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.training.saving import save
 from tests.support.clusters.network import INTERFACE
 from tests.support.titan import rows_of
 
 GROUP: Any = AbortableNCCL if upstream.accelerator() == "cuda" else AbortableGloo
 """What replicas are joined by."""
 
-FAULT = re.compile(
-    r"(?P<how>\w+) at (?P<moment>batch|connect|allreduce|exchange|gather|scatter|dispatch|heal|save) ?(?P<count>\d*)"
-)
-
-MEMORY = 256 * 2**20
-"""Bytes that a process gets that is to run out of memory."""
+FAULT = re.compile(r"(?P<how>\w+) at (?P<moment>batch|allreduce|exchange|gather|scatter|dispatch) (?P<count>\d+)")
 
 
 class FaultyDataLoader(LocalTextDataLoader):
@@ -51,16 +42,12 @@ class FaultyDataLoader(LocalTextDataLoader):
         faults: list[str] = field(default_factory=list)
         """What happens in its first life, its second and so on: ``HOW at MOMENT``.
 
-        How: ``raise``, ``exit0``, ``exit1``, ``hang`` (with the interpreter's lock held), ``memory`` (use it up, in a
-        cgroup), ``nan`` (in a parameter), ``slow`` (ten times, from then on), ``halve`` (its speed),
-        ``corrupt`` (the next outer step's result is wrong),
-        ``disconnect`` (from the group across replicas), ``cut`` (off from the network, where it has a
-        namespace of its own, for ``cut_seconds`` and until there is a file ``mended`` in ``record``), a signal's name,
-        or what is killed: all ranks of its ``replica``, its ``actor``, both as with a ``host``, or the ``lighthouse``,
-        which ``events`` tell. Moment: ``batch N``, ``connect N`` (with as many as at first), ``allreduce N``,
-        ``exchange N`` (in FP8, when its first sums are to be sent), ``gather N``, ``scatter N`` and ``dispatch N`` (in
-        FP8 inside the replica, where the other ranks wait for our codes), ``save N`` (all of this life, counted from 0)
-        or ``heal``.
+        How: ``raise``, ``hang`` (with the interpreter's lock held), ``corrupt`` (the next outer step's result is
+        wrong), ``cut`` (off from the network, where it has a namespace of its own, for ``cut_seconds`` and until there
+        is a file ``mended`` in ``record``), a signal's name, or what is killed: all ranks of its ``replica``, its
+        ``actor``, or the ``lighthouse``, which ``events`` tell. Moment, counted from 0 in this life: ``batch N``,
+        ``allreduce N``, ``exchange N`` (in FP8, when its first sums are to be sent), or ``gather N``, ``scatter N`` and
+        ``dispatch N`` (in FP8 inside the replica, where the other ranks wait for our codes).
         """
         cut_seconds: float = 10.0
         events: str = ""
@@ -77,9 +64,7 @@ class FaultyDataLoader(LocalTextDataLoader):
         super().__init__(config, **runtime)
         self._folder, self._events, self._cut_seconds = Path(config.record), Path(config.events), config.cut_seconds
         self._batch_fault: tuple[int, str] | None = None
-        self._pause, self._asked = config.batch_seconds, time.monotonic()
-        self._seconds: list[float] = []
-        """Between two batches."""
+        self._pause = config.batch_seconds
         self._is_trial = any(frame.name == "_resume_after_first" for frame in traceback.extract_stack())
         """Whether it only shows that the first one's position can be loaded."""
         if self.dp_rank == config.shard and not self._is_trial:
@@ -93,15 +78,10 @@ class FaultyDataLoader(LocalTextDataLoader):
         self._failed = self._folder / f"failed_{life}"
         found = FAULT.fullmatch(self._faults[life])
         assert found, self._faults[life]
-        how, moment, count = found["how"], found["moment"], int(found["count"] or 0)
-        if how == "disconnect":
-            GROUP.configure = _remembering(GROUP.configure)  # type: ignore[method-assign]
+        how, moment, count = found["how"], found["moment"], int(found["count"])
         match moment:
             case "batch":
                 self._batch_fault = count, how
-            case "connect":
-                configure = self._failing(GROUP.configure, count, how, _in_a_full_quorum())
-                GROUP.configure = configure  # type: ignore[method-assign]
             case "allreduce":
                 GROUP.allreduce = self._failing(GROUP.allreduce, count, how)  # type: ignore[method-assign]
             case "exchange":
@@ -113,10 +93,6 @@ class FaultyDataLoader(LocalTextDataLoader):
                 MessageLayout.pack = self._failing(MessageLayout.pack, count, how, _of_many_rows)  # type: ignore[method-assign]
             case "dispatch":
                 upstream.all_to_all_rows = self._failing(upstream.all_to_all_rows, count, how, _of_codes)
-            case "heal":
-                Fragment.load_state_dict = self._failing(Fragment.load_state_dict, 0, how)  # type: ignore[method-assign]
-            case "save":
-                save._Writer.write_data = self._failing(save._Writer.write_data, count, how)
 
     def _failing(
         self, call: Callable[..., Any], count: int, how: str, counts: Callable[..., bool] = lambda *_: True
@@ -151,29 +127,16 @@ class FaultyDataLoader(LocalTextDataLoader):
         match how:
             case "raise":
                 raise ValueError("this batch cannot be read")
-            case "exit0" | "exit1":
-                os._exit(int(how[-1]))
             case "hang":
                 ctypes.PyDLL(None).sleep(1000)
-            case "memory":
-                _use_up_memory()
-            case "nan":
-                _spoil_next_window()
-            case "slow":
-                self._pause = 9 * statistics.median(self._seconds)
-            case "halve":
-                self._pause += statistics.median(self._seconds[1:])
             case "corrupt":
                 _corrupt_next_outer_step()
-            case "disconnect":
-                for connection in _connections:
-                    connection.shutdown(socket.SHUT_RDWR)
             case "cut":
                 line = ("ip", "link", "set", INTERFACE)
                 subprocess.run([*line, "down"], check=True)  # before what is to be cut off can end
                 mended = f"until [ -e {self._folder / 'mended'} ]; do sleep 0.1; done"
                 subprocess.Popen(["sh", "-c", f"sleep {self._cut_seconds}; {mended}; {' '.join(line)} up"]).poll()
-            case "replica" | "actor" | "host" | "lighthouse":
+            case "replica" | "actor" | "lighthouse":
                 _kill(how, self._events)
             case _:
                 os.kill(os.getpid(), signal.Signals[how])
@@ -192,8 +155,6 @@ class FaultyDataLoader(LocalTextDataLoader):
         with record.open("a") as file:
             print(file=file)  # a life begins
         for batch, sample in enumerate(super().__iter__()):
-            self._seconds.append(time.monotonic() - self._asked)
-            self._asked = time.monotonic()
             if self._batch_fault is not None and self._batch_fault[0] == batch:
                 (_, how), self._batch_fault = self._batch_fault, None
                 self._fail(how)
@@ -207,17 +168,6 @@ class FaultyDataLoader(LocalTextDataLoader):
 def _of_one_row(_: MessageLayout, rows: torch.Tensor) -> bool:
     """Whether a message is packed for an all-gather."""
     return rows.shape[0] == 1
-
-
-def _in_a_full_quorum() -> Callable[..., bool]:
-    """Whether a process group connects as many replicas as it first did: how soon one is back is up to the machine."""
-    sizes: list[int] = []
-
-    def counts(_: Any, store: str, replica: str, rank: int, size: int, *more: Any) -> bool:
-        sizes.append(size)
-        return size == sizes[0]
-
-    return counts
 
 
 def _of_many_rows(_: MessageLayout, rows: torch.Tensor) -> bool:
@@ -238,55 +188,9 @@ def _kill(what: str, events: Path) -> None:
     else:
         starts = (event for event in reversed(found) if isinstance(event, ReplicaStarted))
         own = next(event for event in starts if os.getpid() in event.pids.values())
-        pids = [*(own.pids.values() if what != "actor" else ()), *([own.actor_pid] if what != "replica" else ())]
+        pids = [own.actor_pid] if what == "actor" else list(own.pids.values())
     for pid in sorted(pids, key=os.getpid().__eq__):
         os.kill(pid, signal.SIGKILL)
-
-
-_connections: list[socket.socket] = []
-
-
-def _remembering(configure: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep duplicates of the sockets that a group opens."""
-
-    def configure_and_remember(*args: Any, **kwargs: Any) -> None:
-        before = set(os.listdir("/proc/self/fd"))
-        configure(*args, **kwargs)
-        for descriptor in set(os.listdir("/proc/self/fd")) - before:
-            try:
-                connection = socket.socket(fileno=os.dup(int(descriptor)))
-                connection.getpeername()
-            except OSError:
-                continue
-            _connections.append(connection)
-
-    return configure_and_remember
-
-
-def _use_up_memory() -> None:
-    """Have the kernel kill this process for want of memory, in a cgroup of its own (version 1 or 2)."""
-    root = Path("/sys/fs/cgroup")
-    first = (root / "memory").is_dir()
-    group = (root / "memory" if first else root) / f"monarch_titan_test_{os.getpid()}"
-    group.mkdir()
-    (group / ("memory.limit_in_bytes" if first else "memory.max")).write_text(str(MEMORY))
-    (group / "cgroup.procs").write_text(str(os.getpid()))
-    used = []
-    while True:
-        used.append(torch.ones(MEMORY // 16))
-
-
-def _spoil_next_window() -> None:
-    require_finite = Fragment.require_finite
-
-    def spoil_and_require(self: Fragment) -> None:
-        Fragment.require_finite = require_finite  # type: ignore[method-assign]
-        parameter = self._parameters[0]
-        with torch.no_grad():
-            parameter.fill_(float("nan"))
-        require_finite(self)
-
-    Fragment.require_finite = spoil_and_require  # type: ignore[method-assign]
 
 
 def _corrupt_next_outer_step() -> None:

@@ -117,7 +117,7 @@ def outcome(arguments):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(15))
-@pytest.mark.last_case_in_ci
+@pytest.mark.ci(case="0]")
 def test_random_job_is_one_configuration_or_is_refused_in_every_form(seed):
     dice = random.Random(seed)
     options = dice.sample(sorted(RIGHT.items()), 12)

@@ -313,6 +313,16 @@ def test_stream_that_is_being_appended_is_read_whole_by_a_later_start(run, tmp_p
     assert Start(run, data, before=second).read() == WIDE
 
 
+def test_stream_whose_writer_has_died_hides_no_other(run, tmp_path):
+    first = Start(run, data := write(tmp_path / "data", {"a.jsonl.gz": gzip.compress(jsonl(A))}))
+    append(data / "a.jsonl.gz", gzip.compress(WIDE_LINES) + gzip.compress(jsonl(B))[:20])
+    os.utime(data / "a.jsonl.gz", (0, 0))
+    second = Start(run, data, before=first)
+    assert second.read()[:140] == (A + WIDE)[:140]
+    append(data / "a.jsonl.gz", gzip.compress(jsonl(C)))
+    assert Start(run, data, before=second).read() == C
+
+
 @pytest.mark.parametrize("ending", COMPRESS)
 def test_torn_stream_in_a_file_that_keeps_changing_is_reported_and_holds_back_no_earlier_one(run, tmp_path, ending):
     name, compress = f"a.jsonl.{ending}", COMPRESS[ending]

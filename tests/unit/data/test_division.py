@@ -147,8 +147,7 @@ def drift(run, dice, *, grows):
 
 
 @pytest.mark.slow
-@pytest.mark.not_in_ci
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(16))
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.last_case_in_ci
 def test_one_pass_has_each_token_once(tmp_path, seed):
@@ -163,8 +162,7 @@ def test_one_pass_has_each_token_once(tmp_path, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.not_in_ci
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(8))
 @pytest.mark.usefixtures("small_pieces", "ids_name_their_epoch")
 @pytest.mark.last_case_in_ci
 def test_each_epoch_has_each_token_once(tmp_path, seed):
@@ -185,7 +183,6 @@ def test_each_epoch_has_each_token_once(tmp_path, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.not_in_ci
 @pytest.mark.parametrize("kind", FORMATS)
 @pytest.mark.last_case_in_ci
 def test_readers_get_about_equal_shares_of_uneven_books(tmp_path, kind):

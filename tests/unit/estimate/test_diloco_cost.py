@@ -36,6 +36,7 @@ def test_worth_falls_with_each_replica_beyond_the_published_runs(parameters):
     ("method", "replicas", "has_cost", "warns"),
     [("diloco", 1, False, False), ("diloco", 4, True, False), ("diloco", 5, True, True), ("none", 8, True, False)],
 )
+@pytest.mark.ci(case="diloco-5")
 def test_plan_gives_the_cost_of_diloco_and_warns_if_it_is_used(capsys, method, replicas, has_cost, warns):
     job = ["llama3_8b_diloco", f"fault_tolerance.semi_sync_method={method}"]
     assert main(["plan", *job, "--hosts", str(replicas), "--speed", "1000"]) == 0

@@ -17,6 +17,7 @@ from monarch_titan.estimate.throughput import GPUS, GpuSpec, ReplicaLayout, sens
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TokenCosts
 from monarch_titan.titan.model.model_size import costs
+from tests.support.titan import by_release
 
 
 def dense(
@@ -267,6 +268,27 @@ def test_costs_of_titans_models_are_counted(module, config, ours):
     for name in ("matrices", "attention", "parameters", "experts", "dispatched"):
         assert getattr(found, name) == pytest.approx(getattr(ours, name), rel=0.01), name
     assert found.between == pytest.approx(ours.between, rel=0.15)
+
+
+@pytest.mark.slow
+def test_plan_of_a_recipe(capsys, other_layouts):
+    plan, exchanges = ["plan", "llama3_8b_diloco", "--gpu", "H100-80GB"], []
+    for network in ("50", "1"):
+        assert main([*plan, "--hosts", "4", "--network", network]) == 0
+        told = capsys.readouterr().out
+        assert "tokens/s per GPU" in told
+        exchanges.append(
+            float(re.search(r"4 replicas average their models every \d+ steps, and wait ([\d.]+) s", told)[1])
+        )
+    on_gpu = (
+        by_release(227, 195) * 17 * 25e-6
+    )  # the launches of the outer optimizer and the checks, which outlast their kernels
+    assert exchanges[1] - on_gpu == pytest.approx(50 * (exchanges[0] - on_gpu), rel=0.01)
+    assert re.search(r"2 x 2 +[\d,]+ +\d+ GiB\n4 x 1, current", told)
+    # Over 1 Gbit/s they mostly wait for each other, and so gain most from a faster network.
+    assert re.search(r"10% more of +adds to the speed *\nnetwork +[5-9]", told)
+    assert main([*plan, "--hosts", "0"]) == 2
+    assert "--hosts must be greater than 0, got 0." in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -224,9 +224,6 @@ def test_loss_is_the_mean_over_replicas_that_share_the_state():
     assert fold(STARTED).loss is None
 
 
-# Hot spares
-
-
 # Scaling
 
 

@@ -82,6 +82,7 @@ def chosen(home, environment, present, source):
     ],
     ids=["torch alone", "TorchTitan without its pins", "untested versions", "torch too old for a dependency"],
 )
+@pytest.mark.ci(case="untested")
 def test_installation_from_source_replaces_neither_torch_nor_torchtitan(home, tmp_path, present, expected):
     assert chosen(home, tmp_path, present, home / "clone") == expected
 

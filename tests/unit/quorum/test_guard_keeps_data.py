@@ -5,6 +5,7 @@ import torch
 
 from monarch_titan.control.events import BatchesCleared, BatchesSkipped, OutlierFound, ReplicaFailed, WriteFailed
 from monarch_titan.quorum.replica_comparison import StateDamaged
+from tests.support.buckets import steps_in
 from tests.support.threads.actions import scale_gradients, scale_second_moments, scale_weights
 from tests.support.threads.model import BAD_SCALE
 from tests.support.threads.reference import Reference
@@ -19,6 +20,10 @@ IN_BOTH_MODES = pytest.mark.parametrize("mode", [SHORT_WINDOWS, SYNCHRONOUS])
 
 def outliers(run):
     return sorted(run.events(OutlierFound, "step", "replica", "action"))
+
+
+def saved_steps(run):
+    return [step for step in range(20) if run.checkpoint(step).exists()]
 
 
 @IN_BOTH_MODES
@@ -95,6 +100,21 @@ def test_ruined_weights_are_never_trained(run):
     each_time(run, 4, scale_weights())
     with pytest.raises(StateDamaged, match="no replica is healthy: largest update"):
         run.train(ALONE, SHORT_WINDOWS, "training.steps=6")
+
+
+@IN_BOTH_MODES
+@pytest.mark.last_case_in_ci
+def test_checkpoint_before_a_spike_stays_until_the_loss_has_returned(run, mode, bucket):
+    """The first loss after step 4 is high, so the weights of that step may be the cause."""
+    options = ALONE, mode, *SAVES, f"checkpoint.folder={bucket.url}", "dataloader.bad=[[0,4,9]]"
+    run.train(*options, "training.steps=8")
+    assert run.events(OutlierFound, "checkpoint")[0] == 2
+    run.train(*options, "training.steps=10")
+    assert saved_steps(run) == sorted(steps_in(bucket)) == [2, 8, 10]
+    run.train(*options, "training.steps=14")
+    assert steps_in(bucket) == [14, 10]
+    run.train(*options, "training.steps=16")
+    assert saved_steps(run) == [14, 16]
 
 
 def test_spike_within_a_window_names_the_checkpoint_at_its_start_and_one_can_go_back(run):

@@ -1,6 +1,8 @@
 """The same command, any number of times, gives the result of one uninterrupted run. Replicas are threads."""
 
 import json
+import random
+import shutil
 
 import pytest
 
@@ -13,10 +15,11 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import Resumed
 from monarch_titan.errors import ConfigError
 from monarch_titan.plugin.finished import AlreadyFinished
+from monarch_titan.plugin.prepare import prepare
 from monarch_titan.resume.one_time_options import fresh_exclusions
 from tests.support.threads.actions import kill
 from tests.support.threads.model import batch
-from tests.support.threads.run import ALONE, CHECKPOINTS, SYNCHRONOUS, WITHOUT_PEERS
+from tests.support.threads.run import ALONE, CHECKPOINTS, CONFIG, SYNCHRONOUS, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
 
@@ -216,3 +219,58 @@ def test_start_from_one_replicas_folder_names_the_command_that_works(run, exclud
 
 
 # validate and --dry-run refuse a start exactly when train does, and write nothing
+
+CHANGES = (
+    *("training.steps=4", "training.steps=16", "training.steps=16", "training.steps=200", "optimizer.lr=0.5"),
+    *("checkpoint.load_step=4", "checkpoint.load_step=7", "monarch.skip_data=[4,2]", "monarch.skip_data=[5,2]"),
+    *(DATA_ANEW, PHASE[0], "checkpoint.exclude_from_loading=[optimizer]", "lr_scheduler.total_steps=8"),
+    *("monarch.num_replicas=1", "monarch.num_replicas=3", "monarch.callbacks=[]", "checkpoint.folder=other"),
+    *("optimizer.param_groups.0.optimizer_kwargs.amsgrad=true", "checkpoint.last_save_model_only=true"),
+    *("checkpoint.load_only=true", "fault_tolerance.sync_steps=2", "training.seq_len=16"),
+)
+
+DRAWS = 8
+
+
+def drawn_run(run, chance, folder):
+    """Train a run, and return its options."""
+    texts = TEXTS, write_texts(folder)
+    data = chance.choice([(), texts, (*texts, "dataloader.infinite=false", "training.steps=90")])
+    options = [*chance.choice([KEPT, ENDS]), *chance.choice([(), (SYNCHRONOUS,), WITHOUT_PEERS]), *data]
+    if chance.random() < 0.3:
+        run.before(step=2, replica=0, do=run.stop)
+    run.train(*options)
+    if chance.random() < 0.2:
+        for file in run.folder.glob("replica_*/checkpoint/step-*/seal-0.json"):
+            file.write_text("{")
+    return options
+
+
+def refusal_of_train(options):
+    try:
+        with prepare(mt.load(CONFIG, *options), []):
+            return ""
+    except AlreadyFinished:
+        return ""
+    except ConfigError as error:
+        return error.message
+
+
+@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.not_in_ci
+def test_all_commands_refuse_the_same_starts(run, tmp_path, capfd, seed):
+    chance = random.Random(seed)
+    trained = [f"dump_folder='{run.folder}'", CHECKPOINTS, *drawn_run(run, chance, tmp_path)]
+    before = run.files()
+    shutil.copytree(run.folder, backup := tmp_path / "backup")
+    for changes in [["training.steps=1"], [], *(chance.sample(CHANGES, chance.randint(1, 3)) for _ in range(DRAWS))]:
+        options = [*trained, *changes]
+        capfd.readouterr()
+        codes = [main([*command, str(CONFIG), *options]) for command in (["validate"], ["train", "--dry-run"])]
+        errors = capfd.readouterr().err
+        assert run.files() == before, changes
+        refusal = refusal_of_train(options)
+        assert codes == [2 * bool(refusal)] * 2, (changes, refusal, errors)
+        assert errors.count(refusal[-40:].rstrip(".")) >= 2, (changes, refusal, errors)
+        shutil.rmtree(run.folder)
+        shutil.copytree(backup, run.folder)

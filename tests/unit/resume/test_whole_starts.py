@@ -177,6 +177,7 @@ def test_new_cluster_continues_the_run_from_the_step_before_a_damaged_object(run
 @pytest.mark.parametrize(
     "option", [OTHER_LR, "checkpoint.load_step=4", "lr_scheduler.decay_ratio=0.2", "monarch.skip_data=[4,1]"]
 )
+@pytest.mark.ci(case="load_step")
 def test_experiment_does_not_take_the_url_of_a_stopped_run(run, bucket, store, option):
     run.train(ALONE, *SAVING, URL, "training.steps=4")
     home = run.folder

@@ -111,7 +111,6 @@ def test_every_option_has_values_here():
 
 
 @pytest.mark.slow
-@pytest.mark.not_in_ci
 @pytest.mark.parametrize("option", VALUES)
 @pytest.mark.last_case_in_ci
 def test_two_values_that_count_as_applied_give_different_trainers(option):

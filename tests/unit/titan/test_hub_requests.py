@@ -22,7 +22,7 @@ def stream(folder, ranks, refusals=0):
     return hub.requests, printed
 
 
-@pytest.mark.parametrize("ranks", [8, pytest.param(64, marks=pytest.mark.not_in_ci)])
+@pytest.mark.parametrize("ranks", [8, 64])
 @pytest.mark.not_in_ci
 def test_requests_do_not_grow_with_the_ranks(tmp_path, ranks):
     alone, _ = stream(tmp_path / "one", 1)

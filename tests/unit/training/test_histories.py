@@ -228,7 +228,6 @@ FOUND = {
 
 
 @pytest.mark.parametrize("name", FOUND)
-@pytest.mark.last_case_in_ci
 def test_history_that_has_broken_a_guarantee(name):
     holds(FOUND[name])
 

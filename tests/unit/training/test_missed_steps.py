@@ -139,6 +139,11 @@ def test_loop_over_a_range_trains_all_batches(run, monkeypatch, fault, name, opt
     assert all("OverRange.train has returned" in cause for cause in run.events(ReplicaFailed, "cause")[1:])
 
 
+def test_loop_over_a_range_without_checkpoints_does_not_succeed_short_of_its_batches(run, monkeypatch):
+    with pytest.raises(RunFailed, match=r"OverRange.train has returned before step"):
+        train_over(run, monkeypatch, RANGES["all steps"], "checkpoint.enable=false")
+
+
 def test_loop_may_break_within_the_added_steps(run, monkeypatch):
     train_over(run, monkeypatch, lambda trainer: iter(lambda: finished_steps(trainer) > STEPS, True))
     assert last_step(run) == STEPS + 1 and len(run.events(ReplicaFailed)) == 1

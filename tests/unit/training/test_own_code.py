@@ -1,5 +1,6 @@
 """Corner cases of users' loops, steps and dataloaders, with replicas as threads."""
 
+import copy
 import itertools
 from dataclasses import dataclass
 
@@ -321,6 +322,20 @@ def test_dataloader_that_is_replaced_during_training_ends_the_run_with_a_checkpo
     with pytest.raises(RunFailed, match=r"self\.dataloader was replaced.*the run has saved step") as failure:
         run.train(CHECKPOINTS, ALONE, "training.steps=90")
     assert run.checkpoint(str(failure.value).split()[-1]).is_dir() and len(run.inputs) < 90
+
+
+@pytest.mark.parametrize("is_finite", [True, False])
+def test_wrapper_that_a_peer_would_lack_for_finite_data_is_refused(run, subclass, is_finite):
+    class Wraps(MonarchTrainer):
+        def __init__(self, config):
+            super().__init__(config)
+            self.dataloader = copy.copy(self.dataloader)
+
+    subclass(Wraps)
+    if is_finite:
+        assert_refused(run, "without your wrapper", "dataloader.infinite=false", "dataloader.lengths=[4,4]")
+    else:
+        run.train()
 
 
 class Peeks(MonarchTrainer):

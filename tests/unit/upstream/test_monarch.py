@@ -191,7 +191,7 @@ def test_monarch_reports_a_failed_process_only_as_text():
 def test_monarch_is_the_version_whose_polls_leak():
     """Measuring the leak takes minutes."""
     assert importlib.metadata.version("torchmonarch").startswith("0.7."), (
-        "Run make bench-growth. If polls leak no more, delete RUN_POLL_SECONDS and UNPOLLED_SECONDS."
+        "Measure the memory of many polls. If they leak no more, delete RUN_POLL_SECONDS and UNPOLLED_SECONDS."
     )
     assert upstream.UNPOLLED_SECONDS > 3 * upstream.RUN_POLL_SECONDS
 

@@ -16,7 +16,7 @@ from monarch_titan.titan.v4.from_v3.positions import accept_positions_of_0_3
 from tests.support import ROOT, python_with
 from tests.support.comparisons import streams
 
-pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]  # make test-adapter has them
+pytestmark = [pytest.mark.slow, pytest.mark.not_in_ci]
 
 
 @pytest.fixture(scope="module")

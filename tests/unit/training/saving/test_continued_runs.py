@@ -12,7 +12,7 @@ import torch
 from torch.distributed.checkpoint import FileSystemReader
 
 from monarch_titan.checkpoints.folder.step_files import RankManifest, read_manifest, read_positions, verified
-from monarch_titan.control.events import CheckpointSaved, Step, WriteFailed
+from monarch_titan.control.events import CheckpointSaved, Resumed, Step, WriteFailed
 from monarch_titan.control.trainer_reports import OuterStepCommitted, SaveStarted, TrainerFinished
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.training.saving.manifest_writer import ManifestWriter
@@ -26,6 +26,7 @@ from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, W
 
 pytestmark = pytest.mark.slow
 
+ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
 TOO_FEW = ("monarch.min_replicas=2", "monarch.recovery.max_failures=1", "monarch.recovery.respawns=1")
 
 
@@ -74,6 +75,23 @@ def test_fragments_and_float8_residuals_continue_bit_for_bit_from_a_checkpoint_a
     run.train(*options, COPIES, "checkpoint.load_step=4")
     assert run.events(Step, "step", replica=0) == [5, 6, 7]
     assert run.events(TrainerFinished, "outer_step", "state") == uninterrupted
+
+
+def test_new_options_of_the_optimizer_are_applied(run):
+    run.train(ALONE, CHECKPOINTS, "training.steps=4")
+    new = {"lr": 0.01, "weight_decay": 0.3, "betas": [0.8, 0.95], "eps": 0.01}
+    run.train(ALONE, CHECKPOINTS, *(f"{ARGUMENTS}.{name}={value}" for name, value in new.items()))
+    expected = Reference(1).windows()
+    expected.optimizers[0].param_groups[0].update(new)
+    expected.lr = new["lr"]
+    run.assert_weights(expected.windows())
+    assert run.events(Resumed, "notes") == [[]]
+
+
+def test_gradients_are_averaged_after_outer_steps_with_the_optimizer_of_one_replica(run):
+    run.train(CHECKPOINTS, "training.steps=4")
+    run.train(CHECKPOINTS, SYNCHRONOUS, "training.steps=6")
+    run.assert_weights(Reference().windows().synchronous_steps(2))
 
 
 def test_data_that_a_start_has_reset_is_not_reset_again_after_a_failure(run):
