@@ -38,6 +38,18 @@ def test_replica_that_is_slow_twice_in_a_row_is_named_once(factor):
     assert told(SLOW, SLOW, SLOW, SLOW, max_window_factor=factor) == [(1, 2, 9.0, 1.2)]
 
 
+def test_time_of_a_replica_is_that_of_its_fastest_rank():
+    async def scenario(run):
+        for number in range(4):
+            for replica in (0, 2):
+                arrive(run, replica, number, 1.0)
+            arrive(run, 1, number, 9.0, ranks=[0])
+            arrive(run, 1, number, 12.0, ranks=[1])
+        await settle()
+
+    assert [(each.replica, each.seconds) for each in notices(scenario)] == [(1, 9.0)]
+
+
 def test_one_slow_window_is_nothing():
     assert told(SLOW, EVEN, SLOW, EVEN, EVEN) == []
 

@@ -45,6 +45,7 @@ def test_index_in_the_users_allocation_is_not_an_index_in_a_job(monkeypatch):
         (0, {"accelerators": 0, "require_gpus": True}, "finds no GPU"),
         (1, {"accelerators": 2, "require_gpus": True}, "it has 1 of the 2 GPUs"),
         (2, {"accelerators": 2, "require_gpus": True}, None),
+        (8, {"accelerators": 2, "require_gpus": True}, None),
     ],
 )
 def test_host_without_gpus_is_refused_only_if_they_are_required(found, asked, fault):

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from monarch_titan.titan.checks.checkpoint_checks import recorded
-from monarch_titan.titan.stepping.optimizers import ChangedOptions, follow_schedules
+from monarch_titan.titan.stepping.optimizers import ChangedOptions, follow_schedules, rewind_schedules
 from tests.support.threads.model import on_numbers
 from tests.support.titan import LRSchedulersContainer, optim, optimizers
 
@@ -135,3 +135,9 @@ def test_learning_rate_that_is_a_tensor_stays_the_same_tensor():
     follow_schedules(earlier.schedules.schedulers)
     assert earlier.group["lr"] is rate
     assert rate.item() == pytest.approx(earlier.schedules.schedulers[0].get_last_lr()[0])
+
+
+def test_rewound_schedule_has_the_rate_of_the_earlier_step():
+    rewound = Start(section()).train(7)
+    rewind_schedules(rewound.schedules, 3)
+    assert rewound.group["lr"] == Start(section()).train(4).group["lr"] != Start(section()).train(5).group["lr"]
